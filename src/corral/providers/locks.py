@@ -396,6 +396,7 @@ class PendingLock:
             owner = getattr(task, OWNER, 0) or owner_of(task or current_task(space.loop))
             request = Request("lock", held.resource, key[1], flags, owner=owner, timeout_ns=self._timeout_ns)
             held._take(await space.complete(request, held), VALBLK)
+            held._key = (key[0], held.mode)  # ALTPR and ALTCW can grant another mode
             space.hold(held)
         if self._keep:
             held.used_by(task)
