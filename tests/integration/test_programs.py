@@ -46,6 +46,22 @@ def test_a_lock_passes_from_a_killed_node_to_a_waiter_with_a_larger_token(local:
     assert local.wait(1, [1, 2])["quorate"]
 
 
+def test_a_lock_that_threads_keep_goes_to_another_node_and_ends_in_good_order(local: Local) -> None:
+    with sync.connect(local.socket(1)) as one:
+        other = one.lockspace("kept")
+        keeper = other.lock("a", NL)
+        with sync.connect(local.socket(2)) as two:
+            space = two.lockspace("kept")
+            with space.lock("a", keep=True) as first:
+                token = first.token
+            other.lock("a", timeout=60).unlock(value="written")
+            with space.lock("a", keep=True, timeout=60) as second:
+                assert second.token > token
+                assert second.value.startswith(b"written")
+        keeper.convert(PR, timeout=60)
+        assert keeper.value_valid
+
+
 def test_a_lockspace_has_one_length_of_value_blocks_on_all_nodes(local: Local) -> None:
     async def story() -> None:
         async with corral.connect(local.socket(1)) as one, corral.connect(local.socket(2)) as two:

@@ -19,6 +19,7 @@ So a lost lock raises LockLost at the end of the body, while `held.valid` report
 
 loop.py      the thread of the event loop, and calls into it
 locks.py     `Cluster`, `Space`, `Held`: `connect`, `local`
+kept.py      locks that threads keep and take again
 groups.py    `Group`
 events.py    `Channel`, `Subscription`
 files.py     `Files`, `File`: `open_filesystem`

@@ -6,17 +6,20 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import Any, TypeVar, final
+from weakref import WeakValueDictionary
 
 from corral import cluster as clusters
-from corral.api.dlm import EX, VALUE_SIZE, SpaceEvent, SpaceState
+from corral.api.dlm import EX, NODLCKBLK, VALUE_SIZE, SpaceEvent, SpaceState
 from corral.base.arguments import check_seconds
 from corral.base.errors import LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
 from corral.providers.group_state import Restore, Snapshot
+from corral.providers.lockarguments import to_timeout_ns
 from corral.providers.locks import OWNER, OWNERS, HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
+from corral.sync.kept import Keeping, KeptLocks, Ticket
 from corral.sync.loop import Closing, LoopThread
 
 T = TypeVar("T")
@@ -36,9 +39,11 @@ def _owner() -> int:
 class Held:
     """A held lock, like `api.dlm.Lock`, with blocking methods."""
 
-    def __init__(self, loop: LoopThread, held: HeldLock) -> None:
+    def __init__(self, loop: LoopThread, held: HeldLock, ticket: Ticket | None = None) -> None:
         self._loop = loop
         self._held = held
+        self._ticket = ticket  # of a lock to keep
+        self._left = False  # the body of a kept lock has ended, so another thread may use the lock
 
     @property
     def resource(self) -> bytes:
@@ -46,7 +51,7 @@ class Held:
 
     @property
     def mode(self) -> int:
-        return self._held.mode
+        return -1 if self._left else self._held.mode
 
     @property
     def value(self) -> bytes:
@@ -58,7 +63,7 @@ class Held:
 
     @property
     def valid(self) -> bool:
-        return self._held.valid
+        return not self._left and self._held.valid
 
     @property
     def token(self) -> int:
@@ -67,22 +72,43 @@ class Held:
     def convert(
         self, mode: int, *, wait: bool = True, value: bytes | str | None = None, timeout: Seconds | None = None
     ) -> None:
+        self._stop_keeping()
         self._loop.call(self._held.convert(mode, wait=wait, value=value, timeout=timeout))
 
     def unlock(self, *, value: bytes | str | None = None) -> None:
+        self._stop_keeping()
         self._loop.call(self._held.unlock(value=value), goes_on=True)
 
+    def _stop_keeping(self) -> None:
+        self._check_body()
+        if self._ticket is not None:
+            self._ticket.keeping.ending = True
+
+    def _check_body(self) -> None:
+        if self._left:
+            raise ValueError(f"{self.resource!r} is no longer held by this thread; call lock() to take it again")
+
     def __enter__(self) -> "Held":
+        if self._ticket is not None:
+            self._ticket.guarded = True
+        self._check_body()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        # First, so that an interrupt drops the ticket even if the program still has this object.
+        ticket, self._ticket = self._ticket, None
+        self._left |= ticket is not None
         if self._loop.forked:
             return  # the lock belongs to the parent process
         if self._held._lost:
             raise LockLost(f"{self.resource!r}: its guarantee was lost while it was held") from error
-        if self._held.mode >= 0:
+        if self._held.mode < 0:
+            return
+        if ticket is not None:
+            ticket.keeping.locks.give_back(ticket)
+        elif not self._left:
             self._loop.post(self._held.unlock_nowait)
 
 
@@ -90,9 +116,10 @@ class Held:
 class Space:
     """A lockspace, like `api.dlm.Lockspace`, with blocking methods."""
 
-    def __init__(self, loop: LoopThread, space: LockSpace) -> None:
+    def __init__(self, loop: LoopThread, space: LockSpace, kept: KeptLocks | None = None) -> None:
         self._loop = loop
         self._space = space
+        self._kept = kept or KeptLocks(loop)
 
     @property
     def name(self) -> str:
@@ -124,18 +151,40 @@ class Space:
         timeout: Seconds | None = None,
         flags: int = 0,
         on_block: Callable[[int], None] | None = None,
+        keep: bool = False,
     ) -> Held:
         """Returns when the lock is granted.
         Use the result in a `with`, or `unlock()` it. Only `unlock()` waits until the lock is free. `on_block` is called
-        from another thread."""
+        from another thread. With `keep`, the lock stays after the `with` until another client needs it, and any thread
+        takes it again without a message and with the same token."""
+        if not keep:
+            return Held(self._loop, self._request(resource, mode, wait, timeout, flags, on_block))
+        to_timeout_ns(timeout)  # it is checked even if no request is needed
+        ticket = self._kept.take((resource, mode), on_block)
+        if ticket is None:
+            keeping = Keeping(self._kept, (resource, mode), on_block)
+            # It belongs to no thread in the search for deadlocks, because any thread may take it again.
+            ticket = Ticket(keeping, self._request(resource, mode, wait, timeout, flags | NODLCKBLK, keeping.blocked))
+        held = Held(self._loop, ticket.held, ticket)
+        ticket.guarded = False
+        return held
 
+    def _request(
+        self,
+        resource: bytes | str,
+        mode: int,
+        wait: bool,
+        timeout: Seconds | None,
+        flags: int,
+        on_block: Callable[[int], None] | None,
+    ) -> HeldLock:
         owner = _owner()
 
         async def acquire() -> HeldLock:
             setattr(asyncio.current_task(), OWNER, owner)
             return await self._space.lock(resource, mode, wait=wait, timeout=timeout, flags=flags, on_block=on_block)
 
-        return Held(self._loop, self._loop.call(acquire(), self._space.release_lock))
+        return self._loop.call(acquire(), self._space.release_lock)
 
     @property
     def state(self) -> SpaceState:
@@ -155,10 +204,18 @@ class Space:
 
     def release(self, force: int = 0) -> None:
         """Like `api.dlm.Lockspace.release`."""
-        self._loop.call(self._space.release(force))
+        self._loop.call(self._release(force))
+
+    async def _release(self, force: int) -> None:
+        self._kept.release_all()
+        await self._space.release(force)
 
     def close(self) -> None:
-        self._loop.call(self._space.close(), goes_on=True)
+        self._loop.call(self._close(), goes_on=True)
+
+    async def _close(self) -> None:
+        self._kept.release_all()
+        await self._space.close()
 
 
 @final
@@ -168,6 +225,8 @@ class Cluster(Closing):
     def __init__(self, loop: LoopThread, cluster: "clusters.Cluster | clusters.LocalCluster") -> None:
         self._loop = loop
         self._cluster = cluster
+        # All objects for one lockspace share its kept locks. Only the thread of the event loop uses this table.
+        self._kept: WeakValueDictionary[LockSpace, KeptLocks] = WeakValueDictionary()
 
     @property
     def view(self) -> View | None:
@@ -188,16 +247,17 @@ class Cluster(Closing):
         if timeout is not None:
             check_seconds(timeout)
 
-        async def opened() -> LockSpace:
+        async def opened() -> Space:
             try:
                 async with asyncio.timeout(timeout):
-                    return await self._cluster.lockspace(name, value_size=value_size, exclusive=exclusive)
+                    joined = await self._cluster.lockspace(name, value_size=value_size, exclusive=exclusive)
             except TimeoutError:
                 raise TimedOut(
                     f"lockspace {name}: not opened within its timeout; `corral cman status` shows the cause"
                 ) from None
+            return Space(self._loop, joined, self._kept.setdefault(joined, KeptLocks(self._loop)))
 
-        return Space(self._loop, self._loop.call(opened()))
+        return self._loop.call(opened())
 
     def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
@@ -212,7 +272,12 @@ class Cluster(Closing):
 
     def close(self) -> None:
         """Releases every lock and leaves every group. A second call does nothing."""
-        self._loop.close(self._cluster.close)
+        self._loop.close(self._close)
+
+    async def _close(self) -> None:
+        for kept in list(self._kept.values()):
+            kept.release_all()
+        await self._cluster.close()
 
 
 def _open(connecting: Any) -> Cluster:
