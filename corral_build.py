@@ -115,6 +115,7 @@ COMPILED = (
     "corral/providers/participant.py",
     "corral/real/aio.py",
     "corral/real/disk.py",
+    "corral/real/polling.py",
     "corral/real/stream.py",
     "corral/real/tls.py",
     "corral/real/turn.py",

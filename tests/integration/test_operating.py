@@ -342,3 +342,17 @@ def test_what_was_written_just_before_a_node_leaves_is_there_afterwards(one: Loc
     command("--socket", one.socket(1), "cman", "leave")
     command("up", "--nodes=1", "--mount", one.dir)
     assert note.read_text() == "not synced"
+
+
+def test_polling_can_be_turned_off_for_mounts_and_the_lock_service(one: Local) -> None:
+    def may_poll() -> list[bool]:
+        with sync.connect(one.socket(1)) as cluster:
+            return [each["figures"]["loop"]["may_poll"] for each in cluster.ask("figures") if each["figures"]]
+
+    until(lambda: may_poll() == 2 * [len(os.sched_getaffinity(0)) > 1], "both report that they may poll")
+    usual = one.layout.config.read_text()
+    assert "poll" not in usual, "earlier versions refuse this key"
+    command("down", one.dir)
+    one.layout.config.write_text(usual.replace("[cluster]\n", "[cluster]\npoll = false\n"))
+    command("up", "--nodes=1", "--mount", one.dir)
+    until(lambda: may_poll() == [False, False], "both report that they may not poll")

@@ -80,7 +80,9 @@ async def serve(
     mounted: Mount | None = None
     guardian = _start_guardian()  # nothing is served yet, so this call delays nothing
     try:
-        mounted = await mount(make, mountpoint, fuse_options(device, options), may_reply=participant.may_act)
+        mounted = await mount(
+            make, mountpoint, fuse_options(device, options), may_reply=participant.may_act, polling=world.polling
+        )
         result.begin()
         take_name(mounted.entry.device)
         mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
@@ -188,6 +190,8 @@ def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> No
 
     async def body(world: RealWorld) -> str:
         shared = not paths.get("one_host", True)  # a corrald of the first release does not report this
+        if paths.get("poll", True):
+            world.polling.enable()
         return await serve(world, socket, paths["participants"], device, mountpoint, options, shared=shared)
 
     try:

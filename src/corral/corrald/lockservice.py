@@ -486,12 +486,15 @@ def main() -> None:
     for option in ("--socket", "--listen", "--participants", "--state", "--certificates"):
         parser.add_argument(option, required=True)
     parser.add_argument("--node", required=True, type=int)
+    parser.add_argument("--no-poll", action="store_true")
     arguments = parser.parse_args()
     systemd.start_logging("corral-locks", node=arguments.node)
     try:
         certificate = load_certificate(arguments.certificates, arguments.node)
 
         async def body(world: RealWorld) -> str:
+            if not arguments.no_poll:
+                world.polling.enable()
             return await serve(
                 world, arguments.socket, arguments.listen, arguments.participants, loop_figures=world.loop_figures
             )

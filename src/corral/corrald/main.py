@@ -253,6 +253,7 @@ def main(argv: list[str] | None = None) -> None:
             "--socket", paths.socket, "--listen", paths.lock_socket,
             "--participants", paths.participants, "--state", str(arguments.state),
             "--certificates", str(certificates), "--node", str(number),
+            *([] if config.polls else ["--no-poll"]),
         ]  # fmt: skip
     try:
         ended = run(

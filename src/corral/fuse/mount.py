@@ -25,6 +25,7 @@ from corral.fuse.mounting import (
 from corral.fuse.mounttable import SUBTYPE, MountEntry, is_mounted, mounted_at, namespaces_with
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import Session
+from corral.real.polling import Polling
 
 # For pages that programs have changed through mappings. After `recover` corrald kills this process, so the rest of that
 # time stays for everything else that is still to be written.
@@ -96,6 +97,7 @@ async def mount(
     options: Options = DEFAULTS,
     *,
     may_reply: Callable[[], bool] | None = None,
+    polling: Polling | None = None,
 ) -> Mount:
     """Mounts the result of `make_filesystem(notifier)` and serves it on the running loop. Returns when the kernel has
     agreed on a protocol. Raises MountError; then the filesystem, if there was one, is destroyed."""
@@ -119,6 +121,7 @@ async def mount(
         options.limits,
         may_reply=may_reply,
         abort=functools.partial(abort_connection, entry),
+        polling=polling,
     )
     session.start()
     try:

@@ -38,7 +38,7 @@ from corral.api.gfs import Filesystem, FileUse
 from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
-from corral.base.time import MICROSECOND, MILLISECOND
+from corral.base.time import MILLISECOND
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
@@ -49,12 +49,11 @@ from corral.fuse.interrupts import READ_ONLY, Signalled
 from corral.fuse.negotiation import Limits, UnsupportedKernel, linux_version, negotiate, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import Operations, Payload
+from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # of the 5 ms that one turn of the loop may take
 TURN_REQUESTS: Final = 64  # after these, other work of the loop comes first
 FORGETS_A_TURN: Final = 1000  # the rest of a BATCH_FORGET is handled in later turns
-LINGER_NS: Final = 70 * MICROSECOND  # a client on an idle core can need 50 to wake up and send its next request
-BACKOFF_MAX: Final = 63  # wakeups in a row that do not wait for a further request
 SUSPENDED_MAX: Final = 16384  # requests that wait; a further one is cancelled with EIO
 CLOSE_GRACE_S: Final = 30.0  # at the end, for requests that change something; then they are cancelled
 ABORT_GRACE_S: Final = 0.2  # after a withdrawal, for cancelled requests; then the caches are dropped all the same
@@ -126,6 +125,7 @@ class Session:
         *,
         may_reply: Callable[[], bool] | None = None,
         abort: Callable[[], object] | None = None,
+        polling: Polling | None = None,
     ) -> None:
         self.filesystem = filesystem
         self.notifier = notifier
@@ -135,6 +135,7 @@ class Session:
         self._loop = loop
         self._limits = limits
         self._abort = abort
+        self._polling = polling or Polling(loop)
         self._device = dev.FuseDevice(fd, limits.max_write)
         self._operations = Operations(filesystem, notifier.setattrs)
         notifier.setattrs.asking = self._asking
@@ -144,8 +145,6 @@ class Session:
         self._serving = True
         self._reading = False
         self._minor = 0
-        self._backoff = 0
-        self._skip = 0
         self._failure: BaseException | None = None
         self._waiting: dict[int, _Waiting] = {}
         self._signalled = Signalled(loop, self._killed)
@@ -255,34 +254,20 @@ class Session:
     # --- requests ------------------------------------------------------------------------------------------------
 
     def _readable(self) -> None:
-        """Serve the waiting requests, within this turn's share of the loop, then wait a moment for the next one.
-
-        To sleep and be woken on another core costs more than a request. So it pays to wait if a client sends its next
-        request within `LINGER_NS`. After each wait without a request, the next `_backoff` wakeups return at once, twice
-        as many as before. (The loop calls this again when there are more requests.)
-        """
+        """Serves the queued requests, within this turn's share of the loop. The loop calls this again when there are
+        more requests."""
+        self._polling.received()
         now = time.monotonic_ns()
         until = now + TURN_NS
-        if self._skip:
-            self._skip -= 1
-            if self._receive():
-                self._took(now)
-            return
-        linger = now + LINGER_NS
-        served = 0
-        while self._reading:
-            if self._receive():
-                now = self._took(now)
-                linger = now + LINGER_NS
-                served += 1
-                if now > until or served >= TURN_REQUESTS:
-                    return
-            else:
-                now = time.monotonic_ns()
-                if now > linger:
-                    break
-        self._backoff = 0 if served > 1 else min(2 * self._backoff + 1, BACKOFF_MAX)
-        self._skip = self._backoff
+        suspended = self._suspended
+        for _ in range(TURN_REQUESTS):
+            if not self._reading or not self._receive():
+                break
+            now = self._took(now)
+            if now > until:
+                break
+        if self._suspended == suspended:  # otherwise the reply is still to come
+            self._polling.sent()
 
     async def _all_received(self) -> None:
         """Returns when the kernel has queued no request, or after RECEIVED_S: it keeps their order, so even on a busy
@@ -423,6 +408,7 @@ class Session:
                 waiting.unique, waiting.opcode, waiting.node, error, payload, waiting.pid,
                 signalled=waiting.signalled,
             )  # fmt: skip
+        self._polling.sent()
         if bug is not None:
             self._end(bug)
 

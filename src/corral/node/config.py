@@ -89,6 +89,19 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ]
         | None
     ) = None
+    poll: (
+        Annotated[
+            bool,
+            setting(
+                "busy mounts and lock services [poll](operating.md#polling) for the next request instead of sleeping",
+                "`true`, `false`",
+                lambda value: True,
+                example=False,
+                default="`true`",
+            ),
+        ]
+        | None
+    ) = None
 
 
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -180,6 +193,11 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     nodes: tuple[NodeConfig, ...]
     fence: FenceConfig
     cman: CmanTable = CmanTable()
+    poll: bool | None = None  # None is not written, because earlier versions refuse a file with this key
+
+    @property
+    def polls(self) -> bool:
+        return self.poll is not False
 
     def node(self, node: NodeId) -> NodeConfig:
         for entry in self.nodes:

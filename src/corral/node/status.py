@@ -316,6 +316,7 @@ class Answers:
             "participants": node.paths.participants,
             "certificates": node.paths.certificates,
             "one_host": _is_one_host({entry.host for entry in node.config.nodes}),
+            "poll": node.config.polls,
         }
 
     def _statistics(self, _arguments: Arguments) -> Any:

@@ -58,6 +58,7 @@ class Stream(asyncio.BufferedProtocol):
         "_loop",
         "_out",
         "_paused",
+        "_polling",
         "_queued",
         "_read",
         "_reason",
@@ -82,6 +83,7 @@ class Stream(asyncio.BufferedProtocol):
         self._loop = turn.loop
         self._at_turn_end = turn.at_end
         self._read = turn.read
+        self._polling = turn.polling
         self._fatal = fatal
         self._live = live
         self._handler: ConnectionHandler | None = None
@@ -188,6 +190,7 @@ class Stream(asyncio.BufferedProtocol):
         return self._read
 
     def buffer_updated(self, nbytes: int) -> None:
+        self._polling.received()
         read = self._read
         length: int = _LENGTH_AT(read)[0]
         if length == nbytes - 4 and length <= self._limit and not self._begun and not self._closed:
@@ -304,6 +307,7 @@ class Stream(asyncio.BufferedProtocol):
             if len(content) <= WRITE_MAX and not self._paused and not self._backlog and self._transport is not None:
                 self._queued -= len(content)
                 self._transport.write(content)
+                self._polling.sent()
                 return
             self._backlog.append(memoryview(content))
         self._pump()

@@ -9,15 +9,18 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, final
 
+from corral.real.polling import Polling
+
 READ_BYTES: Final = 256 << 10
 
 
 @final
 class Turn:
-    __slots__ = ("_calls", "loop", "read")
+    __slots__ = ("_calls", "loop", "polling", "read")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop: Final = loop
+        self.polling: Final = Polling(loop)
         # No other callback of this loop runs between get_buffer and buffer_updated, so one buffer serves all its
         # streams. A loop in another thread does run at that time, so it has its own buffer. Without this buffer, uvloop
         # allocates 256 KiB for every read of a TLS stream and frees most of it again. The system calls and page faults

@@ -15,6 +15,8 @@ from contextlib import suppress
 from errno import EAGAIN
 from typing import Any, Final, TypeAlias, final
 
+from corral.real.polling import Polling
+
 Ended: TypeAlias = Callable[[BaseException | None, bool], None]
 
 
@@ -69,8 +71,13 @@ class _Worker:
 
 @final
 class Workers:
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads: int) -> None:
+    """`polling`: that of the loop, if it should sleep while it waits for a job."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, name: str, threads: int, polling: Polling | None = None
+    ) -> None:
         self._loop = loop
+        self._polling = polling
         self._name = name
         self._threads_max = threads
         self._threads: list[threading.Thread] = []
@@ -91,6 +98,8 @@ class Workers:
         job = _Job(self._loop.create_future(), fn, arguments, ended)
         if not self._wake_idle(job) and (len(self._threads) >= self._threads_max or not self._start_thread(job)):
             self._queue(job)
+        if self._polling is not None:
+            self._polling.close_window()
         self._unfinished += 1
         self._idle.clear()
         return job.future

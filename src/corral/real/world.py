@@ -110,11 +110,12 @@ class RealWorld:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stores: dict[str, RealStore] = {}
         self._disks = OpenDisks()
+        self._turn = Turn(self._loop)
+        self.polling: Final = self._turn.polling
         self._store_workers = Workers(self._loop, "store", 1)
-        self._disk_workers = Workers(self._loop, "disk", THREADS)
+        self._disk_workers = Workers(self._loop, "disk", THREADS, self.polling)
         self._process_workers = Workers(self._loop, "process", 2)
         self._rng = Random(os.urandom(16))
-        self._turn = Turn(self._loop)
         self.at_turn_end: Final = self._turn.at_end
         self.future: Final[Callable[[], asyncio.Future[Any]]] = self._loop.create_future
         self._network = RealNetwork(self._turn, certificate, boottime, self.fatal)
@@ -239,8 +240,8 @@ class RealWorld:
             log.warning("waiting for reads or writes of %s that are under way; only the storage can end them", names)
 
     def loop_figures(self) -> dict[str, int]:
-        """The delays of the event loop. Empty if an application runs it."""
-        return {} if self.pulse is None else self.pulse.statistics()._asdict()
+        """The delays of the event loop, and whether it may poll. Empty if an application runs it."""
+        return {} if self.pulse is None else {**self.pulse.statistics()._asdict(), "may_poll": self.polling.enabled}
 
     async def _streams_ended(self) -> None:
         """Waits for the streams to end, and aborts the remaining ones. An abort takes a loop turn or two."""

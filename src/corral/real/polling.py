@@ -1,0 +1,94 @@
+"""Keeps an event loop awake while requests and messages follow each other closely.
+
+To wake a sleeping process costs more than most requests, above all in a virtual machine, where the host must first run
+the idle processor again. A lock that passes between two nodes needs several wake-ups. So after an event that came
+soon after the one before, the loop does not sleep for `WINDOW_NS`: it looks for the next event, and between two looks
+it offers its processor to other threads. Single events never begin this.
+
+On a machine without an idle processor, polling does harm: an event wakes a sleeping process at once, but a process that
+has offered its processor waits until the other thread has used its time slice. So after such a wait the loop sleeps as
+usual, for `REST` times as long as it has waited.
+
+Source: the haltpoll governor of Linux (Documentation/virt/guest-halt-polling.rst), which does this for a processor.
+"""
+
+import asyncio
+import ctypes
+import os
+from collections.abc import Callable
+from time import monotonic_ns
+from typing import Final, final
+
+from corral.base.time import MICROSECOND, MILLISECOND
+
+WINDOW_NS: Final = 300 * MICROSECOND  # covers the answer of another node in a local network
+CROWDED_NS: Final = 2 * MILLISECOND  # a thread that keeps the processor for so long has work of its own
+REST: Final = 16
+REST_MAX_NS: Final = 250 * MILLISECOND
+_CLOSED: Final = 0
+
+# `os.sched_yield` of Python 3.11 keeps the interpreter's lock, which the threads for disk and kernel need.
+_sched_yield: Final[Callable[[], object]] = ctypes.CDLL(None).sched_yield
+
+
+@final
+class Polling:
+    """It does nothing until `enable` is called. `clock` and `give_way` are for tests."""
+
+    __slots__ = ("_busy", "_clock", "_give_way", "_loop", "_polls", "_rest_until", "_until", "enabled")
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], int] = monotonic_ns,
+        give_way: Callable[[], object] = _sched_yield,
+    ) -> None:
+        self._loop = loop
+        self._clock = clock
+        self._give_way = give_way
+        self.enabled = False
+        self._busy = False  # the last event came within the window of the one before
+        self._polls = False
+        self._until = _CLOSED
+        self._rest_until = 0
+
+    def enable(self) -> None:
+        """With one processor, the sender of the next event could not run while this process polls."""
+        self.enabled = len(os.sched_getaffinity(0)) > 1
+
+    def received(self) -> None:
+        """A request or message has arrived."""
+        if self.enabled:
+            now = self._clock()
+            self._busy = now < self._until
+            self._open_window(now)
+
+    def sent(self) -> None:
+        """A reply or message has left. The time until the next event counts from now."""
+        if self.enabled:
+            self._open_window(self._clock())
+
+    def close_window(self) -> None:
+        """A job has gone to the disk. It takes longer than a wake-up, and its thread needs the processor."""
+        self._until = _CLOSED
+
+    def _open_window(self, now: int) -> None:
+        self._until = now + WINDOW_NS
+        if self._busy and not self._polls and now >= self._rest_until:
+            self._polls = True
+            self._loop.call_soon(self._poll)
+
+    def _poll(self) -> None:
+        """A loop with a callback that is ready looks for events without sleeping."""
+        before = self._clock()
+        if before >= self._until:
+            self._polls = False
+            self._busy = self._until == _CLOSED  # no event has come in a whole window
+            return
+        self._give_way()
+        now = self._clock()
+        if now - before > CROWDED_NS:
+            self._polls = False
+            self._rest_until = now + min(REST * (now - before), REST_MAX_NS)
+        else:
+            self._loop.call_soon(self._poll)
