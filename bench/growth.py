@@ -3,7 +3,8 @@
 Each figure is the CPU time that corral's processes spend for one item, or the memory that one item takes. A row
 compares it with the same figure at the smallest size of this run; the mark is 1.5 times as much.
 
-    directory   files in one directory: made and removed on node 1, listed on node 2, looked up at random on node 3
+    directory   files in one directory: made on node 1, listed on node 2, looked up at random on node 3; then node 1
+                removes the oldest ones by name, and the others by `rm -rf`
     locks       a lock and its unlock, while one program holds so many others; memory of a lock that is held
     waiters     programs' tasks that wait for the same lock: each is granted once
     clients     connections of programs to one node: each connects, locks once and leaves
@@ -14,7 +15,7 @@ compares it with the same figure at the smallest size of this run; the mark is 1
 
     python -m bench.growth [--only NAME]... [--divide 1] [--json FILE]
 
-`--divide 10` makes every size ten times smaller, for a quick look.
+`--divide 10` makes every size ten times smaller, for a quick look. The directory of a million files takes half an hour.
 """
 
 import argparse
@@ -72,10 +73,10 @@ def directory(files: int) -> Figures:
             os.close(os.open(here / str(number), os.O_CREAT | os.O_EXCL | os.O_WRONLY))
 
     def remove() -> None:
-        for number in range(files):
+        for number in range(len(names) // 2):
             os.unlink(here / str(number))
 
-    with cluster(mount=True, size="4G") as layout:
+    with cluster(mount=True, size="16G") as layout:
         here, second, third = (layout.node(node).mount / "d" for node in (1, 2, 3))
         here.mkdir()
         names = [third / str(number) for number in random.Random(1).sample(range(files), min(files, ASKED))]
@@ -85,7 +86,8 @@ def directory(files: int) -> Figures:
                 layout, files, lambda: subprocess.run(["ls", "-l", str(second)], stdout=subprocess.DEVNULL, check=True)
             ),
             "stat at random": cost(layout, len(names), lambda: [name.stat() for name in names]),
-            "unlink": cost(layout, files, remove),
+            "unlink, unlisted": cost(layout, len(names) // 2, remove),
+            "rm -rf": cost(layout, files - len(names) // 2, lambda: subprocess.run(["rm", "-rf", here], check=True)),
         }
 
 
@@ -219,7 +221,7 @@ class Scale(NamedTuple):
 
 
 SCALES: Final = {
-    "directory": Scale(directory, (1_000, 10_000, 100_000)),
+    "directory": Scale(directory, (1_000, 10_000, 100_000, 1_000_000)),
     "locks": Scale(locks, (5_000, 50_000, 500_000)),
     "waiters": Scale(waiters, (100, 1_000, 10_000)),
     "clients": Scale(clients, (4, 40, 400)),  # corrald serves 512

@@ -19,6 +19,7 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (ordered, "FEW", (0, 2, 8)),
     (data, "TAKE_MAX", (0, 8192, 256 << 10)),
     (data, "DIRTY_START", (1, 50_000, 4 << 20)),
+    (prefetch, "ANY_ORDER_MAX", (2, 10_000)),
 )
 
 

@@ -97,6 +97,7 @@ class Directory:
         "glock",
         "leaf_count",
         "leaves",
+        "listed",
         "number",
         "owner",
         "pointers",
@@ -116,6 +117,7 @@ class Directory:
         self.leaves: dict[int, Leaf] = {}
         self.leaf_count = 0
         self.seen: dict[bytes, Found] = {}  # names that were looked up, as they are now
+        self.listed: dict[int, int] = {}  # of its files that were listed lately: formal numbers by block (prefetch.py)
 
     # --- bytes -------------------------------------------------------------------------------------------------------
 
@@ -290,7 +292,7 @@ class Directory:
             self._grow(space, hashed)
 
     def replace(self, space: BlockSource, name: bytes, hashed: int, formal: int, number: int, kind: int) -> None:
-        self.seen.pop(name, None)
+        self._forget(name, hashed)
         for leaf, area in self._areas(hashed):
             if name in area.names:
                 area.replace(name, formal, number, kind)
@@ -300,7 +302,7 @@ class Directory:
         raise KeyError(name)
 
     def remove(self, space: BlockSource, name: bytes, hashed: int) -> None:
-        self.seen.pop(name, None)
+        self._forget(name, hashed)
         for leaf, area in self._areas(hashed):
             if name in area.names:
                 area.remove(name)
@@ -309,6 +311,12 @@ class Directory:
                     space.add(leaf)
                 return
         raise KeyError(name)
+
+    def _forget(self, name: bytes, hashed: int) -> None:
+        """Before this name stops naming its file."""
+        self.seen.pop(name, None)
+        if self.listed and (found := self.find(name, hashed)) is not None:
+            self.listed.pop(found.number, None)
 
     # --- growth ------------------------------------------------------------------------------------------------------
 

@@ -2,12 +2,14 @@
 neighbouring dinodes are read together. One by one, each file costs a hand-over and a read.
 
 A process that goes through a directory may do so in any order, so each of its files probably helps soon. This is not
-so for a directory with more files than the cache keeps. There, only a process that follows the order of the directory
-itself gains anything: its last file is in the same leaf as this one.
+so for a directory with more files than the cache keeps. There, two orders gain anything. In the order of the
+directory itself, the last file is in the same leaf as this one. In the order of inode numbers, by which rm, find and du
+of GNU sort a large directory, the last file lies a few blocks before this one.
 """
 
 from contextlib import suppress
-from typing import Final, final
+from itertools import islice
+from typing import Final, TypeAlias, final
 
 from corral.gfs import format as fmt
 from corral.gfs.directory import Directory
@@ -21,38 +23,54 @@ from corral.gfs.volume import Volume
 READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read together
 BESIDE_MAX: Final = 48  # files requested together after a lookup
 ANY_ORDER_MAX: Final = INODES_MAX // 2  # files in a directory whose order does not matter
+SORTED_MAX: Final = 100_000  # names that these programs read and sort at a time
+LISTED_MAX: Final = 2 * SORTED_MAX
+
+File: TypeAlias = tuple[int, int]  # its block and its formal number
+
+
+@final
+class Place:
+    """Of a file that a process has used: its directory, the hash of its name, and its block."""
+
+    __slots__ = ("directory", "hashed", "number")
+
+    def __init__(self, directory: int = 0, hashed: int = 0, number: int = 0) -> None:
+        self.directory = directory
+        self.hashed = hashed
+        self.number = number
 
 
 @final
 class Prefetch:
     def __init__(self, volume: Volume) -> None:
         self.volume: Final = volume
-        self._looked_up = (0, 0)  # directory and hash of the last name that this node looked up for the first time
-        self._removed = (0, 0)  # the same of the last file that this node removed and another node had
+        self._looked_up = Place()  # the last file that this node looked up for the first time
+        self._removed = Place()  # the last file that this node removed and another node had
 
     def after_first_lookup(self, directory: Directory, hashed: int, number: int) -> None:
         """This node looks file `number` up for the first time. If it did the same in this directory just before, a
         process is probably going through all its files, so those beside this one are fetched in the background."""
-        before, self._looked_up = self._looked_up, (directory.number, hashed)
+        before, self._looked_up = self._looked_up, Place(directory.number, hashed, number)
         inodes = self.volume.inodes
-        listed = _worth_fetching(directory, hashed, before)
-        unmet = [one for one in listed if one.number != number and one.number not in inodes.by_number]
+        files = _worth_fetching(directory, self._looked_up, before)
+        unmet = [(block, formal) for block, formal in files if block != number and block not in inodes.by_number]
         if not unmet:
             return
-        beside = [inodes.inode(one.number, one.formal) for one in unmet[:BESIDE_MAX]]
+        beside = [inodes.inode(block, formal) for block, formal in unmet[:BESIDE_MAX]]
         self.volume.world.spawn(self._fetch_quietly(beside), "gfs: fetch the files beside")
 
     def before_removal(self, directory: Directory, hashed: int, number: int) -> None:
         """This node is about to remove file `number`, and another node may have its glock. If it did the same in this
         directory just before, a process is probably removing all its files, so the glocks of those beside this one are
         requested together with it."""
-        before, self._removed = self._removed, (directory.number, hashed)
+        before, self._removed = self._removed, Place(directory.number, hashed, number)
         inodes, table = self.volume.inodes, self.volume.locks.table
         beside: list[Inode] = []
-        for one in _worth_fetching(directory, hashed, before):
-            if one.number != number and len(beside) < BESIDE_MAX:
+        for block, formal in _worth_fetching(directory, self._removed, before):
+            if block != number and len(beside) < BESIDE_MAX:
                 with suppress(OSError):
-                    inode = inodes.inode(one.number, one.formal)
+                    inode = inodes.inode(block, formal)
                     if not table.is_cached(inode.glock, EX):
                         beside.append(inode)
         if beside:
@@ -106,14 +124,27 @@ class Prefetch:
                 await self.volume.take_content(inode, block)
 
 
-def _worth_fetching(directory: Directory, hashed: int, before: tuple[int, int]) -> list[Listed]:
-    """The files in the same leaf, if a process probably goes through the directory. `before`: the directory and hash of
-    the last name."""
-    if before[0] != directory.number:
+def remember_listed(directory: Directory, listed: list[Listed]) -> None:
+    """A large directory cannot be searched by block, so this keeps the files that a process has just received."""
+    if directory.entries <= ANY_ORDER_MAX:
+        return
+    known = directory.listed
+    if len(known) > LISTED_MAX:
+        directory.listed = known = dict(islice(known.items(), len(known) - SORTED_MAX, None))
+    for one in listed:
+        known[one.number] = one.formal
+
+
+def _worth_fetching(directory: Directory, now: Place, before: Place) -> list[File]:
+    """The files that a process probably uses next, if it goes through the directory."""
+    if before.directory != now.directory:
         return []
-    if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(hashed, before[1]):
+    if directory.listed and 0 < now.number - before.number <= READ_CLUSTER:
+        behind = range(now.number + 1, now.number + 1 + BESIDE_MAX)
+        return [(number, directory.listed[number]) for number in behind if number in directory.listed]
+    if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(now.hashed, before.hashed):
         return []
-    return directory.beside(hashed)
+    return [(one.number, one.formal) for one in directory.beside(now.hashed)]
 
 
 def _number(inode: Inode) -> int:

@@ -1,21 +1,26 @@
 """A process that goes through a directory from another node does not wait for each file separately."""
 
+from itertools import pairwise
+
 import pytest
 from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.test_placement import FILES, make_files, two_nodes
 
-from corral.api.gfs import ROOT
+from corral.api.gfs import ROOT, Dirent
 from corral.gfs import prefetch
 from corral.gfs.format import name_hash
 from corral.gfs.glock import EX, INODE, SH
 from corral.gfs.prefetch import BESIDE_MAX
 
 
-def held_after(call: str, *names: bytes, state: int, files: int = FILES) -> int:
-    """Inodes whose glocks node two has in `state` after it has looked up or removed these files of node one."""
+def held_after(call: str, *names: bytes, state: int, files: int = FILES, listed: bool = False) -> int:
+    """Inodes whose glocks node two has in `state` after it has looked up or removed these files of node one. `listed`:
+    it has read the directory before."""
     world, cluster, (one, two) = two_nodes()
     directory = world.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
     make_files(one, directory, b"f", world.run, files)
+    if listed:
+        world.run(two.readdir(directory, 0, 0, 1 << 20, plus=False))
     for name in names:
         world.run(getattr(two, call)(directory, name, ME))
     world.run(world.sleep_until(world.now() + 1000))
@@ -49,3 +54,38 @@ def test_in_a_large_directory_only_its_own_order_is_a_walk(
     alone = held_after(call, ordered[0], state=state, files=files)
     assert held_after(call, ordered[0], ordered[-1], state=state, files=files) <= alone + 1
     assert held_after(call, *ordered[:2], state=state, files=files) > alone + 10
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("call", "state"), [("lookup", SH), ("unlink", EX)])
+def test_after_a_listing_the_order_of_inode_numbers_is_a_walk_too(
+    call: str, state: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "ANY_ORDER_MAX", 10)
+    files = 5 * FILES
+    made = pairwise(b"f%d" % number for number in range(files))
+    first, second = next(pair for pair in made if (name_hash(pair[0]) ^ name_hash(pair[1])) >> 31)  # in two leaves
+    alone = held_after(call, first, state=state, files=files, listed=True)
+    assert held_after(call, first, second, state=state, files=files) <= alone + 1
+    assert held_after(call, second, first, state=state, files=files, listed=True) <= alone + 1
+    assert held_after(call, first, second, state=state, files=files, listed=True) > alone + 10
+
+
+@pytest.mark.interpreted
+def test_a_directory_remembers_the_last_listed_files_that_it_still_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, limit in (("ANY_ORDER_MAX", 10), ("SORTED_MAX", 20), ("LISTED_MAX", 40)):
+        monkeypatch.setattr(prefetch, name, limit)
+    world, cluster, (one, _) = two_nodes()
+    directory = world.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
+    make_files(one, directory, b"f", world.run, 200)
+    known = one.volume.inodes.by_number[directory].directory
+    listed: list[Dirent] = []
+    while batch := world.run(one.readdir(directory, 0, listed[-1].cookie if listed else 2, 320, plus=False)):
+        listed += batch
+        assert {each.ino for each in listed[-20:]} <= set(known.listed)
+        assert len(known.listed) <= 40 + len(batch)
+    kept, removed, replaced = listed[-3:]
+    world.run(one.unlink(directory, removed.name, ME))
+    world.run(one.rename(directory, listed[0].name, directory, replaced.name, 0, ME))
+    assert {each.ino for each in listed[-3:]} & set(known.listed) == {kept.ino}
+    world.run(cluster.unmount())
