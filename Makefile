@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types floors unit test test-engines test-nodes sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-growth bench-diff deb site system clean
+.PHONY: help install check lint types floors unit test test-engines test-nodes sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -140,6 +140,9 @@ bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is
 
 bench-peers: $(STAMP)  ## file operations beside a C server without a cluster and MooseFS, where they are installed (root; five minutes)
 	$(BIN)/python -m bench.wheel peers
+
+bench-lockpeers: $(STAMP)  ## locks of threads beside Redis and etcd, an idle node beside corosync, where they are installed (five minutes)
+	$(BIN)/python -m bench.wheel lockpeers
 
 bench-growth: $(STAMP)  ## what each item costs when there are 10 and 100 times as many: files, locks, programs, nodes (half an hour)
 	$(BIN)/python -m bench.growth

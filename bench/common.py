@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,10 @@ from corral.cli.layout import Layout
 
 RESULTS = Path(__file__).parent / "results"
 LESS_IS_BETTER = ("µs", "ms", "s", "bytes", "ms/s")
+
+
+class Missing(Exception):
+    """The reason why a peer cannot be measured here."""
 
 
 # --- the cluster -----------------------------------------------------------------------------------------------------
@@ -41,15 +45,26 @@ def corral(*arguments: str) -> str:
 
 
 @contextlib.contextmanager
-def cluster(*, nodes: int = 3, mount: bool = False, size: str = "2G", over: str = "native") -> Iterator[Layout]:
+def cluster(
+    *, nodes: int = 3, mount: bool = False, size: str = "2G", over: str = "native", detect: float | None = None
+) -> Iterator[Layout]:
     """A local cluster in a directory of its own, gone afterwards. `over`: the source of its membership."""
     with tempfile.TemporaryDirectory(prefix="corral-bench-") as directory:
         options = ["--mount", "--size", size] if mount else []
+        options += [] if detect is None else ["--detect", str(detect)]
         try:
             corral("up", "--nodes", str(nodes), "--dir", directory, "--over", over, *options)
             yield Layout(Path(directory))
         finally:
             corral("down", "--dir", directory)
+
+
+def until(ready: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + 30
+    while not ready():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"{what} did not start within 30 s")
+        time.sleep(0.05)
 
 
 def corralds(layout: Layout, *nodes: int) -> list[int]:

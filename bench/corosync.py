@@ -114,10 +114,12 @@ class Corosync:
         member.stdin.write(line)
         member.stdin.flush()
 
+    def daemons(self) -> list[int]:
+        return [process.pid for process in map(self._below.daemon, NODES) if process is not None]
+
     def flood(self, count: int, size: int, senders: Sequence[int]) -> tuple[float, float]:
         """Messages a second at the slowest member, and the CPU µs of a message."""
-        daemons = filter(None, map(self._below.daemon, NODES))
-        pids = [process.pid for process in (*daemons, *self._members)]
+        pids = self.daemons() + [member.pid for member in self._members]
         cpu, begun = cpu_of(pids), time.monotonic()
         for node, member in zip(NODES, self._members, strict=True):
             self._tell(member, f"{len(senders)} {int(node in senders)} {count} {size}\n")

@@ -36,7 +36,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.common import HEADING, Results, Row, Spent, cluster, corralds, cpu_of, participants
+from bench.common import HEADING, Missing, Results, Row, Spent, cluster, corralds, cpu_of, participants, until
 
 EXAMPLE: Final = Path("/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c")
 MIB: Final = 1 << 20
@@ -58,10 +58,6 @@ UNITS: Final = {
 }  # fmt: skip
 DBENCH_S: Final = 4
 UNWANTED: Final = {"site-packages", "test", "tests", "idlelib"}
-
-
-class Missing(Exception):
-    """The reason why a peer cannot be measured here."""
 
 
 class Peer(NamedTuple):
@@ -90,7 +86,7 @@ def passthrough(directory: Path) -> Iterator[Peer]:
     options = f"source={source},cache=never"
     with subprocess.Popen([str(server), "-f", "-o", options, str(mount)]) as process:
         try:
-            _until(lambda: os.path.ismount(mount), "passthrough_ll")
+            until(lambda: os.path.ismount(mount), "passthrough_ll")
             yield Peer([mount], [process.pid])
         finally:
             subprocess.run(["umount", "--lazy", str(mount)], check=False)
@@ -138,7 +134,7 @@ def moosefs(directory: Path) -> Iterator[Peer]:
         for mount in mounts:
             mount.mkdir()
             subprocess.run([*inside, "mfsmount", str(mount), "-H", ADDRESS], check=True, capture_output=True)
-        _until(lambda: shutil.disk_usage(mounts[0]).free > 0, "the chunk server of MooseFS")
+        until(lambda: shutil.disk_usage(mounts[0]).free > 0, "the chunk server of MooseFS")
         yield Peer(mounts, _processes_of(str(directory)))
     finally:
         for mount in mounts:
@@ -161,14 +157,6 @@ def _processes_of(directory: str) -> list[int]:
             if entry.name.isdecimal() and directory.encode() in (entry / "cmdline").read_bytes():
                 found.append(int(entry.name))
     return [pid for pid in found if pid != os.getpid()]
-
-
-def _until(ready: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 30
-    while not ready():
-        if time.monotonic() > deadline:
-            raise SystemExit(f"{what} did not start within 30 s")
-        time.sleep(0.05)
 
 
 PEERS: Final = {"corral": corral, "passthrough": passthrough, "MooseFS": moosefs}

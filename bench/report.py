@@ -13,7 +13,7 @@ from typing import Any
 from bench.common import HEADING, LESS_IS_BETTER, RESULTS, line
 
 NOTABLE = 1.1  # times better or worse; less is noise on a shared machine
-BENCHES = ("dlm", "locks", "recovery", "files", "peers")
+BENCHES = ("dlm", "locks", "recovery", "files", "peers", "lockpeers")
 
 
 def committed(path: Path, revision: str) -> dict[str, Any] | None:
