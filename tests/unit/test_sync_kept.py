@@ -1,5 +1,6 @@
 """Locks that threads keep: taken again without the event loop, and never used by two threads at once."""
 
+import gc
 import sys
 import threading
 from collections.abc import Iterator
@@ -155,16 +156,15 @@ def test_a_lock_that_was_granted_in_another_mode_is_not_taken_for_the_requested_
 
 
 @pytest.mark.parametrize(
-    ("function", "first"),
-    [(sync.Space.lock, 1), (kept.KeptLocks.take, 1), (sync.Held.__exit__, 2), (kept.KeptLocks.give_back, 1)],
+    ("function", "first"), [(sync.Space.lock, 1), (kept.KeptLocks.take, 1), (kept.KeptLocks.give_back, 2)]
 )
 def test_an_interrupt_at_any_step_leaves_no_lock(cluster: sync.Cluster, function: Any, first: int) -> None:
-    """But before the first statement of `__exit__`, which no Python code can protect."""
+    """But before the first statement at the end of a `with`, which no Python code can protect."""
     space = cluster.lockspace("x")
     for step in range(first, 100):
         token_of(space)
         interrupt = Interrupt(function, step)
-        with suppress(Interrupted), interrupt, space.lock("a", keep=True) as _still_known:
+        with suppress(Interrupted), interrupt, space.lock("a", keep=True):
             pass
         token_of(space, keep=False)
         if interrupt.left > 0:
@@ -172,10 +172,21 @@ def test_an_interrupt_at_any_step_leaves_no_lock(cluster: sync.Cluster, function
     assert first < step < 99
 
 
-def test_a_lock_without_a_reference_and_without_a_body_stays_held(cluster: sync.Cluster) -> None:
+def test_the_garbage_collector_releases_no_lock_that_is_in_use(cluster: sync.Cluster) -> None:
+    """It may end a body, as that of a generator in a cycle. The next body then has the lock."""
     space = cluster.lockspace("x")
-    token_of(space)
-    space.lock("a", keep=True)
+
+    def rows(_cycle: list[Any]) -> Iterator[None]:
+        with space.lock("a", keep=True):
+            yield
+
+    cycle: list[Any] = []
+    cycle.append(rows(cycle))
+    next(cycle[0])
+    del cycle
+    gc.collect()
+    space.lock("a", keep=True, wait=False).__enter__()  # and nothing refers to it
+    gc.collect()
     for _ in range(2):
         with pytest.raises(WouldBlock):
             space.lock("a", wait=False)

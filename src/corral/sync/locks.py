@@ -19,7 +19,7 @@ from corral.providers.lockarguments import to_timeout_ns
 from corral.providers.locks import OWNER, OWNERS, HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
-from corral.sync.kept import Keeping, KeptLocks, Ticket
+from corral.sync.kept import Kept, KeptLocks, Result
 from corral.sync.loop import Closing, LoopThread
 
 T = TypeVar("T")
@@ -39,10 +39,10 @@ def _owner() -> int:
 class Held:
     """A held lock, like `api.dlm.Lock`, with blocking methods."""
 
-    def __init__(self, loop: LoopThread, held: HeldLock, ticket: Ticket | None = None) -> None:
+    def __init__(self, loop: LoopThread, held: HeldLock, kept: Kept | None = None) -> None:
         self._loop = loop
         self._held = held
-        self._ticket = ticket  # of a lock to keep
+        self._kept = kept
         self._left = False  # the body of a kept lock has ended, so another thread may use the lock
 
     @property
@@ -80,35 +80,33 @@ class Held:
         self._loop.call(self._held.unlock(value=value), goes_on=True)
 
     def _stop_keeping(self) -> None:
-        self._check_body()
-        if self._ticket is not None:
-            self._ticket.keeping.ending = True
-
-    def _check_body(self) -> None:
         if self._left:
-            raise ValueError(f"{self.resource!r} is no longer held by this thread; call lock() to take it again")
+            raise self._passed_on()
+        if self._kept is not None:
+            self._kept.ending = True
+
+    def _passed_on(self) -> ValueError:
+        return ValueError(f"{self.resource!r} is no longer held by this thread; call lock() to take it again")
 
     def __enter__(self) -> "Held":
-        if self._ticket is not None:
-            self._ticket.guarded = True
-        self._check_body()
+        if self._left:
+            raise self._passed_on()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # First, so that an interrupt drops the ticket even if the program still has this object.
-        ticket, self._ticket = self._ticket, None
-        self._left |= ticket is not None
+        if self._left:
+            return
+        if self._kept is not None and self._held.mode >= 0 and not self._held._lost:
+            self._left = True
+            self._kept.locks.give_back(self._kept)
+            return
         if self._loop.forked:
             return  # the lock belongs to the parent process
         if self._held._lost:
             raise LockLost(f"{self.resource!r}: its guarantee was lost while it was held") from error
-        if self._held.mode < 0:
-            return
-        if ticket is not None:
-            ticket.keeping.locks.give_back(ticket)
-        elif not self._left:
+        if self._held.mode >= 0:
             self._loop.post(self._held.unlock_nowait)
 
 
@@ -160,14 +158,19 @@ class Space:
         if not keep:
             return Held(self._loop, self._request(resource, mode, wait, timeout, flags, on_block))
         to_timeout_ns(timeout)  # it is checked even if no request is needed
-        ticket = self._kept.take((resource, mode), on_block)
-        if ticket is None:
-            keeping = Keeping(self._kept, (resource, mode), on_block)
-            # It belongs to no thread in the search for deadlocks, because any thread may take it again.
-            ticket = Ticket(keeping, self._request(resource, mode, wait, timeout, flags | NODLCKBLK, keeping.blocked))
-        held = Held(self._loop, ticket.held, ticket)
-        ticket.guarded = False
-        return held
+        taken: Result = []
+        try:
+            kept = self._kept.take((resource, mode), on_block, taken)
+            if kept is None:
+                kept = Kept(self._kept, (resource, mode), on_block)
+                # It belongs to no thread in the search for deadlocks, because any thread may take it again.
+                kept.held = self._request(resource, mode, wait, timeout, flags | NODLCKBLK, kept.blocked)
+                taken = [kept]
+            return Held(self._loop, kept.held, kept)
+        except BaseException:
+            for each in taken:
+                self._kept.release(each)
+            raise
 
     def _request(
         self,
@@ -207,14 +210,14 @@ class Space:
         self._loop.call(self._release(force))
 
     async def _release(self, force: int) -> None:
-        self._kept.release_all()
+        self._kept.release_all_idle()
         await self._space.release(force)
 
     def close(self) -> None:
         self._loop.call(self._close(), goes_on=True)
 
     async def _close(self) -> None:
-        self._kept.release_all()
+        self._kept.release_all_idle()
         await self._space.close()
 
 
@@ -276,7 +279,7 @@ class Cluster(Closing):
 
     async def _close(self) -> None:
         for kept in list(self._kept.values()):
-            kept.release_all()
+            kept.release_all_idle()
         await self._cluster.close()
 
 
