@@ -11,7 +11,6 @@ from corral.gfs.format import BlockDamaged
 from corral.gfs.glock import SH
 from corral.gfs.inode import S_IFDIR
 from corral.gfs.names import Names
-from corral.gfs.prefetch import remember_listed
 
 
 @final
@@ -26,7 +25,7 @@ class Listing:
         try:
             out, room = _dots(ino_of(inode.number), ino_of(inode.parent), offset, size, plus)
             listed = await self._list(directory, max(offset, 2), room, plus)
-            remember_listed(directory, listed)
+            self.names.prefetch.after_listing(directory, listed)
         except BlockDamaged as error:
             raise volume.damage(error, f"directory {inode.number}") from None
         finally:

@@ -8,7 +8,6 @@ of GNU sort a large directory, the last file lies a few blocks before this one.
 """
 
 from contextlib import suppress
-from itertools import islice
 from typing import Final, TypeAlias, final
 
 from corral.gfs import format as fmt
@@ -23,8 +22,7 @@ from corral.gfs.volume import Volume
 READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read together
 BESIDE_MAX: Final = 48  # files requested together after a lookup
 ANY_ORDER_MAX: Final = INODES_MAX // 2  # files in a directory whose order does not matter
-SORTED_MAX: Final = 100_000  # names that these programs read and sort at a time
-LISTED_MAX: Final = 2 * SORTED_MAX
+LISTED_MAX: Final = 120_000  # these programs read and sort 100,000 names at a time
 
 File: TypeAlias = tuple[int, int]  # its block and its formal number
 
@@ -47,13 +45,25 @@ class Prefetch:
         self.volume: Final = volume
         self._looked_up = Place()  # the last file that this node looked up for the first time
         self._removed = Place()  # the last file that this node removed and another node had
+        self._listed: dict[int, int] = {}  # `listed` of the large directory that was listed last
+        self._walked = False  # a process has gone through these files, so the next names begin another batch
+
+    def after_listing(self, directory: Directory, listed: list[Listed]) -> None:
+        """A large directory cannot be searched by block, so this keeps the files that a process has just received."""
+        if not listed or directory.entries <= ANY_ORDER_MAX or self.volume.locks.table.local:
+            return
+        if directory.listed is not self._listed or self._walked or len(self._listed) >= LISTED_MAX:
+            self._listed.clear()
+            self._listed, self._walked = directory.listed, False
+        for one in listed:
+            self._listed[one.number] = one.formal
 
     def after_first_lookup(self, directory: Directory, hashed: int, number: int) -> None:
         """This node looks file `number` up for the first time. If it did the same in this directory just before, a
         process is probably going through all its files, so those beside this one are fetched in the background."""
         before, self._looked_up = self._looked_up, Place(directory.number, hashed, number)
         inodes = self.volume.inodes
-        files = _worth_fetching(directory, self._looked_up, before)
+        files = self._worth_fetching(directory, self._looked_up, before)
         unmet = [(block, formal) for block, formal in files if block != number and block not in inodes.by_number]
         if not unmet:
             return
@@ -67,7 +77,7 @@ class Prefetch:
         before, self._removed = self._removed, Place(directory.number, hashed, number)
         inodes, table = self.volume.inodes, self.volume.locks.table
         beside: list[Inode] = []
-        for block, formal in _worth_fetching(directory, self._removed, before):
+        for block, formal in self._worth_fetching(directory, self._removed, before):
             if block != number and len(beside) < BESIDE_MAX:
                 with suppress(OSError):
                     inode = inodes.inode(block, formal)
@@ -75,6 +85,18 @@ class Prefetch:
                         beside.append(inode)
         if beside:
             self.volume.world.spawn(self._fetch_quietly(beside, EX), "gfs: fetch the files beside")
+
+    def _worth_fetching(self, directory: Directory, now: Place, before: Place) -> list[File]:
+        """The files that a process probably uses next, if it goes through the directory."""
+        if before.directory != now.directory:
+            return []
+        if directory.listed and 0 < now.number - before.number <= READ_CLUSTER:
+            self._walked = True
+            behind = range(now.number + 1, now.number + 1 + BESIDE_MAX)
+            return [(number, directory.listed[number]) for number in behind if number in directory.listed]
+        if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(now.hashed, before.hashed):
+            return []
+        return [(one.number, one.formal) for one in directory.beside(now.hashed)]
 
     async def _fetch_quietly(self, inodes: list[Inode], state: int = SH) -> None:
         """An operation that needs one of these inodes will raise its error."""
@@ -122,29 +144,6 @@ class Prefetch:
         with suppress(BlockDamaged, OSError):
             if fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
                 await self.volume.take_content(inode, block)
-
-
-def remember_listed(directory: Directory, listed: list[Listed]) -> None:
-    """A large directory cannot be searched by block, so this keeps the files that a process has just received."""
-    if directory.entries <= ANY_ORDER_MAX:
-        return
-    known = directory.listed
-    if len(known) > LISTED_MAX:
-        directory.listed = known = dict(islice(known.items(), len(known) - SORTED_MAX, None))
-    for one in listed:
-        known[one.number] = one.formal
-
-
-def _worth_fetching(directory: Directory, now: Place, before: Place) -> list[File]:
-    """The files that a process probably uses next, if it goes through the directory."""
-    if before.directory != now.directory:
-        return []
-    if directory.listed and 0 < now.number - before.number <= READ_CLUSTER:
-        behind = range(now.number + 1, now.number + 1 + BESIDE_MAX)
-        return [(number, directory.listed[number]) for number in behind if number in directory.listed]
-    if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(now.hashed, before.hashed):
-        return []
-    return [(one.number, one.formal) for one in directory.beside(now.hashed)]
 
 
 def _number(inode: Inode) -> int:

@@ -73,8 +73,8 @@ def test_after_a_listing_the_order_of_inode_numbers_is_a_walk_too(
 
 @pytest.mark.interpreted
 def test_a_directory_remembers_the_last_listed_files_that_it_still_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, limit in (("ANY_ORDER_MAX", 10), ("SORTED_MAX", 20), ("LISTED_MAX", 40)):
-        monkeypatch.setattr(prefetch, name, limit)
+    monkeypatch.setattr(prefetch, "ANY_ORDER_MAX", 10)
+    monkeypatch.setattr(prefetch, "LISTED_MAX", 40)
     world, cluster, (one, _) = two_nodes()
     directory = world.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
     make_files(one, directory, b"f", world.run, 200)
@@ -82,10 +82,13 @@ def test_a_directory_remembers_the_last_listed_files_that_it_still_has(monkeypat
     listed: list[Dirent] = []
     while batch := world.run(one.readdir(directory, 0, listed[-1].cookie if listed else 2, 320, plus=False)):
         listed += batch
-        assert {each.ino for each in listed[-20:]} <= set(known.listed)
+        assert {each.ino for each in batch} <= set(known.listed)
         assert len(known.listed) <= 40 + len(batch)
     kept, removed, replaced = listed[-3:]
     world.run(one.unlink(directory, removed.name, ME))
     world.run(one.rename(directory, listed[0].name, directory, replaced.name, 0, ME))
     assert {each.ino for each in listed[-3:]} & set(known.listed) == {kept.ino}
+    make_files(one, ROOT, b"f", world.run, 20)
+    world.run(one.readdir(ROOT, 0, 0, 320, plus=False))
+    assert not known.listed, "one table serves the whole mount"
     world.run(cluster.unmount())
