@@ -144,7 +144,7 @@ bench-peers: $(STAMP)  ## file operations beside a C server without a cluster an
 bench-lockpeers: $(STAMP)  ## locks of threads beside Redis and etcd, an idle node beside corosync, where they are installed (five minutes)
 	$(BIN)/python -m bench.wheel lockpeers
 
-bench-growth: $(STAMP)  ## what each item costs when there are 10 and 100 times as many: files, locks, programs, nodes (half an hour)
+bench-growth: $(STAMP)  ## what each item costs when there are 10 and 100 times as many: files, locks, programs, nodes (an hour)
 	$(BIN)/python -m bench.growth
 
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks

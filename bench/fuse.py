@@ -24,6 +24,7 @@ import uvloop
 from tests.integration.memfs import MemoryFilesystem
 
 from corral.fuse.mount import Mount, mount
+from corral.real.polling import Polling
 
 MINUTE = 60 * 1_000_000_000
 MIB = 1 << 20
@@ -87,9 +88,12 @@ def cpu_seconds() -> float:
 
 async def measure(case: Case, rounds: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as directory:
+        polling = Polling(asyncio.get_running_loop())
+        polling.enable()  # as in a real mount
         mounted = await mount(
             lambda notifier: MemoryFilesystem(notifier, entry_valid_ns=case.valid_ns, attr_valid_ns=case.valid_ns),
             directory,
+            polling=polling,
         )
         async with mounted:
             return await _run(case, rounds, mounted, f"{directory}/file")

@@ -5,7 +5,8 @@
     etcd        one server, which flushes each step; its lock service through its JSON gateway
 
 A turn is `with lock: pass`, and no two threads use the same name. `CPU µs` is what program and servers spent for a
-turn. The last rows show what a node costs while no program uses it: corrald and its lock service, beside corosync.
+turn. The last rows show what a node costs while no program uses it: corrald and its lock service, beside corosync
+with a token timeout of 10 s.
 
 Each peer is skipped with the reason if it is not installed.
 
@@ -41,6 +42,7 @@ HERE: Final = "lock and unlock, mastered on this node"
 THERE: Final = "the same, mastered on another node"
 KEPT: Final = "the same, kept"
 THREADS: Final = "16 threads in two processes"
+IDLE: Final = "a node without work, detect = "
 MARKS: Final = {HERE: 150, THERE: 300, THREADS: 8000}
 IDLE_MARK: Final = 10  # ms of CPU time a second
 IDLE_SECONDS: Final = 10
@@ -205,7 +207,7 @@ def many_threads(connect: Connect, pids: list[int], seconds: float) -> tuple[flo
 
 
 def idle(title: str, pids: list[int], runs: int, mark: float | None = None) -> Row:
-    row = Row(f"a node without work: {title}", "ms/s", mark=mark)
+    row = Row(title, "ms/s", mark=mark)
     time.sleep(5)  # what follows a start is over
     for _ in range(runs):
         with Spent(pids, own=False) as spent:
@@ -239,12 +241,12 @@ def measure_idle(results: Results, runs: int) -> None:
     for detect in (2.0, 0.5):  # the defaults of cluster.toml and of `corral up`
         with cluster(detect=detect) as layout:
             pids = corralds(layout, *NODES) + participants(layout, *NODES)
-            results.add(idle(f"corral, detect = {detect:g}", pids, runs, IDLE_MARK))
+            results.add(idle(f"{IDLE}{detect:g}: corral", pids, runs, IDLE_MARK))
     if why := corosync.missing():
         print(f"without corosync: {why}")
         return
     with corosync.Corosync() as running:
-        results.add(idle("corosync, token = 10 s", running.daemons(), runs))
+        results.add(idle(f"{IDLE}2: corosync", running.daemons(), runs))
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
 """One table of the results in bench/results, or what changed against the committed ones.
 
 python -m bench.report [--diff [REVISION]]
-python -m bench.report --peers      the table for bench/README.md
+python -m bench.report --peers      the tables for bench/README.md
 """
 
 import argparse
@@ -14,6 +14,10 @@ from bench.common import HEADING, LESS_IS_BETTER, RESULTS, line
 
 NOTABLE = 1.1  # times better or worse; less is noise on a shared machine
 BENCHES = ("dlm", "locks", "recovery", "files", "peers", "lockpeers")
+COLUMNS = {  # by bench: the peers, with their headings
+    "peers": {"corral": "corral", "passthrough": "C passthrough", "MooseFS": "MooseFS"},
+    "lockpeers": {name: name for name in ("corral", "Redis", "etcd", "corosync")},
+}
 
 
 def committed(path: Path, revision: str) -> dict[str, Any] | None:
@@ -60,21 +64,24 @@ def show_difference(path: Path, revision: str) -> None:
         print(f"  {name:<52}{'gone':>10}")
 
 
-def peers_table() -> str:
-    """Each cell has the figure, and in brackets the CPU time of the servers for each operation."""
-    rows = json.loads((RESULTS / "peers.json").read_text())["rows"]
+def peers_table(bench: str = "peers") -> str:
+    """Each cell has the figure, and in brackets the CPU time for each operation."""
+    columns = COLUMNS[bench]
     found: dict[str, dict[str, dict[str, Any]]] = {}
-    for row in rows:
+    for row in json.loads((RESULTS / f"{bench}.json").read_text())["rows"]:
         title, name = row["name"].rsplit(": ", 1)
         found.setdefault(title, {})[name] = row
-    peers = ("corral", "passthrough", "MooseFS")
-    lines = ["| | corral | C passthrough | MooseFS | mark |", "|---|---|---|---|---|"]
+    lines = [f"| | {' | '.join(columns.values())} | mark |", "|---" * (len(columns) + 2) + "|"]
     for title, beside in found.items():
-        measured = [beside.get(peer) for peer in peers]
-        cells = [f"{row['median']:,g} ({row['cpu_us']:,.0f})" if row else "" for row in measured]
+        cells = [_cell(beside[peer]) if peer in beside else "" for peer in columns]
         own = beside["corral"]
-        lines.append(f"| {title}, {own['unit']} | {' | '.join(cells)} | {own['mark']:,g} |")
+        mark = f"{own['mark']:,g}" if "mark" in own else ""
+        lines.append(f"| {title}, {own['unit']} | {' | '.join(cells)} | {mark} |")
     return "\n".join(lines)
+
+
+def _cell(row: dict[str, Any]) -> str:
+    return f"{row['median']:,g}" + (f" ({row['cpu_us']:,.0f})" if "cpu_us" in row else "")
 
 
 def main() -> None:
@@ -83,7 +90,7 @@ def main() -> None:
     parser.add_argument("--peers", action="store_true")
     options = parser.parse_args()
     if options.peers:
-        print(peers_table())
+        print("\n\n".join(map(peers_table, COLUMNS)))
         return
     for bench in BENCHES:
         path = RESULTS / f"{bench}.json"
