@@ -89,11 +89,14 @@ def _not_toml(text: str, source: str, error: str) -> str:
 
 
 def _hint(rest: str) -> str:
-    """Names an unusual character that typing or copying has brought in, or the missing quotes."""
+    """Names an unusual character that typing or copying has brought in, a truth value of another language, or the
+    missing quotes."""
     first = rest[:1]
     if first and not first.isascii():
         name = unicodedata.name(first, "a character without a name")
         return f", where U+{ord(first):04X} ({name}) stands: write a plain space or a straight quote"
+    if re.match(r"(true|false|yes|no|on|off)\s*(#|$)", rest, re.IGNORECASE):
+        return ": write true or false, in small letters; text stands in double quotes"
     return ": text stands in double quotes" if first.isalpha() else ""
 
 

@@ -150,6 +150,7 @@ def test_every_encoding_with_a_byte_order_mark_is_read(tmp_path: Path, encoding:
         (GOOD.replace("name =", "name\u00a0=", 1).encode(), r"cluster.toml:3: .*U\+00A0 \(NO-BREAK SPACE\)"),
         (GOOD.replace('"home"', "\u201chome\u201d", 1).encode(), "cluster.toml:3: .*LEFT DOUBLE QUOTATION MARK"),
         (GOOD.replace('"home"', "home", 1).encode(), "cluster.toml:3: .* text stands in double quotes"),
+        (GOOD.replace("[cluster]", "[cluster]\npoll = False").encode(), "cluster.toml:3: .* write true or false"),
         (GOOD.replace("[cluster]", "[cluster").encode(), "cluster.toml:2: is not TOML"),
         (GOOD.encode() + b'x = """', "is not TOML: .* at the end of the file"),
         (b"#" * (1 << 20) + b"\n", "has more than 1048576 bytes"),
