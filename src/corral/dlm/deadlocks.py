@@ -465,18 +465,24 @@ class Deadlocks:
             self._take(now, Deadlocked(waits, victim, False))
 
     def _judge(self, now: Instant, waits: list[WaitInfo]) -> None:
-        """On the lowest member of the circle: report it once, and choose the victim."""
-        if _key_of(waits) in self._standing() or not self._own_wait(waits):
+        """On the lowest member of the circle: report it once, and choose the victim. If it is found again, the same
+        decision is sent again, because a new round may have dropped the message."""
+        if not self._own_wait(waits):
             return
-        breakable = [(wait.waited_ns, key_of(wait), at) for at, wait in enumerate(waits) if wait.breakable]
-        victim = min(breakable)[2] if breakable else NO_VICTIM
+        found = self._standing().get(_key_of(waits))
+        if found is None:
+            breakable = [(wait.waited_ns, key_of(wait), at) for at, wait in enumerate(waits) if wait.breakable]
+            found = Deadlocked(waits, min(breakable)[2] if breakable else NO_VICTIM, True)
         for member in sorted({wait.member for wait in waits}):
             if member != self._space.me:
-                self._space.send.append((member, Circle(waits, victim)))
-        self._take(now, Deadlocked(waits, victim, True))
+                self._space.send.append((member, Circle(found.waits, found.victim)))
+        self._take(now, found)
 
     def _take(self, now: Instant, found: Deadlocked) -> None:
-        if len(self._standing()) < CIRCLES_MAX:
+        """A decision that this member knows already has no effect."""
+        if _key_of(found.waits) in self._standing():
+            return
+        if len(self._known) < CIRCLES_MAX:
             self._known[_key_of(found.waits)] = found
             self._long.count_circles(len(self._known))
             self._look_at = min(self._look_at, now + LOOK_NS)

@@ -163,6 +163,29 @@ def test_a_round_in_between_delays_the_report():
     assert len([event for _, event in cluster.heard if isinstance(event, Deadlocked) and event.reports]) == 1
 
 
+@pytest.mark.parametrize("flags", [0, BREAKDEADLK])
+def test_a_decision_that_a_round_has_dropped_is_sent_again(flags: int):
+    """Member 1 decides, and the victim is on member 3. Each member emits the circle once."""
+    cluster = Cluster(1, 2, 3)
+    for who, name in ((A, "x"), (B, "y"), (C, "z"), (A, "y"), (B, "z")):
+        cluster.lock(who, name)
+    cluster.lock(C, "x", flags=flags)
+    cluster.held_back = True
+    cluster.after(120 * MILLISECOND)
+    while not cluster.engines[1].deadlocks:
+        sender, receiver, message = cluster.on_the_way.pop(0)
+        cluster.step(receiver, Received(member(sender), [message]))
+    cluster.held_back = False
+    cluster.heard.clear()
+    cluster.recover()
+    heard = list(cluster.heard)
+    cluster.after(5 * SECOND)
+    heard += cluster.heard
+    assert [(node, event.reports) for node, event in heard if isinstance(event, Deadlocked)] == [(2, False), (3, False)]
+    failed = [(event.client, event.completion.status) for _, event in heard if isinstance(event, Done)]
+    assert failed == ([(3, EDEADLK)] if flags else [])
+
+
 def test_a_wait_is_explained_to_its_cause():
     cluster = Cluster(1, 2, 3)
     cluster.step(3, Named(3, "77 rsync"))
