@@ -479,14 +479,14 @@ class Deadlocks:
         self._take(now, found)
 
     def _take(self, now: Instant, found: Deadlocked) -> None:
-        """A decision that this member knows already has no effect."""
-        if _key_of(found.waits) in self._standing():
-            return
-        if len(self._known) < CIRCLES_MAX:
-            self._known[_key_of(found.waits)] = found
-            self._long.count_circles(len(self._known))
-            self._look_at = min(self._look_at, now + LOOK_NS)
-        self._operations.give(now, found)
+        """A known circle is not emitted again. Its victim may be another one than before, if the deciding member had no
+        room for the first decision."""
+        if _key_of(found.waits) not in self._standing():
+            if len(self._known) < CIRCLES_MAX:
+                self._known[_key_of(found.waits)] = found
+                self._long.count_circles(len(self._known))
+                self._look_at = min(self._look_at, now + LOOK_NS)
+            self._operations.give(now, found)
         if found.victim == NO_VICTIM:
             return
         victim = found.waits[found.victim]

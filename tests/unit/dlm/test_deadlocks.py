@@ -165,7 +165,7 @@ def test_a_round_in_between_delays_the_report():
 
 @pytest.mark.parametrize("flags", [0, BREAKDEADLK])
 def test_a_decision_that_a_round_has_dropped_is_sent_again(flags: int):
-    """Member 1 decides, and the victim is on member 3. Each member emits the circle once."""
+    """Member 1 decides, and the victim is on member 3."""
     cluster = Cluster(1, 2, 3)
     for who, name in ((A, "x"), (B, "y"), (C, "z"), (A, "y"), (B, "z")):
         cluster.lock(who, name)
@@ -184,6 +184,22 @@ def test_a_decision_that_a_round_has_dropped_is_sent_again(flags: int):
     assert [(node, event.reports) for node, event in heard if isinstance(event, Deadlocked)] == [(2, False), (3, False)]
     failed = [(event.client, event.completion.status) for _, event in heard if isinstance(event, Done)]
     assert failed == ([(3, EDEADLK)] if flags else [])
+
+
+def test_a_later_decision_about_a_known_circle_can_name_another_victim():
+    """A deciding member that knows too many circles does not remember its first decision."""
+    earlier = Cluster(1, 2, 3)
+    circle(earlier, BREAKDEADLK)
+    (found,) = earlier.after(120 * MILLISECOND)
+    cluster = Cluster(1, 2, 3)
+    circle(cluster, BREAKDEADLK)
+    cluster.held_back = True
+    cluster.after(120 * MILLISECOND)
+    cluster.on_the_way.clear()
+    cluster.held_back = False
+    for victim in (NO_VICTIM, found.victim):
+        cluster.step(3, Received(member(1), [Circle(found.waits, victim)]))
+    assert [event.completion.status for _, event in cluster.heard if isinstance(event, Done)] == [EDEADLK]
 
 
 def test_a_wait_is_explained_to_its_cause():
