@@ -4,8 +4,9 @@
 process serves; it is the `Notifier` of that filesystem. It models the measured behaviour of Linux 6.18 with
 EXPLICIT_INVAL_DATA and without the writeback cache:
 
-    dentries    valid for `entry_valid_ns`; negative ones too
-    attributes  valid for `attr_valid_ns`, the size included
+    dentries    valid for `entry_valid_ns`; negative ones too. A directory has one, which moves to each new name. An
+                outdated one is looked up again without the lock of its parent.
+    attributes  valid for `attr_valid_ns`, the size included; those of a directory are needed for each use of it
     pages       filled by READ (with read-ahead) and by WRITE; dropped by notifications, opens without `keep`, and where
                 the size shrinks; dirtied without any request by `map_write`
 
@@ -46,6 +47,7 @@ open descriptors.
 import asyncio
 import contextlib
 import errno
+import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from os import strerror
 from random import Random
@@ -129,13 +131,20 @@ class CachedPage:
 
 
 class Dentry:
-    """With `ino` 0 the name is known not to exist."""
+    """With `ino` 0 the name is known not to exist. `place`: the last name of a directory, and the names beside it."""
 
-    __slots__ = ("ino", "until")
+    __slots__ = ("ino", "place", "until")
 
     def __init__(self, ino: int, until: Instant) -> None:
         self.ino = ino
         self.until = until
+        self.place: tuple[dict[bytes, Dentry], bytes] | None = None
+
+    def move(self, names: dict[bytes, "Dentry"], name: bytes) -> None:
+        if self.place is not None and self.place[0].get(self.place[1]) is self:
+            del self.place[0][self.place[1]]
+        self.place = names, name
+        names[name] = self
 
 
 class KernelInode:
@@ -158,6 +167,7 @@ class KernelInode:
         self.pages: dict[int, CachedPage] = {}
         self.partial: set[int] = set()  # pages of which the kernel only has the part that a WRITE has filled
         self.children: dict[bytes, Dentry] = {}
+        self.dentry = Dentry(entry.ino, 0) if stat.S_ISDIR(entry.attributes.mode) else None
         self.names = Lock()  # the directory's lock
         self.asked: dict[bytes, asyncio.Future[None]] = {}  # names that are being looked up: one process at a time
         self.writing = Lock()  # the file's lock, for one writer at a time
@@ -305,8 +315,11 @@ class SimKernel:
     ) -> KernelInode | None:
         """From the cache while it is valid, otherwise by LOOKUP under the directory's lock. None: the name does not
         exist."""
+        await self.getattr(parent)  # for the permission to search it
         known = self._valid(parent, name)
         if known is None:
+            if (directory := await self._ask_again(parent, name, caller)) is not None:
+                return directory
             if locked:
                 return await self._ask(parent, name, caller)
             async with parent.names.held(exclusive=False):
@@ -320,6 +333,22 @@ class SimKernel:
         if known is None or known.until <= self.now():
             return None
         return known if not known.ino or known.ino in self.inodes else None
+
+    async def _ask_again(self, parent: KernelInode, name: bytes, caller: Any) -> KernelInode | None:
+        """If the name was that of a directory. The answer changes its dentry, wherever this is by then."""
+        known = parent.children.get(name)
+        inode = self.inodes.get(known.ino) if known is not None else None
+        if known is None or inode is None or inode.dentry is not known:
+            return None
+        version = self.version
+        with contextlib.suppress(FileNotFoundError):
+            entry = await self.request("lookup", lambda fs: fs.lookup(parent.ino, name, caller))
+            if entry.ino and self.adopt(entry, version) is inode:
+                known.until = self.now() + entry.entry_valid_ns
+                return inode
+        if parent.children.get(name) is known:
+            del parent.children[name]
+        return None
 
     async def _ask(self, parent: KernelInode, name: bytes, caller: Any) -> KernelInode | None:
         await self.not_asked(parent, name)
@@ -342,8 +371,11 @@ class SimKernel:
 
     def learn(self, parent: KernelInode, name: bytes, entry: Entry, version: int = -1) -> KernelInode | None:
         """Stores the answer about a name in the caches."""
-        parent.children[name] = Dentry(entry.ino, self.now() + entry.entry_valid_ns)
-        return self.adopt(entry, version) if entry.ino else None
+        inode = self.adopt(entry, version) if entry.ino else None
+        dentry = (inode and inode.dentry) or Dentry(entry.ino, 0)
+        dentry.until = self.now() + entry.entry_valid_ns
+        dentry.move(parent.children, name)
+        return inode
 
     def forget_name(self, parent: KernelInode, name: bytes) -> None:
         parent.children.pop(name, None)

@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 SYMLINKS_MAX: Final = 40
 READDIR_SIZE: Final = 4096
+RENAME_EXCHANGE: Final = 2
 CREATING: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC  # other requests than OPEN do this
 
 
@@ -118,7 +119,7 @@ class Syscalls:
         await self._call(self._remove(path, directory=True))
 
     async def rename(self, old: bytes | str, new: bytes | str, flags: int = 0) -> None:
-        await self._call(self._rename(old, new, flags))
+        await self._call(self._again_if_stale(lambda: self._rename(old, new, flags)))
 
     async def listdir(self, path: bytes | str) -> list[bytes]:
         return await self._call(self._again_if_stale(lambda: self._listdir(path)))
@@ -162,7 +163,10 @@ class Syscalls:
             if not stat.S_ISDIR(inode.attributes.mode):
                 raise fail(errno.ENOTDIR)
             directory = inode
-        return directory, names[-1] if names else b""
+        if not names:
+            return directory, b""
+        await self._kernel.getattr(directory)  # before the directory is locked
+        return directory, names[-1]
 
     async def _target(self, inode: KernelInode, path: bytes | str, links: int) -> bytes:
         if links >= SYMLINKS_MAX:
@@ -321,6 +325,10 @@ class Syscalls:
             )
             kernel.forget_name(one, name)
             kernel.forget_name(other, new_name)
+            if moved.dentry is not None:
+                moved.dentry.move(other.children, new_name)
+            if flags & RENAME_EXCHANGE and replaced is not None and replaced.dentry is not None:
+                replaced.dentry.move(one.children, name)
             moved.attr_until = 0
             if replaced is not None:
                 kernel.outdate(replaced)
