@@ -85,6 +85,7 @@ COMPILED = (
     "corral/gfs/inode.py",
     "corral/gfs/inodetable.py",
     "corral/gfs/journal.py",
+    "corral/gfs/keptnames.py",
     "corral/gfs/kernelcaches.py",
     "corral/gfs/listing.py",
     "corral/gfs/lockedreads.py",

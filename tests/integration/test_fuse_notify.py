@@ -95,6 +95,32 @@ def test_names_go_with_invalidate_entry(mountpoint: Path) -> None:
     serve(mountpoint, story, attr_valid_ns=MINUTE, entry_valid_ns=MINUTE)
 
 
+@pytest.mark.parametrize("relative", [False, True])
+def test_a_kept_name_is_used_only_after_the_attributes_of_its_directory(mountpoint: Path, *, relative: bool) -> None:
+    """GFS-20 rests on this, also for a process that has the directory open."""
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        await call(os.makedirs, mountpoint / "top/kept")
+        top = await call(os.open, mountpoint / "top", os.O_PATH)
+
+        async def requests() -> tuple[int, int]:
+            before = mounted.session.statistics().requests
+            path = "kept" if relative else mountpoint / "top/kept"
+            await call(lambda: os.close(os.open(path, os.O_PATH, dir_fd=top)))
+            after = mounted.session.statistics().requests
+            return after.get("GETATTR", 0) - before.get("GETATTR", 0), after["LOOKUP"] - before["LOOKUP"]
+
+        try:
+            await requests()
+            assert await requests() == (0, 0)
+            await mounted.session.notifier.invalidate_inode(filesystem.at("top").ino)
+            assert await requests() == (1, 0)
+        finally:
+            await call(os.close, top)
+
+    serve(mountpoint, story, attr_valid_ns=MINUTE, entry_valid_ns=MINUTE)
+
+
 def test_the_kernel_forgets_files_that_nothing_uses_when_it_is_asked_to(mountpoint: Path) -> None:
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier = mounted.session.notifier

@@ -156,6 +156,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "files.replayed": Body("files:replayed", 60, 2, True),
     "recipes.shared": Body("recipes:shared", 60, 2, True),
     "mounts.lines": Body("mounts:lines", 60, 2, True),
+    "mounts.names": Body("mount_names:names", 60, 2, True),
     "mounts.polls": Body("mounts:polls", 60, 2, True),
     "mounts.records": Body("mounts:records", 60, 2, True),
     "mounts.shared": Body("mounts:shared", 500, 2, True),

@@ -20,6 +20,7 @@ from corral.gfs.flocks import Flocks
 from corral.gfs.glock import EX
 from corral.gfs.handles import Handles
 from corral.gfs.inode import Inode
+from corral.gfs.keptnames import KeptNames
 from corral.gfs.kernelcaches import KernelCaches
 from corral.gfs.lockedreads import LockedReads
 from corral.gfs.names import Names
@@ -35,7 +36,7 @@ from corral.providers.participant import Participant
 from corral.recipes import Counter, RateLimit
 from corral.sim.harness import Body
 from corral.sim.kernel import SimKernel
-from tests.sim import files, mounts, nodes, pair, recipes
+from tests.sim import files, mount_names, mounts, nodes, pair, recipes
 
 
 def tokens_begin_again(patch: pytest.MonkeyPatch) -> None:
@@ -209,6 +210,11 @@ def names_outlive_their_lock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Names, "entry", entry)
 
 
+def kept_names_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+    """The kernel may use a directory that has come back from another node, whatever names it keeps of it."""
+    patch.setattr(KeptNames, "in_doubt", lambda *_: False)
+
+
 def pages_outlive_their_lock(patch: pytest.MonkeyPatch) -> None:
     """An inode is read again when its lock comes back, but the data cached of it is believed still."""
     right = Inode.forget_content
@@ -331,6 +337,7 @@ PLANTS = (
     Plant(appends_where_the_end_was, ("SIM-6",), files.calm),
     Plant(writes_only_the_first_run, ("SIM-7",), files.calm, 3),
     Plant(names_outlive_their_lock, ("SIM-9",), mounts.calm),
+    Plant(kept_names_are_not_compared, ("GFS-20",), mount_names.calm_names, 1),
     Plant(pages_outlive_their_lock, ("SIM-10",), files.calm),
     Plant(answers_are_enough, ("SIM-13",), mounts.calm_lines, 2),
     Plant(truncations_are_like_other_changes, ("SIM-13",), mounts.calm_lines, 2),

@@ -1,7 +1,7 @@
 """Three nodes, three mounts, applications that make system calls through the kernel's caches."""
 
 from corral.sim import harness
-from tests.sim import mounts
+from tests.sim import mount_names, mounts
 
 
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
@@ -17,6 +17,11 @@ def test_a_read_under_a_lock_ends_where_the_file_does() -> None:
 
 def test_a_read_without_a_lock_returns_only_what_was_written() -> None:
     outcome = harness.run(2, mounts.calm_polls)
+    assert outcome.result["operations"] > 200
+
+
+def test_a_path_leads_to_the_directory_that_has_the_name_now() -> None:
+    outcome = harness.run(1, mount_names.calm_names)
     assert outcome.result["operations"] > 200
 
 

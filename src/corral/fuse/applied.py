@@ -13,7 +13,7 @@ reply is applied when another holder has this lock. Two events show that:
         node that waits for it. So the notification alone would make a deadlock.
 
 A request does not name every file that its thread has locked: UNLINK and RENAME have only names. The kernel has looked
-them up immediately before, because it may not keep the names of a cluster's files. So the last two LOOKUPs of each
+them up immediately before, because in a cluster it may keep only names of directories. So the last two LOOKUPs of each
 thread are stored. GETATTR is no proof, because only lseek() holds the lock for it; the filesystem answers GETATTR
 while it waits here.
 
@@ -42,6 +42,8 @@ log = logging.getLogger("corral.fuse")
 
 Asking: TypeAlias = tuple[int, int, int]
 """A request that waits for the filesystem: opcode, node, thread. Thread 0: none, or none that this process can see."""
+Named: TypeAlias = tuple[int, bytes]  # a file, and the name by which a thread has found it
+_NONE: Final[Named] = (0, b"")
 
 
 @final
@@ -55,7 +57,7 @@ class SetattrReplies:
         self.is_held: Callable[[int], bool] = lambda _node: False
         self._barrier = barrier
         self._made: dict[int, int] = {}  # file -> time of its last reply, until the kernel has applied it
-        self._named: dict[int, tuple[int, int]] = {}  # thread -> the files that it has named last, the newest first
+        self._named: dict[int, tuple[Named, Named]] = {}  # by thread: the files that it has named last, newest first
         self._waits: dict[int, asyncio.Future[None]] = {}  # file -> the call of `applied` that waits
 
     def made(self, node: int) -> None:
@@ -66,13 +68,20 @@ class SetattrReplies:
         """The kernel has no such file any more."""
         self._made.pop(node, None)
 
-    def named(self, thread: int, node: int) -> None:
+    def named(self, thread: int, node: int, name: bytes = b"") -> None:
         """A LOOKUP or LINK of this thread has named this file; 0: there was none."""
         named = self._named
         last = named.get(thread)
         if last is None and len(named) >= THREADS_MAX:
             named.clear()
-        named[thread] = (node, last[0] if last is not None else 0)
+        named[thread] = (node, name), last[0] if last is not None else _NONE
+
+    def renaming(self, thread: int, name: bytes, new_name: bytes) -> None:
+        """A RENAME has arrived. If the kernel had kept one of its names, a stored file is from an earlier call."""
+        last = self._named.get(thread)
+        if last is not None:
+            newer = last[0] if last[0][1] in (name, new_name) else _NONE
+            self._named[thread] = newer, last[1] if last[1][1] == name and newer[1] == new_name else _NONE
 
     def arrived(self, opcode: int, node: int, thread: int) -> None:
         """Called for each request that has to wait for the filesystem."""
@@ -117,7 +126,9 @@ class SetattrReplies:
         if opcode in _LOCKING:
             # Pages that the kernel writes back have no thread, and nothing is locked for them.
             return (node,) if thread or opcode != p.WRITE else ()
-        named = self._named.get(thread, ()) if thread else ()
+        last = self._named.get(thread) if thread else None
+        if last is None:
+            return ()
         if opcode in _RENAMING:
-            return named
-        return named[:1] if opcode in _NAMING else ()
+            return last[0][0], last[1][0]
+        return (last[0][0],) if opcode in _NAMING else ()

@@ -104,9 +104,11 @@ class Directory:
         "leaf_count",
         "leaves",
         "listed",
+        "names_compared",
         "number",
         "owner",
         "pointers",
+        "searches",
         "seen",
         "tables",
     )
@@ -124,6 +126,8 @@ class Directory:
         self.leaf_count = 0
         self.seen: dict[bytes, Found] = {}  # names that were looked up, as they are now
         self.listed: dict[int, int] = {}  # of its files that were listed lately: formal numbers by block (prefetch.py)
+        self.searches = 0  # lookups in it
+        self.names_compared = False  # it has all the names that the kernel keeps of it (keptnames.py)
         self._listing: Dirents | None = None  # the leaf that was listed last
 
     # --- bytes -------------------------------------------------------------------------------------------------------

@@ -4,7 +4,9 @@ from errno import EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import O_ACCMODE, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
+from corral.base.time import MILLISECOND
 from corral.gfs.content import SIZE_MAX, Content, clear_suidgid
+from corral.gfs.directory import Directory
 from corral.gfs.glock import EX, IO, SH
 from corral.gfs.inode import S_IFREG, Inode
 from corral.gfs.names import Names
@@ -13,6 +15,7 @@ from corral.gfs.reserve import FALLOC_KEEP_SIZE, reserve
 ID_MAX: Final = (1 << 32) - 1  # of users and groups
 TIME_MIN: Final = -(1 << 63)  # ns since 1970 that a dinode can hold: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
+COMPARE_PAUSE: Final = 2 * MILLISECOND  # while the kernel keeps a name that another node has changed
 
 
 @final
@@ -93,6 +96,8 @@ class Files:
         # IO, because lseek() holds the kernel's lock of the inode until this reply, and a demotion may wait for that
         # lock.
         state = await self.volume.hold_for_size(inode, SH, IO)
+        while inode.directory is not None and kernel.names.in_doubt(inode.directory):
+            await self._compare_kept_names(inode, inode.directory, state)
         raising = None
         try:
             if not inode.nlink and not inode.opens and inode.is_regular:
@@ -105,6 +110,20 @@ class Files:
         if raising is not None:
             await raising
         return reply
+
+    async def _compare_kept_names(self, inode: Inode, directory: Directory, state: int) -> None:
+        """The kernel uses the names in a directory when it has its attributes (GFS-20). `inode` is held before and
+        after this call, but not during a pause, and not after an error."""
+        volume, kept = self.volume, self._kernel.names
+        try:
+            await kept.compare(directory, volume.read_block)
+        except BaseException:
+            volume.drop(inode, state)
+            raise
+        if kept.in_doubt(directory):
+            volume.drop(inode, state)
+            await volume.world.sleep_until(volume.world.now() + COMPARE_PAUSE)
+            await volume.hold(inode, state, IO)
 
     async def setattr(self, ino: int, changes: Changes, handle: int | None, caller: Caller) -> tuple[Attributes, int]:
         if not all(each is None or 0 <= each <= ID_MAX for each in (changes.uid, changes.gid)):

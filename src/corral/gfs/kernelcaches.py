@@ -21,6 +21,7 @@ from corral.base.world import World
 from corral.gfs.format import BLOCK
 from corral.gfs.glock import EX, INVALIDATING
 from corral.gfs.inode import Inode
+from corral.gfs.keptnames import KeptNames
 from corral.gfs.locks import Locks
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
@@ -36,6 +37,7 @@ class KernelCaches:
 
     def __init__(self, world: World, locks: Locks, notifier: Notifier | None, root: int) -> None:
         self.notifier = notifier
+        self.names: Final = KeptNames(world, self._invalidate_name)
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root
@@ -56,10 +58,13 @@ class KernelCaches:
     def attributes_valid(self, inode: Inode) -> int:
         """How long the kernel may use the attributes in a reply that is made now, under the inode's glock. If it may,
         they are invalidated before the glock is given up. The kernel must ask each time after the file has shrunk on
-        another node, and while a file that is open for writing here is not held in EX: see `notify`."""
+        another node, and while a file that is open for writing here is not held in EX: see `notify`. It must also
+        ask before it uses a directory of which it may keep a wrong name."""
         inode.replied = True
         if inode.glock.phase == INVALIDATING or inode.reported_size >= 0:
             return 0  # otherwise they would have to be invalidated again
+        if inode.directory is not None and self.names.in_doubt(inode.directory):
+            return 0
         asks = inode.size < inode.kernel_size_max or (inode.write_opens and inode.glock.state != EX)
         local = self._locks.table.local
         if asks and inode.is_regular and not local:
@@ -223,3 +228,7 @@ class KernelCaches:
         if self.notifier is not None:
             with suppress(OSError):
                 await self.notifier.invalidate_entry(*place)
+
+    async def _invalidate_name(self, number: int, name: bytes) -> None:
+        if self.notifier is not None:
+            await self.notifier.invalidate_entry(self.ino_of(number), name)

@@ -32,6 +32,7 @@ from corral.gfs.volume import Volume
 LINK_MAX: Final = (1 << 32) - 2
 BUSY_PAUSE: Final = MILLISECOND
 FORGET_MAX: Final = 10 * MILLISECOND  # how long a lookup waits until the kernel has forgotten an old name
+MUCH_USED: Final = 4  # lookups in a directory, after which the kernel may keep its name
 
 
 def check_name(name: bytes) -> None:
@@ -80,14 +81,15 @@ class Names:
         self._ino_of: Final = volume.kernel.ino_of
         self._attributes_valid: Final = volume.kernel.attributes_valid
         self._local: Final = volume.locks.table.local
+        self._kept: Final = volume.kernel.names
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def entry(self, inode: Inode) -> Entry:
         """The reply to LOOKUP and its relatives, which counts as one lookup. The inode's glock is held.
 
-        If other nodes can mount the filesystem, the kernel must ask for each name each time, because nothing makes it
-        forget a name without side effects (fuse/notify.py)."""
+        If other nodes can mount the filesystem, the kernel may not keep the name, because nothing makes it forget a
+        name without side effects (fuse/notify.py). `_lease` makes the exception for directories."""
         inode.lookups += 1
         inode.recent = inode.named = True
         ino = self._ino_of(inode.number)
@@ -146,8 +148,10 @@ class Names:
             if not directory.ready(hashed):
                 await self.prepare(directory, hashed)
             found = directory.find(name, hashed)
-            if found is not None and not self._local and found.number not in self.volume.inodes.by_number:
-                self.prefetch.after_first_lookup(directory, hashed, found.number)
+            if found is not None and not self._local:
+                self._kept.found(directory, name, found.formal)
+                if found.number not in self._by_number:
+                    self.prefetch.after_first_lookup(directory, hashed, found.number)
         finally:
             self.volume.drop(inode, SH)
         if found is None:
@@ -155,8 +159,8 @@ class Names:
         directory.remember(name, found)
         return found
 
-    def _known(self, parent: int, name: bytes) -> Entry | None:
-        """The fast path of `lookup`, without waiting. None: use the slow path. The kernel asks for each part of a path
+    def _known(self, parent: int, name: bytes, thread: int) -> Entry | None:
+        """The fast path of `lookup`, without waiting. None: use the slow path. The kernel asks for the name of a file
         each time, so this is the request that a mount serves most."""
         by_number = self._by_number
         above = by_number.get(self._number_of(parent))
@@ -164,7 +168,9 @@ class Names:
             return None
         if above.earlier_lookups and not above.named:
             return None
-        found = above.directory.seen.get(name)
+        directory = above.directory
+        directory.searches += 1
+        found = directory.seen.get(name)
         if found is None:
             return None
         inode = by_number.get(found.number)
@@ -172,10 +178,25 @@ class Names:
             return None
         if not inode.nlink or (inode.directory is not None and inode.last_name != (parent, name)):
             return None
-        return self.entry(inode) if self.volume.refusal is None else None
+        if self.volume.refusal is not None:
+            return None
+        entry = self.entry(inode)
+        if inode.directory is not None and not self._local:
+            entry.entry_valid_ns = self._lease(directory, name, inode, inode.directory.searches, thread)
+        return entry
+
+    def _lease(self, directory: Directory, name: bytes, inode: Inode, searches: int, thread: int) -> int:
+        """How long the kernel may keep the name of a subdirectory. Thread 0 stands for all threads that this process
+        cannot see. While this node may not write, its replies are held back for any length of time."""
+        volume = self.volume
+        self._kept.found(directory, name, inode.formal)
+        if searches < MUCH_USED or not thread or volume.kernel.notifier is None or not volume.device.may_write():
+            return 0
+        return self._kept.grant(directory, name, inode.formal, thread)
 
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry:
-        entry = self._known(parent, name) or await self._look_up(parent, name)
+        self._kept.thread_ran(caller.pid)
+        entry = self._known(parent, name, caller.pid) or await self._look_up(parent, name)
         if self.retries.expected:
             self.retries.looked_up(caller.pid, self._by_number.get(self._number_of(entry.ino)))
         return entry
@@ -441,6 +462,7 @@ class Names:
         await self._remove(parent, name, directory_wanted=False)
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
+        self._kept.thread_ran(caller.pid)
         await self._remove(parent, name, directory_wanted=True)
 
     async def _remove(self, parent: int, name: bytes, *, directory_wanted: bool) -> None:
@@ -472,6 +494,7 @@ class Names:
             directory.remove(space, name, hashed)
             if child.is_directory:
                 parent.nlink -= 1
+                self._kept.removed(directory, name, child.formal)
             self.directory_changed(parent, directory)
             self.count_removed_name(child, space)
         finally:

@@ -6,7 +6,7 @@ is the order of their paths, written as lists of inode numbers. An operation tha
 waits only for locks that come later in this order, never for a lock that the rename holds.
 """
 
-from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
+from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import Caller
@@ -43,6 +43,7 @@ class Renames:
         self.names: Final = names
         self.volume: Final = names.volume
         self.allocation: Final = names.allocation
+        self._kept: Final = names.volume.kernel.names
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
@@ -52,6 +53,7 @@ class Renames:
         if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == RENAME_NOREPLACE | RENAME_EXCHANGE:
             raise OSError(EINVAL, "rename flags not supported")
         volume = self.volume
+        self._kept.thread_ran(caller.pid)
         await volume.throttle()
         source = volume.inodes.known(parent)
         target = source if new_parent == parent else volume.inodes.known(new_parent)
@@ -117,6 +119,7 @@ class Renames:
             else:
                 victim = children[replaced.number]
                 await self._rename_over(move, child, victim)
+            self._move_kept_names(move, moved, replaced)
         finally:
             for inode in reversed(held):
                 self.volume.drop(inode, EX)
@@ -143,7 +146,23 @@ class Renames:
         replaced = await self.names.find_in(target.directory, move.new_name, name_hash(move.new_name))
         if moved is None:
             raise OSError(ENOENT, "no such file or directory")
+        if self._kept.names_another(source.directory, move.name, moved.formal) or (
+            replaced is not None and self._kept.names_another(target.directory, move.new_name, replaced.formal)
+        ):
+            # The kernel would give the new name to the wrong directory. It looks the names up again after this error.
+            raise OSError(ESTALE, "another node has replaced the directory in the meantime")
         return moved, replaced
+
+    def _move_kept_names(self, move: Move, moved: Found, replaced: Found | None) -> None:
+        source, target, kept = move.source.directory, move.target.directory, self._kept
+        assert source is not None
+        assert target is not None
+        kept.removed(source, move.name, moved.formal)
+        kept.found(target, move.new_name, moved.formal)
+        if replaced is not None:
+            kept.removed(target, move.new_name, replaced.formal)
+            if move.flags & RENAME_EXCHANGE:
+                kept.found(source, move.name, replaced.formal)
 
     async def _rename_to_free(self, move: Move, child: Inode) -> None:
         source, target = move.source, move.target

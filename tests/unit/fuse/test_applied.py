@@ -144,3 +144,29 @@ def test_the_threads_that_are_remembered_are_limited(monkeypatch: pytest.MonkeyP
     for thread in range(1, 100):
         replies.named(thread, FILE)
         assert len(replies._named) <= 3
+
+
+@pytest.mark.parametrize(
+    ("looked_up", "proves"),
+    [
+        ([(FILE, b"old"), (0, b"new")], True),
+        ([(OTHER, b"old"), (FILE, b"new")], True),
+        ([(FILE, b"earlier"), (0, b"new")], False),  # "old" is a directory, and the kernel has kept its name
+        ([(FILE, b"old"), (OTHER, b"earlier")], False),
+    ],
+)
+def test_a_rename_proves_nothing_about_the_files_of_an_earlier_call(
+    looked_up: list[tuple[int, bytes]], *, proves: bool
+) -> None:
+    async def body(rig: Rig) -> None:
+        for node, name in looked_up:
+            rig.replies.named(THREAD, node, name)
+        rig.replies.renaming(THREAD, b"old", b"new")
+        rig.replies.made(FILE)
+        rig.asking = [((p.RENAME, DIRECTORY, THREAD), True)]
+        waiting = await rig.waits()
+        assert waiting.done() is proves
+        rig.replies.close()
+        await waiting
+
+    story(body)

@@ -1,0 +1,54 @@
+"""GFS-20 on real mounts: a path through a much used directory follows each change of another node at once."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.stories import Mounted
+
+pytestmark = [*needs_fuse, pytest.mark.root]
+
+ROUNDS = 8  # the change must be quicker than the validity of the name, which it is not always
+
+
+@pytest.fixture(scope="module")
+def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
+    mounted = Mounted(tmp_path_factory.mktemp("cluster") / "c", detect=5)  # no node fails
+    try:
+        mounted.restore()
+        yield mounted
+    finally:
+        mounted.end()
+
+
+def sites(mounted: Mounted, name: str) -> Iterator[tuple[Path, Path]]:
+    """One directory on two nodes. The second node has just used the name `current` in it."""
+    for number in range(ROUNDS):
+        here, there = (mounted.mount(node) / f"{name}{number}" for node in (1, 2))
+        for release in ("current", "next"):
+            (here / release).mkdir(parents=True)
+            (here / release / "mark").write_text(release)
+        for _ in range(10):
+            assert (there / "current/mark").read_text() == "current"
+        yield here, there
+
+
+def test_a_path_leads_to_the_directory_that_has_its_name_now(mounted: Mounted) -> None:
+    for here, there in sites(mounted, "replaced"):
+        (here / "current").rename(here / "old")
+        (here / "next").rename(here / "current")
+        assert (there / "current/mark").read_text() == "next"
+
+
+def test_an_old_name_leads_nowhere_also_from_an_open_directory(mounted: Mounted) -> None:
+    for here, there in sites(mounted, "moved"):
+        site = os.open(there, os.O_PATH)
+        try:
+            (here / "current").rename(here / "old")
+            with pytest.raises(FileNotFoundError):
+                os.stat("current/mark", dir_fd=site)
+        finally:
+            os.close(site)

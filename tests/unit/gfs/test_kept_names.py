@@ -1,0 +1,216 @@
+"""GFS-20: the kernel may keep the name of a directory for a moment, and waits for its end if the name has changed."""
+
+from errno import ESTALE
+from typing import Any
+
+import pytest
+from tests.sim.gfs_nodes import ME
+from tests.unit.gfs.pair import Pair
+
+from corral.api.gfs import ROOT, Caller, Changes
+from corral.base.time import MILLISECOND, SECOND
+from corral.gfs.keptnames import LASTING, LATE, NAMES_MAX, PAUSE, REMOVED, VALID
+from corral.gfs.names import MUCH_USED
+from corral.gfs.renames import RENAME_EXCHANGE
+
+SILENT = Caller(0, 0, 77)  # a thread that sends no other request
+SOON = 10 * MILLISECOND
+
+
+class Site(Pair):
+    """Node one uses the directories /top/a and /other/b much."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.top, self.other = (self.run(self.one.mkdir(ROOT, name, 0o755, ME)).ino for name in (b"top", b"other"))
+        self.a, self.b = self.much_used(self.top, b"a"), self.much_used(self.other, b"b")
+        for name in (b"top", b"other"):
+            self.run(self.two.lookup(ROOT, name, ME))
+        self.locked = False  # a process holds the kernel's lock of the directories
+        self.kernel.invalidate_entry = self._invalidate_entry  # type: ignore[method-assign]
+
+    async def _invalidate_entry(self, parent: int, name: bytes) -> None:
+        self.kernel.names.append((parent, name))
+        if self.locked:
+            await self.world.future()
+
+    def much_used(self, parent: int, name: bytes) -> int:
+        ino = self.run(self.one.mkdir(parent, name, 0o755, ME)).ino
+        self.run(self.one.lookup(parent, name, ME))
+        for _ in range(MUCH_USED):
+            self.run_again(ME, ino)
+        return int(ino)
+
+    def run_again(self, caller: Caller, directory: int = ROOT) -> None:
+        with pytest.raises(FileNotFoundError):
+            self.run(self.one.lookup(directory, b"nothing", caller))
+
+    def lease(self, parent: int, name: bytes, caller: Caller = ME) -> int:
+        """Only a name that was looked up before gets one."""
+        self.run(self.one.lookup(parent, name, ME))
+        valid = self.run(self.one.lookup(parent, name, caller)).entry_valid_ns
+        self.run_again(ME)
+        return int(valid)
+
+    def wait(self, directory: int) -> int:
+        """The time until the kernel may use this directory."""
+        began = self.world.now()
+        _, valid = self.run(self.one.getattr(directory, None))
+        assert valid
+        return self.world.now() - began
+
+    def sleep(self, time: int) -> None:
+        self.run(self.world.sleep_until(self.world.now() + time))
+
+    def rename(self, node: Any, old: tuple[int, bytes], new: tuple[int, bytes], flags: int = 0) -> None:
+        self.run(node.rename(*old, *new, flags, ME))
+
+    def change_elsewhere(self, directory: int) -> None:
+        self.run(self.two.setattr(directory, Changes(mode=0o700), None, ME))
+
+
+def test_only_the_name_of_a_much_used_directory_is_kept() -> None:
+    site = Site()
+    site.run(site.one.mkdir(site.top, b"unused", 0o755, ME))
+    site.run(site.one.mknod(site.top, b"file", 0o644, 0, ME))
+    assert [site.lease(site.top, name) for name in (b"a", b"unused", b"file")] == [VALID, 0, 0]
+
+
+def test_no_name_is_kept_for_an_unknown_thread_or_while_replies_are_held_back() -> None:
+    site = Site()
+    assert site.lease(site.top, b"a", Caller(0, 0, 0)) == 0
+    site.one.volume.device.may_write = lambda: False
+    assert site.lease(site.top, b"a") == 0
+
+
+def test_a_change_beside_a_kept_name_causes_no_wait() -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    site.run(site.two.mkdir(site.top, b"beside", 0o755, ME))
+    assert site.wait(site.top) < SOON
+    assert site.lease(site.top, b"a") == VALID
+
+
+@pytest.mark.parametrize("change", ["rmdir", "rename", "replace"])
+def test_the_kernel_waits_for_the_end_of_a_changed_name_and_the_other_node_does_not(change: str) -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    began = site.world.now()
+    if change == "rmdir":
+        site.run(site.two.rmdir(site.top, b"a", ME))
+    else:
+        site.rename(site.two, (site.top, b"a"), (site.other, b"b"), RENAME_EXCHANGE if change == "replace" else 0)
+    assert site.world.now() - began < SOON
+    site.wait(site.top)
+    assert LASTING <= site.world.now() - began < LASTING + SOON
+    assert not site.kernel.names
+
+
+def test_no_other_reply_lets_the_kernel_use_the_directory() -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    assert site.run(site.one.lookup(ROOT, b"top", ME)).attr_valid_ns == 0
+    assert site.run(site.one.setattr(site.top, Changes(mode=0o700), None, ME))[1] == 0
+
+
+def test_a_lease_counts_from_when_its_thread_has_run() -> None:
+    site = Site()
+    site.lease(site.top, b"a", SILENT)
+    site.sleep(SECOND)
+    site.run_again(SILENT)
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    assert site.wait(site.top) > LASTING - SOON
+
+
+@pytest.mark.parametrize(("locked", "least", "most"), [(False, 0, SOON), (True, LATE - SECOND, LATE)])
+def test_the_name_of_a_silent_thread_is_invalidated(*, locked: bool, least: int, most: int) -> None:
+    site = Site()
+    site.lease(site.top, b"a", SILENT)
+    site.sleep(SECOND)
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    site.locked = locked
+    assert least <= site.wait(site.top) < most
+    assert site.kernel.names == [(site.top, b"a")]
+
+
+def test_a_lease_moves_with_a_rename_on_this_node() -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    site.rename(site.one, (site.top, b"a"), (site.other, b"moved"))
+    assert site.wait(site.top) + site.wait(site.other) < SOON
+    site.run(site.two.rmdir(site.other, b"moved", ME))
+    assert site.wait(site.other) > LASTING - SOON
+
+
+def test_a_lease_moves_with_a_lookup_of_a_new_name() -> None:
+    """The reply that the silent thread applies late makes the new name valid."""
+    site = Site()
+    site.lease(site.top, b"a", SILENT)
+    site.rename(site.two, (site.top, b"a"), (site.other, b"moved"))
+    site.run(site.one.lookup(site.other, b"moved", ME))
+    site.run(site.two.rmdir(site.other, b"moved", ME))
+    site.wait(site.other)
+    assert (site.other, b"moved") in site.kernel.names
+
+
+def test_a_name_that_this_node_has_given_to_another_directory_is_not_invalidated() -> None:
+    """That would unmount what is mounted below it."""
+    site = Site()
+    site.lease(site.top, b"a", SILENT)
+    site.rename(site.one, (site.top, b"a"), (site.other, b"b"), RENAME_EXCHANGE)
+    site.change_elsewhere(site.top)
+    assert site.wait(site.top) < SOON
+    assert site.kernel.names == [(site.top, REMOVED)]
+
+
+def test_a_rename_of_a_replaced_name_is_repeated() -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    site.rename(site.two, (site.top, b"a"), (site.other, b"b"), RENAME_EXCHANGE)
+    with pytest.raises(OSError, match="replaced") as raised:
+        site.rename(site.one, (site.top, b"a"), (site.top, b"moved"))
+    assert raised.value.errno == ESTALE
+    site.wait(site.top)
+    site.rename(site.one, (site.top, b"a"), (site.top, b"moved"))
+
+
+def test_the_use_of_a_new_name_does_not_prolong_the_wait() -> None:
+    async def use() -> None:
+        for _ in range(100):
+            for name in (b"moved", b"b"):
+                await site.one.lookup(site.other, name, ME)
+            await site.world.sleep_until(site.world.now() + SOON)
+
+    site = Site()
+    site.lease(site.top, b"a")
+    site.rename(site.two, (site.top, b"a"), (site.other, b"moved"))
+    site.wait(site.a)
+    for _ in range(MUCH_USED):
+        site.run_again(ME, site.a)
+    assert site.lease(site.other, b"moved") == VALID
+    site.world.spawn(use(), "use")
+    assert site.wait(site.top) < LASTING + SOON
+
+
+def test_after_a_wait_a_directory_gives_no_lease_for_a_while() -> None:
+    site = Site()
+    site.much_used(site.top, b"second")
+    site.lease(site.top, b"a")
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    site.wait(site.top)
+    assert site.lease(site.top, b"second") == 0
+    site.sleep(PAUSE)
+    assert site.lease(site.top, b"second") == VALID
+
+
+def test_leases_are_few_and_leave_nothing() -> None:
+    site = Site()
+    names = [b"%d" % number for number in range(NAMES_MAX + 5)]
+    for name in names:
+        site.much_used(site.top, name)
+    assert sum(site.lease(site.top, name, SILENT) > 0 for name in names) == NAMES_MAX
+    site.sleep(LATE + SECOND)
+    site.lease(site.other, b"b")
+    kept = site.one.volume.kernel.names
+    assert (len(kept._leases), list(kept._parents), kept._threads) == (1, [site.other], {})
