@@ -21,6 +21,7 @@ from corral.gfs.volume import Volume
 
 READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read together
 BESIDE_MAX: Final = 48  # files requested together after a lookup
+SPAN_MAX: Final = 1024  # blocks that are searched for these files
 ANY_ORDER_MAX: Final = INODES_MAX // 2  # files in a directory whose order does not matter
 LISTED_MAX: Final = 120_000  # these programs read and sort 100,000 names at a time
 
@@ -92,8 +93,7 @@ class Prefetch:
             return []
         if directory.listed and 0 < now.number - before.number <= READ_CLUSTER:
             self._walked = True
-            behind = range(now.number + 1, now.number + 1 + BESIDE_MAX)
-            return [(number, directory.listed[number]) for number in behind if number in directory.listed]
+            return _listed_behind(directory.listed, now.number)
         if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(now.hashed, before.hashed):
             return []
         return [(one.number, one.formal) for one in directory.beside(now.hashed)]
@@ -144,6 +144,17 @@ class Prefetch:
         with suppress(BlockDamaged, OSError):
             if fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
                 self.volume.take_content(inode, block)
+
+
+def _listed_behind(listed: dict[int, int], number: int) -> list[File]:
+    """The next files by their blocks. They lie far apart if only a small part of the directory was listed."""
+    files: list[File] = []
+    for block in range(number + 1, number + 1 + SPAN_MAX):
+        if block in listed:
+            files.append((block, listed[block]))
+            if len(files) == BESIDE_MAX:
+                break
+    return files
 
 
 def _number(inode: Inode) -> int:

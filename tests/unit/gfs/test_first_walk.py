@@ -72,6 +72,19 @@ def test_after_a_listing_the_order_of_inode_numbers_is_a_walk_too(
 
 
 @pytest.mark.interpreted
+def test_a_batch_is_as_large_if_a_part_of_the_names_was_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefetch, "ANY_ORDER_MAX", 10)
+    world, _, (one, two) = two_nodes()
+    directory = world.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
+    make_files(one, directory, b"f", world.run, 1000)
+    listed = sorted(world.run(two.readdir(directory, 0, 2, 125 * 32, plus=False)), key=lambda each: each.ino)
+    for each in listed[:2]:
+        world.run(two.unlink(directory, each.name, ME))
+    world.run(world.sleep_until(world.now() + 1000))
+    assert sum(two.volume.locks.table.get(INODE, each.ino).state == EX for each in listed[2:]) > BESIDE_MAX // 2
+
+
+@pytest.mark.interpreted
 def test_a_directory_remembers_the_last_listed_files_that_it_still_has(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefetch, "ANY_ORDER_MAX", 10)
     monkeypatch.setattr(prefetch, "LISTED_MAX", 40)
