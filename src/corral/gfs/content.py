@@ -25,7 +25,7 @@ from corral.gfs.reading import Reading
 from corral.gfs.volume import Volume
 
 SIZE_MAX: Final = 1 << 44  # bytes
-ZERO_STEP: Final = 256  # reserved blocks that are filled with zeros at a time
+ZERO_STEP: Final = 256  # reserved blocks that are filled with zeros at a time: 1 MiB
 
 SEEK_DATA: Final = 3
 SEEK_HOLE: Final = 4

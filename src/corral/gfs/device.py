@@ -94,15 +94,17 @@ class Device:
                     content[at * BLOCK : (at + 1) * BLOCK] = image
         return content
 
-    async def read_each(self, numbers: Sequence[int]) -> list[bytearray]:
-        """The blocks at these places. Several reads run at the same time."""
-        found: dict[int, bytearray] = {}
+    async def read_runs(self, runs: Sequence[tuple[int, int]]) -> list[bytearray]:
+        """The content of each run: its first block and its length. Several reads run at the same time."""
+        if len(runs) == 1:
+            return [await self.read(*runs[0])]
+        found: dict[tuple[int, int], bytearray] = {}
 
-        async def read(number: int) -> None:
-            found[number] = await self.read(number)
+        async def read(run: tuple[int, int]) -> None:
+            found[run] = await self.read(*run)
 
-        await self._parallel(numbers, read)
-        return [found[number] for number in numbers]
+        await self._parallel(runs, read)
+        return [found[run] for run in runs]
 
     async def write(self, number: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
         """One gathered write of whole blocks. `flush`: on return, it and all writes that had returned before the call

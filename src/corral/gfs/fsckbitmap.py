@@ -92,7 +92,7 @@ class Bitmaps:
         """Groups as they are recorded, and what is wrong with each."""
         for first in range(0, len(indexes), STEP):
             step = indexes[first : first + STEP]
-            blocks = await self.device.read_each([self.entries[index][0] for index in step])
+            blocks = await self.device.read_runs([(self.entries[index][0], 1) for index in step])
             for index, block in zip(step, blocks, strict=True):
                 yield self._parse(index, block)
 

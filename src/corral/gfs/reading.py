@@ -118,12 +118,12 @@ class Reading:
         device = self.volume.device
         await self.volume.load_extents(extents, missing[0][0], missing[-1][0] + missing[-1][1])
         runs = [run for first, count in missing for run in extents.runs(first, count)]
-        content = [await device.read(physical, length) if physical else None for _, physical, length in runs]
-        for (logical, _, length), blocks in zip(runs, content, strict=True):
-            if blocks is None:
-                data.fill_zeros(logical, length)
+        content = iter(await device.read_runs([(physical, length) for _, physical, length in runs if physical]))
+        for logical, physical, length in runs:
+            if physical:
+                _fill(inode, data, logical, next(content))
             else:
-                _fill(inode, data, logical, blocks)
+                data.fill_zeros(logical, length)
 
     def _read_ahead(self, inode: Inode, data: FileData, block: int) -> None:
         """Begins to fetch the next megabyte when a sequential reader will soon need it."""
@@ -145,17 +145,15 @@ class Reading:
             return
         if not extents.is_loaded(first, first + count):
             return  # only the reader may load them, because it holds the glock
+        runs = [run for begin, length in data.missing(first, count) for run in extents.runs(begin, length) if run[1]]
         try:
-            for begin, length in data.missing(first, count):
-                for logical, physical, run in extents.runs(begin, length):
-                    if not physical:
-                        continue
-                    content = await self.volume.device.read(physical, run)
-                    if inode.content_version != version or inode.data is not data:
-                        return
-                    _fill(inode, data, logical, content)
+            content = await self.volume.device.read_runs([(physical, length) for _, physical, length in runs])
         except OSError:
             return  # a read of these blocks will raise the error
+        if inode.content_version != version or inode.data is not data:
+            return
+        for (logical, _, _), blocks in zip(runs, content, strict=True):
+            _fill(inode, data, logical, blocks)
         self._cache.shrink()
 
 

@@ -10,13 +10,12 @@ from errno import EINVAL, ENOSPC
 from typing import Final, NamedTuple
 
 from corral.gfs import format as fmt
-from corral.gfs.content import Content
+from corral.gfs.content import ZERO_STEP, Content
 from corral.gfs.format import BLOCK
 from corral.gfs.glock import EX, SH
 from corral.gfs.inode import Inode
 
 FALLOC_KEEP_SIZE: Final = 1
-STEP: Final = 256  # blocks: 1 MiB
 FETCHED_MAX: Final = 1000  # resource groups: of 62 GiB
 SPARE: Final = 2  # blocks of each group that data never gets: an extent may need them for nodes
 
@@ -106,7 +105,7 @@ async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size:
         await content.unstuff(inode)
     assert inode.extents is not None
     first = at // BLOCK
-    blocks = min(STEP, (end - 1) // BLOCK - first + 1)
+    blocks = min(ZERO_STEP, (end - 1) // BLOCK - first + 1)
     await volume.load_extents(inode.extents, first, first + blocks)
     logical, physical, count = inode.extents.runs(first, blocks)[0]
     upto = (logical + count) * BLOCK

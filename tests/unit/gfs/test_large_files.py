@@ -11,6 +11,7 @@ from tests.unit.gfs.world import BLOCK
 from corral.gfs import extent
 from corral.gfs import format as fmt
 from corral.gfs.content import SEEK_DATA, SEEK_HOLE
+from corral.gfs.device import PARALLEL
 
 EXTENTS = 2000  # in 12 nodes
 
@@ -232,3 +233,21 @@ def test_a_lookup_reads_one_block_of_the_hash_table() -> None:
         m.remount()
     assert sorted(m.ls("wide")) == sorted(names + more)
     m.unmount_clean()
+
+
+def test_the_extents_of_one_read_are_read_at_the_same_time(m: Mounted, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, under_way, most = m.disk.read, 0, 0
+
+    async def counted(offset: int, length: int) -> bytearray:
+        nonlocal under_way, most
+        under_way += 1
+        most = max(most, under_way)
+        try:
+            return await read(offset, length)
+        finally:
+            under_way -= 1
+
+    _, handle = m.open("image")
+    monkeypatch.setattr(m.disk, "read", counted)
+    assert m.get(handle, 20 * BLOCK, 20 * BLOCK) == b"".join(block(n) + bytes(BLOCK) for n in range(20, 40, 2))
+    assert most == PARALLEL
