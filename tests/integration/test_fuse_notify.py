@@ -381,6 +381,48 @@ def alone_on_a_processor(process: int) -> int:
     return first
 
 
+def test_a_thread_is_runnable_from_its_reply_until_it_has_run(mountpoint: Path) -> None:
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        runnable = mounted.session.notifier.runnable
+        asking = await python(CHANGES, mountpoint / "name", "os.path.exists(path)")
+        busy = await python("print(flush=True)\nwhile True: pass")
+        assert asking.stdin is not None
+        assert asking.stdout is not None
+        assert busy.stdout is not None
+        try:
+            await asking.stdout.readline()
+            await busy.stdout.readline()
+            filesystem.gate("lookup")
+            asking.stdin.write(b"\n")
+            await asyncio.wait_for(filesystem.arrived["lookup"].wait(), 60)
+            os.sched_setaffinity(asking.pid, {alone_on_a_processor(busy.pid)})
+            filesystem.open_gate("lookup")
+            while mounted.session.statistics().waiting:  # noqa: ASYNC110 - the session has no event to wait for
+                await asyncio.sleep(0)
+            before = await runnable([asking.pid, busy.pid])
+            # The kernel gives other programs a share of such a processor now and then.
+            assert asking.pid in before or await asking.stdout.readline() == b"changed\n"
+            while (await runnable([busy.pid]))[busy.pid] < before[busy.pid] + 10_000_000:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            busy.kill()
+            await busy.wait()
+            while await runnable([asking.pid, busy.pid]):  # noqa: ASYNC110 - one sleeps, and the other has ended
+                await asyncio.sleep(0.01)
+        finally:
+            for process in (asking, busy):
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
+            for gate in list(filesystem.gates):
+                filesystem.open_gate(gate)
+            await asyncio.gather(asking.wait(), busy.wait())
+
+    processors = os.sched_getaffinity(0)
+    try:
+        serve(mountpoint, story)
+    finally:
+        os.sched_setaffinity(0, processors)
+
+
 @needs_statx
 @pytest.mark.parametrize(
     ("request_", "change"),

@@ -1,6 +1,8 @@
 """GFS-20 on real mounts: a path through a much used directory follows each change of another node at once."""
 
 import os
+import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -52,3 +54,13 @@ def test_an_old_name_leads_nowhere_also_from_an_open_directory(mounted: Mounted)
                 os.stat("current/mark", dir_fd=site)
         finally:
             os.close(site)
+
+
+def test_a_working_directory_stays_when_another_node_renames_it(mounted: Mounted) -> None:
+    """The last request of the process asks for the directory itself."""
+    for here, there in sites(mounted, "entered"):
+        time.sleep(0.03)  # so that the kernel asks again
+        with subprocess.Popen(["cat"], cwd=there / "current", stdin=subprocess.PIPE) as process:
+            (here / "current").rename(here / "old")
+            assert sorted(os.listdir(there)) == ["next", "old"]
+            assert not os.readlink(f"/proc/{process.pid}/cwd").endswith("(deleted)")

@@ -337,7 +337,7 @@ PLANTS = (
     Plant(appends_where_the_end_was, ("SIM-6",), files.calm),
     Plant(writes_only_the_first_run, ("SIM-7",), files.calm, 3),
     Plant(names_outlive_their_lock, ("SIM-9",), mounts.calm),
-    Plant(kept_names_are_not_compared, ("GFS-20",), mount_names.calm_names, 1),
+    Plant(kept_names_are_not_compared, ("GFS-20",), mount_names.calm_names, 3),
     Plant(pages_outlive_their_lock, ("SIM-10",), files.calm),
     Plant(answers_are_enough, ("SIM-13",), mounts.calm_lines, 2),
     Plant(truncations_are_like_other_changes, ("SIM-13",), mounts.calm_lines, 2),

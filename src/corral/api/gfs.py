@@ -210,6 +210,11 @@ class Notifier(Protocol):
         """When this returns, the kernel has applied every reply to `setattr` for this file that was made before the
         call. Such a reply sets the kernel's size of the file, even if the kernel has learned a newer one since."""
 
+    async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
+        """Those of these threads that may not have applied the replies to `lookup` that were made before the call,
+        each with the ns of processor time that it has used, or 0 if that is unknown. The others sleep again, or have
+        ended."""
+
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         """Ask the kernel to forget the inodes in `inos` that are not in use; it sends a FORGET for each. False: this
         kernel has no such notification, and forgets inodes only when it needs memory."""

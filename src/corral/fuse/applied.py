@@ -42,8 +42,10 @@ log = logging.getLogger("corral.fuse")
 
 Asking: TypeAlias = tuple[int, int, int]
 """A request that waits for the filesystem: opcode, node, thread. Thread 0: none, or none that this process can see."""
-Named: TypeAlias = tuple[int, bytes]  # a file, and the name by which a thread has found it
-_NONE: Final[Named] = (0, b"")
+Place: TypeAlias = tuple[int, bytes]  # a directory, and a name in it
+Named: TypeAlias = tuple[int, Place]  # a file, and where a thread has found it
+_NOWHERE: Final[Place] = (0, b"")
+_NONE: Final[Named] = (0, _NOWHERE)
 
 
 @final
@@ -68,20 +70,20 @@ class SetattrReplies:
         """The kernel has no such file any more."""
         self._made.pop(node, None)
 
-    def named(self, thread: int, node: int, name: bytes = b"") -> None:
+    def named(self, thread: int, node: int, place: Place = _NOWHERE) -> None:
         """A LOOKUP or LINK of this thread has named this file; 0: there was none."""
         named = self._named
         last = named.get(thread)
         if last is None and len(named) >= THREADS_MAX:
             named.clear()
-        named[thread] = (node, name), last[0] if last is not None else _NONE
+        named[thread] = (node, place), last[0] if last is not None else _NONE
 
-    def renaming(self, thread: int, name: bytes, new_name: bytes) -> None:
+    def renaming(self, thread: int, old: Place, new: Place) -> None:
         """A RENAME has arrived. If the kernel had kept one of its names, a stored file is from an earlier call."""
         last = self._named.get(thread)
         if last is not None:
-            newer = last[0] if last[0][1] in (name, new_name) else _NONE
-            self._named[thread] = newer, last[1] if last[1][1] == name and newer[1] == new_name else _NONE
+            newer = last[0] if last[0][1] in (old, new) else _NONE
+            self._named[thread] = newer, last[1] if last[1][1] == old and newer[1] == new else _NONE
 
     def arrived(self, opcode: int, node: int, thread: int) -> None:
         """Called for each request that has to wait for the filesystem."""

@@ -49,6 +49,7 @@ from corral.base.errors import ClusterError
 from corral.base.world import Buffer
 from corral.fuse import device, replies, sizes
 from corral.fuse.applied import SetattrReplies
+from corral.fuse.threads import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
 QUEUE_MAX: Final = 65536
@@ -80,6 +81,7 @@ class KernelNotifier:
         self._voiding = _Writers(loop)
         self._barriers = _Writers(loop)
         self._learning = _Writers(loop)
+        self._looking = _Writers(loop)
         self._learned: list[sizes.Learning] = []  # calls of `learn_size` under way
         self._device_writers = (
             self._invalidations,
@@ -92,6 +94,7 @@ class KernelNotifier:
         self.setattrs = SetattrReplies(self._pass_lock)
         self._attached = False
         self.all_received: Callable[[], Awaitable[None]] | None = None  # set by the session
+        self.held_threads: Callable[[], set[int]] = set  # whose replies are not written yet; set by the session
         self.place: sizes.Place | None = None  # set when it is known
         # Set by INIT, according to the kernel's version.
         self.can_prune = False
@@ -108,7 +111,7 @@ class KernelNotifier:
 
     def attach(self, fd: int) -> None:
         self._attached = True
-        for writers in (*self._device_writers, self._learning):
+        for writers in (*self._device_writers, self._learning, self._looking):
             writers.open(fd)
 
     async def invalidate_inode(self, ino: int, offset: int = 0, length: int = 0) -> bool:
@@ -155,6 +158,20 @@ class KernelNotifier:
         """Completes when this notification has got the lock of a regular file in the kernel. It has no other effect."""
         return self._barriers.write(replies.inval_entry(ino, b"/"))
 
+    async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
+        held = self.held_threads()
+        found: dict[int, int] = {}
+
+        def look() -> None:
+            for thread in threads:
+                used = 0 if thread in held else time_if_runnable(thread)
+                if used is not None:
+                    found[thread] = used
+
+        if self._attached:
+            await self._looking.write(look)
+        return dict(found)
+
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         """This takes no lock of an inode, so it may be awaited anywhere."""
         if self._attached and self.can_prune:
@@ -164,7 +181,7 @@ class KernelNotifier:
     def detach(self) -> None:
         """The mount has ended, but its file must still be open. Waiting calls complete, and the threads end."""
         self._attached = False
-        for writers in (*self._device_writers, self._learning):
+        for writers in (*self._device_writers, self._learning, self._looking):
             writers.close()
         self.setattrs.close()
 

@@ -106,9 +106,9 @@ class Operations:
         try:
             entry = await self.filesystem.lookup(node, body[0], _caller(head))
         except OSError:
-            self._setattrs.named(head[6], 0, body[0])
+            self._setattrs.named(head[6], 0, (node, body[0]))
             raise
-        self._setattrs.named(head[6], entry.ino, body[0])
+        self._setattrs.named(head[6], entry.ino, (node, body[0]))
         return self._entry(entry)
 
     async def mknod(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -141,7 +141,7 @@ class Operations:
     async def rename(self, node: int, head: p.Head, body: Body) -> Payload:
         """RENAME: (newdir, name, new name). RENAME2 has flags and padding after newdir."""
         flags = body[1] if head[1] == p.RENAME2 else 0
-        self._setattrs.renaming(head[6], body[-2], body[-1])
+        self._setattrs.renaming(head[6], (node, body[-2]), (body[0], body[-1]))
         await self.filesystem.rename(node, body[-2], body[0], body[-1], flags, _caller(head))
         return b""
 

@@ -141,6 +141,7 @@ class Session:
         notifier.setattrs.asking = self._asking
         notifier.setattrs.is_held = self._holds_setattr
         notifier.all_received = self._all_received
+        notifier.held_threads = self._held_threads
         self._table = self._operations.table
         self._serving = True
         self._reading = False
@@ -250,6 +251,9 @@ class Session:
 
     def _holds_setattr(self, node: int) -> bool:
         return self._held is not None and self._held.has(p.SETATTR, node)
+
+    def _held_threads(self) -> set[int]:
+        return set() if self._held is None else {reply.pid for reply in self._held.replies}
 
     # --- requests ------------------------------------------------------------------------------------------------
 

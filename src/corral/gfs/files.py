@@ -4,7 +4,6 @@ from errno import EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import O_ACCMODE, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
-from corral.base.time import MILLISECOND
 from corral.gfs.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.directory import Directory
 from corral.gfs.glock import EX, IO, SH
@@ -15,7 +14,6 @@ from corral.gfs.reserve import FALLOC_KEEP_SIZE, reserve
 ID_MAX: Final = (1 << 32) - 1  # of users and groups
 TIME_MIN: Final = -(1 << 63)  # ns since 1970 that a dinode can hold: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
-COMPARE_PAUSE: Final = 2 * MILLISECOND  # while the kernel keeps a name that another node has changed
 
 
 @final
@@ -116,13 +114,13 @@ class Files:
         after this call, but not during a pause, and not after an error."""
         volume, kept = self.volume, self._kernel.names
         try:
-            await kept.compare(directory, volume.read_block)
+            again = await kept.compare(directory, volume.read_block)
         except BaseException:
             volume.drop(inode, state)
             raise
         if kept.in_doubt(directory):
             volume.drop(inode, state)
-            await volume.world.sleep_until(volume.world.now() + COMPARE_PAUSE)
+            await volume.world.sleep_until(again)
             await volume.hold(inode, state, IO)
 
     async def setattr(self, ino: int, changes: Changes, handle: int | None, caller: Caller) -> tuple[Attributes, int]:

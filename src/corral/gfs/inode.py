@@ -8,6 +8,7 @@ table has room. Its content is valid only while its glock is held in SH or EX (`
 from typing import Any, Final, final
 
 from corral.api.gfs import Attributes
+from corral.base.time import Instant
 from corral.gfs import format as fmt
 from corral.gfs.data import FileData
 from corral.gfs.directory import Directory
@@ -54,6 +55,7 @@ class Inode(Meta):
         "kernel_size_max",
         "kernel_size_min",
         "last_name",
+        "lease_from",
         "loaded",
         "lookups",
         "mappable",
@@ -108,6 +110,7 @@ class Inode(Meta):
         self.mappable = 0  # opens through which a program may change the file by a mapping
         self.named = False  # a reply has named this file to the kernel, so the kernel means it by this number
         self.last_name: tuple[int, bytes] | None = None  # the parent and name by which the kernel has found it last
+        self.lease_from: Instant = 0  # of a directory: before this, the kernel may not keep its name
         self.recent = False  # looked up since the table last examined it
         self.opens = 0
         self.write_opens = 0

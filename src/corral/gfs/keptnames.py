@@ -6,18 +6,19 @@ before it uses a name in it, and the directory's attributes are invalidated befo
 comes first. If a kept name has changed, this GETATTR waits until the lease has ended, and no other reply lets the
 kernel cache these attributes.
 
-A validity counts from when the thread that asked runs again. The next request of this thread shows that it has run.
-If there is none, INVAL_ENTRY removes the name. That notification cannot replace the lease: it waits for the kernel's
-lock of the directory, and the holder of this lock may wait for the GETATTR.
+A validity counts from when the thread that asked runs again. The next LOOKUP of this thread shows that it has run. If
+there is none, the kernel's scheduler shows it: the thread sleeps again, has ended, or has used processor time.
+
+No notification takes a name back. INVAL_ENTRY waits for the kernel's lock of the directory, whose holder may wait for
+the GETATTR, and it unmounts what is mounted below the name.
 
 Invariant:
   GFS-20  The kernel uses no kept name in a system call that begins after another node has changed this name. The limit
           is that of FUSE-6: a thread that has its reply must get a processor within LATE.
 """
 
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from typing import Any, Final, TypeAlias, final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeAlias, final
 
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
@@ -30,13 +31,11 @@ VALID: Final = 20 * MILLISECOND
 LASTING: Final = VALID + 80 * MILLISECOND
 LATE: Final = 10 * SECOND
 PAUSE: Final = 5 * SECOND  # without new leases in a directory, after programs had to wait for one
+LOOK: Final = 25 * MILLISECOND  # between two looks at the threads that may not have run
+PROGRESS: Final = 10 * MILLISECOND  # of processor time; the kernel applies a reply within microseconds
 SWEEP: Final = 200 * MILLISECOND  # between two searches for leases that have ended
 NAMES_MAX: Final = 32  # with a lease in one directory: each is compared when the directory comes back from another node
-LEASES_MAX: Final = 1024  # and as many threads that have not run again
-
-# Stands for a name that this node has removed. The kernel drops the name itself before it unlocks the directory, so an
-# INVAL_ENTRY only has to wait for that lock. No entry has this name.
-REMOVED: Final = b"/"
+LEASES_MAX: Final = 1024  # and as many threads that may not have run
 
 Name: TypeAlias = tuple[bytes, int]  # and the formal number of the directory that it names
 
@@ -57,27 +56,42 @@ class Lease:
 
 
 @final
-class Parent:
-    """The names in one directory that the kernel may keep."""
+class Reply:
+    """With a lease, to a thread that may not have run since."""
 
-    __slots__ = ("names", "notified", "paused_until")
+    __slots__ = ("lease", "made", "used")
+
+    def __init__(self, lease: Lease, made: Instant) -> None:
+        self.lease = lease
+        self.made = made
+        self.used = 0  # the processor time of the thread when it was first known
+
+
+@final
+class Parent:
+    """The names in one directory that the kernel may keep. Some may have been removed since."""
+
+    __slots__ = ("names", "paused_until")
 
     def __init__(self) -> None:
         self.names: dict[Name, Lease] = {}
-        self.notified: set[Name] = set()  # INVAL_ENTRY is under way
         self.paused_until: Instant = 0
+
+    def drop_ended(self, now: Instant) -> None:
+        self.names = {name: lease for name, lease in self.names.items() if not lease.has_ended(now)}
 
 
 @final
 class KeptNames:
-    """`invalidate(directory, name)` sends INVAL_ENTRY. Each `directory` that a method receives is held."""
+    """`runnable` is `Notifier.runnable`. Each `directory` that a method receives is held."""
 
-    def __init__(self, world: World, invalidate: Callable[[int, bytes], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, world: World, runnable: Callable[[Sequence[int]], Awaitable[dict[int, int]]]) -> None:
         self._world: Final = world
-        self._invalidate: Final = invalidate
+        self._runnable: Final = runnable
         self._leases: Final[dict[int, Lease]] = {}  # by formal number
         self._parents: Final[dict[int, Parent]] = {}  # by block
-        self._threads: Final[dict[int, tuple[Lease, Instant]]] = {}  # with the time of the reply; the oldest first
+        self._replies: Final[dict[int, Reply]] = {}  # by thread
+        self._watching = False
         self._sweep_at: Instant = 0
 
     # --- leases ------------------------------------------------------------------------------------------------------
@@ -92,37 +106,49 @@ class KeptNames:
             now < parent.paused_until or (len(parent.names) >= NAMES_MAX and (name, formal) not in parent.names)
         ):
             return 0
-        if len(self._threads) >= LEASES_MAX or (lease.ending if lease is not None else len(self._leases) >= LEASES_MAX):
+        if len(self._replies) >= LEASES_MAX or (lease.ending if lease is not None else len(self._leases) >= LEASES_MAX):
             return 0
         if lease is None:
             lease = self._leases[formal] = Lease()
         self.thread_ran(thread)
-        self._threads[thread] = lease, now
+        self._replies[thread] = Reply(lease, now)
         lease.threads += 1
-        lease.until = now + LASTING
         self._enter(directory, (name, formal), lease)
+        if not self._watching:
+            self._watching = True
+            self._world.spawn(self._watch(), "gfs: watch the threads with kept names")
         return VALID
 
     def thread_ran(self, thread: int) -> None:
-        """A request of this thread has arrived, so the kernel has applied the replies to its earlier ones."""
-        granted = self._threads.pop(thread, None)
-        if granted is not None:
-            lease = granted[0]
-            lease.threads -= 1
-            lease.until = self._world.now() + LASTING
+        """The kernel has applied the replies that this thread has received."""
+        reply = self._replies.pop(thread, None)
+        if reply is not None:
+            reply.lease.threads -= 1
+            reply.lease.until = self._world.now() + LASTING
+
+    async def _watch(self) -> None:
+        world = self._world
+        while self._replies:
+            await world.sleep_until(world.now() + LOOK)
+            replies = dict(self._replies)
+            runnable = await self._runnable(list(replies)) if replies else {}
+            for thread, reply in replies.items():
+                if self._replies.get(thread) is not reply:
+                    continue
+                used = runnable.get(thread)
+                if used is None or 0 < reply.used <= used - PROGRESS or world.now() >= reply.made + LATE:
+                    self.thread_ran(thread)
+                elif not reply.used:
+                    reply.used = used
+        self._watching = False
 
     def _sweep(self, now: Instant) -> None:
         self._sweep_at = now + SWEEP
-        for thread, (lease, granted_at) in list(self._threads.items()):
-            if now < granted_at + LATE + LASTING:
-                break
-            del self._threads[thread]
-            lease.threads -= 1
         for formal, lease in list(self._leases.items()):
             if lease.has_ended(now):
                 del self._leases[formal]
         for number, parent in list(self._parents.items()):
-            parent.names = {name: lease for name, lease in parent.names.items() if not lease.has_ended(now)}
+            parent.drop_ended(now)
             if not parent.names and now >= parent.paused_until:
                 del self._parents[number]
 
@@ -141,20 +167,16 @@ class KeptNames:
         if not parent.names:
             directory.names_compared = True
         parent.names[name] = lease
-        parent.notified.discard(name)  # that notification may have come too early for this reply
 
-    def removed(self, directory: Directory, name: bytes, formal: int) -> None:
-        """A request of the kernel has taken this name from a file."""
-        parent = self._parents.get(directory.number)
-        if parent is not None and (name, formal) in parent.names:
-            parent.names[REMOVED, formal] = parent.names.pop((name, formal))
-            parent.notified.discard((REMOVED, formal))
-
-    def names_another(self, directory: Directory, name: bytes, formal: int) -> bool:
-        """Whether the kernel may take this name for another file than it is."""
-        if directory.names_compared or directory.number not in self._parents:
-            return False
-        return any(kept == name and other != formal for kept, other in self._parents[directory.number].names)
+    def moved(self, source: Directory, name: bytes, target: Directory, new_name: bytes, formal: int) -> None:
+        """A rename of the kernel has moved file `formal`. If another node has replaced a directory of this name after
+        the kernel had found it, the kernel gives the new name to that directory. Then `target` is in doubt."""
+        self.found(target, new_name, formal)
+        if self.in_doubt(source):
+            for (kept, other), lease in list(self._parents[source.number].names.items()):
+                if kept == name and other != formal:
+                    self._enter(target, (new_name, other), lease)
+                    target.names_compared = False
 
     # --- after a directory has come back from another node -----------------------------------------------------------
 
@@ -165,37 +187,22 @@ class KeptNames:
         parent = self._parents.get(directory.number)
         return parent is not None and bool(parent.names)
 
-    async def compare(self, directory: Directory, read: Read) -> None:
-        """Ends the doubt if the kept names are right. Otherwise it ends their leases, and the caller calls it again."""
+    async def compare(self, directory: Directory, read: Read) -> Instant:
+        """Ends the doubt if the kept names are right. Otherwise it lets their leases end, and returns the time for the
+        next call."""
         parent = self._parents[directory.number]
-        wrong = [name for name in list(parent.names) if not await _has(directory, name, read)]
-        now = self._world.now()
-        if now >= self._sweep_at:
-            self._sweep(now)
-        for name in wrong:
-            lease = parent.names.get(name)
-            if lease is not None and lease.has_ended(now):
-                del parent.names[name]
-            elif lease is not None:
-                self._end(directory.number, parent, name, lease, now)
-        if not wrong or not any(name in parent.names for name in wrong):
-            directory.names_compared = True
-
-    def _end(self, number: int, parent: Parent, name: Name, lease: Lease, now: Instant) -> None:
-        """INVAL_ENTRY also unmounts what is mounted on a name, so it is not sent while time may end the lease."""
-        lease.ending = True
-        if name[0] != REMOVED:
+        parent.drop_ended(self._world.now())
+        wrong = [lease for name, lease in list(parent.names.items()) if not await _has(directory, name, read)]
+        now = again = self._world.now()
+        for lease in wrong:
+            if not lease.has_ended(now):
+                lease.ending = True
+                again = max(again, now + LASTING if lease.threads else lease.until)
+        if again > now:
             parent.paused_until = now + PAUSE
-        if name not in parent.notified and (name[0] == REMOVED or now >= lease.until):
-            parent.notified.add(name)
-            self._world.spawn(self._notify(number, parent, name), "gfs: invalidate a kept name")
-
-    async def _notify(self, number: int, parent: Parent, name: Name) -> None:
-        with suppress(OSError):  # the lease still ends with time
-            await self._invalidate(number, name[0])
-            if name in parent.notified:
-                parent.notified.remove(name)
-                parent.names.pop(name, None)
+        elif not wrong:
+            directory.names_compared = True
+        return again
 
 
 async def _has(directory: Directory, name: Name, read: Read) -> bool:

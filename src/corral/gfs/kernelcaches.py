@@ -11,7 +11,7 @@ A notification can raise the size; only a reply lowers it. Therefore
 The size in a reply to SETATTR always counts. So the glock is kept until the kernel has applied it.
 """
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -37,7 +37,7 @@ class KernelCaches:
 
     def __init__(self, world: World, locks: Locks, notifier: Notifier | None, root: int) -> None:
         self.notifier = notifier
-        self.names: Final = KeptNames(world, self._invalidate_name)
+        self.names: Final = KeptNames(world, self._runnable)
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root
@@ -229,6 +229,6 @@ class KernelCaches:
             with suppress(OSError):
                 await self.notifier.invalidate_entry(*place)
 
-    async def _invalidate_name(self, number: int, name: bytes) -> None:
-        if self.notifier is not None:
-            await self.notifier.invalidate_entry(self.ino_of(number), name)
+    async def _runnable(self, threads: Sequence[int]) -> dict[int, int]:
+        assert self.notifier is not None, "only then the kernel keeps names"
+        return await self.notifier.runnable(threads)

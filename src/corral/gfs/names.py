@@ -24,6 +24,7 @@ from corral.gfs.dirents import Found
 from corral.gfs.format import BlockDamaged, name_hash
 from corral.gfs.glock import EX, INODE, SH, can_read
 from corral.gfs.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
+from corral.gfs.keptnames import LATE
 from corral.gfs.prefetch import Prefetch
 from corral.gfs.references import References
 from corral.gfs.retries import Retries
@@ -186,12 +187,17 @@ class Names:
         return entry
 
     def _lease(self, directory: Directory, name: bytes, inode: Inode, searches: int, thread: int) -> int:
-        """How long the kernel may keep the name of a subdirectory. Thread 0 stands for all threads that this process
-        cannot see. While this node may not write, its replies are held back for any length of time."""
+        """How long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""
         volume = self.volume
         self._kept.found(directory, name, inode.formal)
-        if searches < MUCH_USED or not thread or volume.kernel.notifier is None or not volume.device.may_write():
+        if searches < MUCH_USED or volume.kernel.notifier is None or volume.world.now() < inode.lease_from:
             return 0
+        if not thread:
+            return 0  # it is in a pid namespace that this process cannot see
+        if inode.lookups == 1:
+            return 0  # the kernel makes a new inode, so the thread may sleep for memory before it applies the reply
+        if not volume.device.may_write():
+            return 0  # replies are held back, for any length of time
         return self._kept.grant(directory, name, inode.formal, thread)
 
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry:
@@ -283,9 +289,11 @@ class Names:
     def _moved_from(self, inode: Inode, parent: int, name: bytes) -> tuple[int, bytes] | None:
         """The place where the kernel still knows a directory that another node has since moved to this parent."""
         before, inode.last_name = inode.last_name, (parent, name)
-        if not inode.is_directory or before is None or before[0] == parent or self.volume.kernel.notifier is None:
+        if not inode.is_directory or before is None or before == (parent, name) or self.volume.kernel.notifier is None:
             return None
-        return before
+        # A reply with the old name may be applied late. It would take a new validity back to that name.
+        inode.lease_from = self.volume.world.now() + LATE
+        return before if before[0] != parent else None
 
     async def _forget_last_name(self, place: tuple[int, bytes]) -> None:
         """The kernel keeps one name for a directory. While a rename is under way, it does not replace a name that lies
@@ -462,7 +470,6 @@ class Names:
         await self._remove(parent, name, directory_wanted=False)
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
-        self._kept.thread_ran(caller.pid)
         await self._remove(parent, name, directory_wanted=True)
 
     async def _remove(self, parent: int, name: bytes, *, directory_wanted: bool) -> None:
@@ -494,7 +501,6 @@ class Names:
             directory.remove(space, name, hashed)
             if child.is_directory:
                 parent.nlink -= 1
-                self._kept.removed(directory, name, child.formal)
             self.directory_changed(parent, directory)
             self.count_removed_name(child, space)
         finally:

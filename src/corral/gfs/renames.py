@@ -6,7 +6,8 @@ is the order of their paths, written as lists of inode numbers. An operation tha
 waits only for locks that come later in this order, never for a lock that the rename holds.
 """
 
-from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTALE
+from contextlib import suppress
+from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
 from corral.api.gfs import Caller
@@ -53,7 +54,6 @@ class Renames:
         if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == RENAME_NOREPLACE | RENAME_EXCHANGE:
             raise OSError(EINVAL, "rename flags not supported")
         volume = self.volume
-        self._kept.thread_ran(caller.pid)
         await volume.throttle()
         source = volume.inodes.known(parent)
         target = source if new_parent == parent else volume.inodes.known(new_parent)
@@ -119,12 +119,15 @@ class Renames:
             else:
                 victim = children[replaced.number]
                 await self._rename_over(move, child, victim)
-            self._move_kept_names(move, moved, replaced)
+            doubted = self._move_kept_names(move, moved, replaced)
         finally:
             for inode in reversed(held):
                 self.volume.drop(inode, EX)
         if victim is not None and not victim.nlink:
             await self.names.references.end(victim)
+        for inode in doubted:
+            with suppress(OSError):  # the rename has succeeded
+                await self.volume.kernel.void_replies(inode)
 
     async def _hold_parents(self, order: list[Inode], held: list[Inode]) -> None:
         """Adds each directory to `held` as soon as it is held, because a later one may fail."""
@@ -146,23 +149,17 @@ class Renames:
         replaced = await self.names.find_in(target.directory, move.new_name, name_hash(move.new_name))
         if moved is None:
             raise OSError(ENOENT, "no such file or directory")
-        if self._kept.names_another(source.directory, move.name, moved.formal) or (
-            replaced is not None and self._kept.names_another(target.directory, move.new_name, replaced.formal)
-        ):
-            # The kernel would give the new name to the wrong directory. It looks the names up again after this error.
-            raise OSError(ESTALE, "another node has replaced the directory in the meantime")
         return moved, replaced
 
-    def _move_kept_names(self, move: Move, moved: Found, replaced: Found | None) -> None:
+    def _move_kept_names(self, move: Move, moved: Found, replaced: Found | None) -> list[Inode]:
+        """Returns the parents of which the kernel may keep a wrong name. It must ask for their attributes (GFS-20)."""
         source, target, kept = move.source.directory, move.target.directory, self._kept
         assert source is not None
         assert target is not None
-        kept.removed(source, move.name, moved.formal)
-        kept.found(target, move.new_name, moved.formal)
-        if replaced is not None:
-            kept.removed(target, move.new_name, replaced.formal)
-            if move.flags & RENAME_EXCHANGE:
-                kept.found(source, move.name, replaced.formal)
+        kept.moved(source, move.name, target, move.new_name, moved.formal)
+        if replaced is not None and move.flags & RENAME_EXCHANGE:
+            kept.moved(target, move.new_name, source, move.name, replaced.formal)
+        return [move.source, move.target] if kept.in_doubt(source) or kept.in_doubt(target) else []
 
     async def _rename_to_free(self, move: Move, child: Inode) -> None:
         source, target = move.source, move.target

@@ -210,6 +210,7 @@ class SimKernel:
         self._rng = Random(process.simulation.rng.getrandbits(64))
         self._version = 0  # grows with every invalidation
         self._calls = 0  # system calls under way; each may be about to use an inode without any other reference
+        self._looking_up: list[int] = []  # threads that have not applied the answer to a LOOKUP
         self._now = process.machine.clock.local
         root = Attributes(ROOT, 0o040755, 2, 0, 0, 0, 0, 0, 0, 0, 0)
         self.inodes: dict[int, KernelInode] = {ROOT: KernelInode(Entry(ROOT, 0, root))}
@@ -342,7 +343,7 @@ class SimKernel:
             return None
         version = self.version
         with contextlib.suppress(FileNotFoundError):
-            entry = await self.request("lookup", lambda fs: fs.lookup(parent.ino, name, caller))
+            entry = await self._request_lookup(parent, name, caller)
             if entry.ino and self.adopt(entry, version) is inode:
                 known.until = self.now() + entry.entry_valid_ns
                 return inode
@@ -355,7 +356,7 @@ class SimKernel:
         asked = parent.asked[name] = asyncio.get_running_loop().create_future()
         version = self.version
         try:
-            entry = await self.request("lookup", lambda fs: fs.lookup(parent.ino, name, caller))
+            entry = await self._request_lookup(parent, name, caller)
         except FileNotFoundError:
             parent.children.pop(name, None)
             return None
@@ -363,6 +364,13 @@ class SimKernel:
             del parent.asked[name]
             asked.set_result(None)
         return self.learn(parent, name, entry, version)
+
+    async def _request_lookup(self, parent: KernelInode, name: bytes, caller: Any) -> Entry:
+        self._looking_up.append(caller.pid)
+        try:
+            return await self.request("lookup", lambda fs: fs.lookup(parent.ino, name, caller))
+        finally:
+            self._looking_up.remove(caller.pid)
 
     async def not_asked(self, parent: KernelInode, name: bytes) -> None:
         """Waits while another process looks this name up."""
@@ -539,6 +547,10 @@ class SimKernel:
     async def _pass_lock(self, inode: KernelInode) -> None:
         async with inode.writing.held(exclusive=True):
             inode.confirm()
+
+    async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
+        await self._notify()
+        return {thread: 0 for thread in threads if thread in self._looking_up}
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         return False  # as kernels before Linux 6.18

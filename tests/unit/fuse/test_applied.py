@@ -8,10 +8,11 @@ import pytest
 
 from corral.fuse import applied
 from corral.fuse import protocol as p
-from corral.fuse.applied import Asking, SetattrReplies
+from corral.fuse.applied import Asking, Named, SetattrReplies
 
 FILE, OTHER, DIRECTORY = 10, 11, 1
 THREAD = 500
+OLD, NEW = (DIRECTORY, b"old"), (DIRECTORY, b"new")
 
 
 class Rig:
@@ -149,19 +150,17 @@ def test_the_threads_that_are_remembered_are_limited(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     ("looked_up", "proves"),
     [
-        ([(FILE, b"old"), (0, b"new")], True),
-        ([(OTHER, b"old"), (FILE, b"new")], True),
-        ([(FILE, b"earlier"), (0, b"new")], False),  # "old" is a directory, and the kernel has kept its name
-        ([(FILE, b"old"), (OTHER, b"earlier")], False),
+        ([(FILE, OLD), (0, NEW)], True),
+        ([(OTHER, OLD), (FILE, NEW)], True),
+        ([(FILE, (DIRECTORY + 1, b"old")), (0, NEW)], False),  # OLD is a directory, and the kernel has kept its name
+        ([(FILE, OLD), (OTHER, (DIRECTORY, b"earlier"))], False),
     ],
 )
-def test_a_rename_proves_nothing_about_the_files_of_an_earlier_call(
-    looked_up: list[tuple[int, bytes]], *, proves: bool
-) -> None:
+def test_a_rename_proves_nothing_about_the_files_of_an_earlier_call(looked_up: list[Named], *, proves: bool) -> None:
     async def body(rig: Rig) -> None:
-        for node, name in looked_up:
-            rig.replies.named(THREAD, node, name)
-        rig.replies.renaming(THREAD, b"old", b"new")
+        for node, place in looked_up:
+            rig.replies.named(THREAD, node, place)
+        rig.replies.renaming(THREAD, OLD, NEW)
         rig.replies.made(FILE)
         rig.asking = [((p.RENAME, DIRECTORY, THREAD), True)]
         waiting = await rig.waits()

@@ -31,6 +31,7 @@ class Kernel:
         self.late: Any = None  # until then the caller of a SETATTR has not run
         self.learned: list[bytes] = []  # the paths of the files of which it was made to learn the size
         self.learning: Any = None  # until then it has not finished to learn a size
+        self.running: dict[int, int] = {}  # threads that do not sleep, with their processor time
         self.size: int | None = None  # the size of the file that it learns, if that can be told
 
     async def invalidate_inode(self, ino: int, offset: int = 0, length: int = 0) -> bool:
@@ -70,6 +71,9 @@ class Kernel:
     async def setattr_applied(self, ino: int) -> None:
         if self.late is not None:
             await self.late
+
+    async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
+        return {thread: self.running[thread] for thread in threads if thread in self.running}
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         return False

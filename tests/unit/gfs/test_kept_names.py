@@ -1,6 +1,5 @@
 """GFS-20: the kernel may keep the name of a directory for a moment, and waits for its end if the name has changed."""
 
-from errno import ESTALE
 from typing import Any
 
 import pytest
@@ -9,7 +8,7 @@ from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs.keptnames import LASTING, LATE, NAMES_MAX, PAUSE, REMOVED, VALID
+from corral.gfs.keptnames import LASTING, LATE, LOOK, NAMES_MAX, PAUSE, PROGRESS, VALID
 from corral.gfs.names import MUCH_USED
 from corral.gfs.renames import RENAME_EXCHANGE
 
@@ -26,13 +25,6 @@ class Site(Pair):
         self.a, self.b = self.much_used(self.top, b"a"), self.much_used(self.other, b"b")
         for name in (b"top", b"other"):
             self.run(self.two.lookup(ROOT, name, ME))
-        self.locked = False  # a process holds the kernel's lock of the directories
-        self.kernel.invalidate_entry = self._invalidate_entry  # type: ignore[method-assign]
-
-    async def _invalidate_entry(self, parent: int, name: bytes) -> None:
-        self.kernel.names.append((parent, name))
-        if self.locked:
-            await self.world.future()
 
     def much_used(self, parent: int, name: bytes) -> int:
         ino = self.run(self.one.mkdir(parent, name, 0o755, ME)).ino
@@ -116,6 +108,7 @@ def test_no_other_reply_lets_the_kernel_use_the_directory() -> None:
 
 def test_a_lease_counts_from_when_its_thread_has_run() -> None:
     site = Site()
+    site.kernel.running[SILENT.pid] = 0
     site.lease(site.top, b"a", SILENT)
     site.sleep(SECOND)
     site.run_again(SILENT)
@@ -123,15 +116,22 @@ def test_a_lease_counts_from_when_its_thread_has_run() -> None:
     assert site.wait(site.top) > LASTING - SOON
 
 
-@pytest.mark.parametrize(("locked", "least", "most"), [(False, 0, SOON), (True, LATE - SECOND, LATE)])
-def test_the_name_of_a_silent_thread_is_invalidated(*, locked: bool, least: int, most: int) -> None:
+def test_a_thread_that_sleeps_again_has_run() -> None:
     site = Site()
     site.lease(site.top, b"a", SILENT)
-    site.sleep(SECOND)
     site.run(site.two.rmdir(site.top, b"a", ME))
-    site.locked = locked
-    assert least <= site.wait(site.top) < most
-    assert site.kernel.names == [(site.top, b"a")]
+    assert LASTING < site.wait(site.top) < LOOK + LASTING + SOON
+
+
+@pytest.mark.parametrize(("used", "least", "most"), [(PROGRESS, 0, 2 * LASTING), (PROGRESS - 1, LATE - SECOND, LATE)])
+def test_a_runnable_thread_has_run_when_it_has_used_a_processor(used: int, least: int, most: int) -> None:
+    site = Site()
+    site.kernel.running[SILENT.pid] = SECOND
+    site.lease(site.top, b"a", SILENT)
+    site.sleep(SECOND)
+    site.kernel.running[SILENT.pid] += used
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    assert least < site.wait(site.top) < most
 
 
 def test_a_lease_moves_with_a_rename_on_this_node() -> None:
@@ -150,29 +150,27 @@ def test_a_lease_moves_with_a_lookup_of_a_new_name() -> None:
     site.rename(site.two, (site.top, b"a"), (site.other, b"moved"))
     site.run(site.one.lookup(site.other, b"moved", ME))
     site.run(site.two.rmdir(site.other, b"moved", ME))
-    site.wait(site.other)
-    assert (site.other, b"moved") in site.kernel.names
+    assert site.wait(site.other) > LASTING - SOON
 
 
-def test_a_name_that_this_node_has_given_to_another_directory_is_not_invalidated() -> None:
-    """That would unmount what is mounted below it."""
+def test_a_directory_that_another_node_has_moved_gets_no_lease_for_a_while() -> None:
+    """A late reply with the old name would move the valid name back."""
     site = Site()
-    site.lease(site.top, b"a", SILENT)
-    site.rename(site.one, (site.top, b"a"), (site.other, b"b"), RENAME_EXCHANGE)
-    site.change_elsewhere(site.top)
-    assert site.wait(site.top) < SOON
-    assert site.kernel.names == [(site.top, REMOVED)]
+    site.rename(site.two, (site.top, b"a"), (site.top, b"moved"))
+    for _ in range(MUCH_USED + 1):
+        site.run_again(ME, site.a)
+    assert site.lease(site.top, b"moved") == 0
+    site.sleep(LATE)
+    assert site.lease(site.top, b"moved") == VALID
 
 
-def test_a_rename_of_a_replaced_name_is_repeated() -> None:
+def test_a_rename_of_a_replaced_name_moves_the_doubt() -> None:
     site = Site()
     site.lease(site.top, b"a")
     site.rename(site.two, (site.top, b"a"), (site.other, b"b"), RENAME_EXCHANGE)
-    with pytest.raises(OSError, match="replaced") as raised:
-        site.rename(site.one, (site.top, b"a"), (site.top, b"moved"))
-    assert raised.value.errno == ESTALE
-    site.wait(site.top)
-    site.rename(site.one, (site.top, b"a"), (site.top, b"moved"))
+    site.rename(site.one, (site.top, b"a"), (ROOT, b"moved"))
+    assert ROOT in site.kernel.voided
+    assert site.wait(ROOT) > LASTING - SOON
 
 
 def test_the_use_of_a_new_name_does_not_prolong_the_wait() -> None:
@@ -184,10 +182,8 @@ def test_the_use_of_a_new_name_does_not_prolong_the_wait() -> None:
 
     site = Site()
     site.lease(site.top, b"a")
-    site.rename(site.two, (site.top, b"a"), (site.other, b"moved"))
-    site.wait(site.a)
-    for _ in range(MUCH_USED):
-        site.run_again(ME, site.a)
+    site.rename(site.one, (site.top, b"a"), (site.other, b"moved"))
+    site.change_elsewhere(site.top)
     assert site.lease(site.other, b"moved") == VALID
     site.world.spawn(use(), "use")
     assert site.wait(site.top) < LASTING + SOON
@@ -210,7 +206,7 @@ def test_leases_are_few_and_leave_nothing() -> None:
     for name in names:
         site.much_used(site.top, name)
     assert sum(site.lease(site.top, name, SILENT) > 0 for name in names) == NAMES_MAX
-    site.sleep(LATE + SECOND)
+    site.sleep(SECOND)
     site.lease(site.other, b"b")
     kept = site.one.volume.kernel.names
-    assert (len(kept._leases), list(kept._parents), kept._threads) == (1, [site.other], {})
+    assert (len(kept._leases), list(kept._parents), kept._replies) == (1, [site.other], {})

@@ -1,0 +1,27 @@
+"""Whether a thread that a reply has woken still waits for a processor, as /proc shows it.
+
+Never call this on the thread that serves requests. Reading `status` can end the address space of a process that has
+just exited, and this waits until the mount has written its mapped pages.
+"""
+
+import os
+from pathlib import Path
+
+
+def time_if_runnable(thread: int) -> int | None:
+    """None if the thread sleeps or has ended. Otherwise its processor time in ns, or 0 if /proc does not show it."""
+    try:
+        if b"\nState:\tR" not in Path(f"/proc/{thread}/status").read_bytes():
+            return None
+        return int(Path(f"/proc/{thread}/schedstat").read_bytes().split()[0])
+    except (OSError, ValueError, IndexError):
+        return 0 if _exists(thread) else None
+
+
+def _exists(thread: int) -> bool:
+    """/proc may hide the threads of other users."""
+    try:
+        os.sched_getscheduler(thread)
+    except OSError as error:
+        return not isinstance(error, ProcessLookupError)
+    return True
