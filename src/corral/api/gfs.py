@@ -167,6 +167,9 @@ class FileUse(msgspec.Struct, gc=False):
     path: str = ""
 
 
+REPLY_HELD: Final = -1  # in `Notifier.runnable`: a reply to this thread is not written yet
+
+
 class Notifier(Protocol):
     """Notifications of the filesystem to the kernel's caches. A request must not await them while the kernel holds an
     inode lock until the reply: INVAL_INODE deadlocks with READ and WRITE of that inode, INVAL_ENTRY with LOOKUP in the
@@ -212,8 +215,8 @@ class Notifier(Protocol):
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
         """Those of these threads that may not have applied the replies to `lookup` that were made before the call,
-        each with the ns of processor time that it has used, or 0 if that is unknown. The others sleep again, or have
-        ended."""
+        each with the ns of processor time that it has used, 0 if that is unknown, or REPLY_HELD. The others sleep
+        again, or have ended."""
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         """Ask the kernel to forget the inodes in `inos` that are not in use; it sends a FORGET for each. False: this

@@ -45,6 +45,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from mmap import mmap
 from typing import Final, TypeAlias, final
 
+from corral.api.gfs import REPLY_HELD
 from corral.base.errors import ClusterError
 from corral.base.world import Buffer
 from corral.fuse import device, replies, sizes
@@ -164,7 +165,7 @@ class KernelNotifier:
 
         def look() -> None:
             for thread in threads:
-                used = 0 if thread in held else time_if_runnable(thread)
+                used = REPLY_HELD if thread in held else time_if_runnable(thread)
                 if used is not None:
                     found[thread] = used
 

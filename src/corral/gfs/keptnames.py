@@ -9,17 +9,18 @@ kernel cache these attributes.
 A validity counts from when the thread that asked runs again. The next LOOKUP of this thread shows that it has run. If
 there is none, the kernel's scheduler shows it: the thread sleeps again, has ended, or has used processor time.
 
-No notification takes a name back. INVAL_ENTRY waits for the kernel's lock of the directory, whose holder may wait for
-the GETATTR, and it unmounts what is mounted below the name.
+INVAL_ENTRY cannot end a lease. It waits for the kernel's lock of the directory, whose holder may wait for the GETATTR,
+and it unmounts what is mounted below the name.
 
 Invariant:
-  GFS-20  The kernel uses no kept name in a system call that begins after another node has changed this name. The limit
-          is that of FUSE-6: a thread that has its reply must get a processor within LATE.
+  GFS-20  The kernel uses no kept name in a system call that begins after another node has changed this name. The limits
+          are in docs/design/fuse.md: above all, a thread that has its reply must get a processor within LATE.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeAlias, final
 
+from corral.api.gfs import REPLY_HELD
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.directory import Directory
@@ -49,7 +50,7 @@ class Lease:
     def __init__(self) -> None:
         self.until: Instant = 0  # for the threads that have run again
         self.threads = 0  # that have got it, and may not have run again
-        self.ending = False  # a request waits for its end, so it is not renewed
+        self.ending = False  # the directory has lost a name that the kernel may keep, so this lease is not renewed
 
     def has_ended(self, now: Instant) -> bool:
         return not self.threads and now >= self.until
@@ -136,7 +137,9 @@ class KeptNames:
                 if self._replies.get(thread) is not reply:
                     continue
                 used = runnable.get(thread)
-                if used is None or 0 < reply.used <= used - PROGRESS or world.now() >= reply.made + LATE:
+                if used == REPLY_HELD:
+                    reply.made = world.now()
+                elif used is None or 0 < reply.used <= used - PROGRESS or world.now() >= reply.made + LATE:
                     self.thread_ran(thread)
                 elif not reply.used:
                     reply.used = used
@@ -155,7 +158,7 @@ class KeptNames:
     # --- names -------------------------------------------------------------------------------------------------------
 
     def found(self, directory: Directory, name: bytes, formal: int) -> None:
-        """The kernel is about to know a file by this name, after a lookup or a rename."""
+        """The kernel is about to know a file by this name, after a lookup."""
         lease = self._leases.get(formal)
         if lease is not None:
             self._enter(directory, (name, formal), lease)
@@ -171,11 +174,14 @@ class KeptNames:
     def moved(self, source: Directory, name: bytes, target: Directory, new_name: bytes, formal: int) -> None:
         """A rename of the kernel has moved file `formal`. If another node has replaced a directory of this name after
         the kernel had found it, the kernel gives the new name to that directory. Then `target` is in doubt."""
-        self.found(target, new_name, formal)
+        lease = self._leases.get(formal)
+        if lease is not None:
+            lease.ending = True  # otherwise the old name would stay for as long as the new one is used
+            self._enter(target, (new_name, formal), lease)
         if self.in_doubt(source):
-            for (kept, other), lease in list(self._parents[source.number].names.items()):
+            for (kept, other), its_lease in list(self._parents[source.number].names.items()):
                 if kept == name and other != formal:
-                    self._enter(target, (new_name, other), lease)
+                    self._enter(target, (new_name, other), its_lease)
                     target.names_compared = False
 
     # --- after a directory has come back from another node -----------------------------------------------------------
@@ -190,6 +196,9 @@ class KeptNames:
     async def compare(self, directory: Directory, read: Read) -> Instant:
         """Ends the doubt if the kept names are right. Otherwise it lets their leases end, and returns the time for the
         next call."""
+        for thread, reply in list(self._replies.items()):
+            if self._world.now() >= reply.made + LATE:  # a look at the threads can take longer than this
+                self.thread_ran(thread)
         parent = self._parents[directory.number]
         parent.drop_ended(self._world.now())
         wrong = [lease for name, lease in list(parent.names.items()) if not await _has(directory, name, read)]

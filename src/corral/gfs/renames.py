@@ -113,7 +113,7 @@ class Renames:
             if replaced is None:
                 await self._rename_to_free(move, child)
             elif replaced.number == moved.number:
-                return  # two names of one file: nothing to do
+                pass  # two names of one file: only the kernel moves a name
             elif move.flags & RENAME_EXCHANGE:
                 await self._exchange(move, child, children[replaced.number])
             else:

@@ -6,7 +6,7 @@ import pytest
 from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
-from corral.api.gfs import ROOT, Caller, Changes
+from corral.api.gfs import REPLY_HELD, ROOT, Caller, Changes
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.keptnames import LASTING, LATE, LOOK, NAMES_MAX, PAUSE, PROGRESS, VALID
 from corral.gfs.names import MUCH_USED
@@ -134,6 +134,36 @@ def test_a_runnable_thread_has_run_when_it_has_used_a_processor(used: int, least
     assert least < site.wait(site.top) < most
 
 
+def test_the_wait_is_bounded_if_a_look_at_the_threads_does_not_end() -> None:
+    site = Site()
+    site.kernel.runnable = lambda _threads: site.world.future()  # type: ignore[method-assign]
+    site.lease(site.top, b"a", SILENT)
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    assert LATE < site.wait(site.top) < LATE + SECOND
+
+
+def test_a_lease_in_a_held_reply_does_not_end() -> None:
+    site = Site()
+    site.kernel.running[SILENT.pid] = REPLY_HELD
+    site.lease(site.top, b"a", SILENT)
+    site.sleep(2 * LATE)
+    site.run(site.two.rmdir(site.top, b"a", ME))
+    site.kernel.running.clear()
+    assert site.wait(site.top) > LASTING
+
+
+def test_an_old_name_ends_while_the_new_one_is_used() -> None:
+    site = Site()
+    site.lease(site.top, b"a")
+    site.rename(site.one, (site.top, b"a"), (site.other, b"moved"))
+    for _ in range(50):
+        site.sleep(SOON)
+        valid = site.lease(site.other, b"moved")
+    assert valid == VALID
+    site.change_elsewhere(site.top)
+    assert site.wait(site.top) < SOON
+
+
 def test_a_lease_moves_with_a_rename_on_this_node() -> None:
     site = Site()
     site.lease(site.top, b"a")
@@ -184,7 +214,6 @@ def test_the_use_of_a_new_name_does_not_prolong_the_wait() -> None:
     site.lease(site.top, b"a")
     site.rename(site.one, (site.top, b"a"), (site.other, b"moved"))
     site.change_elsewhere(site.top)
-    assert site.lease(site.other, b"moved") == VALID
     site.world.spawn(use(), "use")
     assert site.wait(site.top) < LASTING + SOON
 
