@@ -63,6 +63,7 @@ UNWANTED: Final = {"site-packages", "test", "tests", "idlelib"}
 class Peer(NamedTuple):
     mounts: list[Path]
     pids: list[int]
+    coherent: bool = True  # a read of an open file returns what another node has just written
 
 
 # --- the peers -------------------------------------------------------------------------------------------------------
@@ -135,7 +136,7 @@ def moosefs(directory: Path) -> Iterator[Peer]:
             mount.mkdir()
             subprocess.run([*inside, "mfsmount", str(mount), "-H", ADDRESS], check=True, capture_output=True)
         until(lambda: shutil.disk_usage(mounts[0]).free > 0, "the chunk server of MooseFS")
-        yield Peer(mounts, _processes_of(str(directory)))
+        yield Peer(mounts, _processes_of(str(directory)), coherent=False)
     finally:
         for mount in mounts:
             subprocess.run(["umount", "--lazy", str(mount)], check=False, capture_output=True)
@@ -212,6 +213,8 @@ class Work:
         self._programs(directories[0], found)
         if len(directories) > 1:
             self._two_nodes(directories[0], directories[1])
+            if peer.coherent:
+                self._hand_over(directories[0], directories[1])
         shutil.rmtree(directories[0])
 
     def _measure(self, name: str, count: int, call: Callable[[int], object], *, each: int = 1, unit: float = 1) -> None:
@@ -307,24 +310,19 @@ class Work:
         self._measure("record lock in turn", files, lock)
         for each in appends:
             os.close(each)
+
+    def _hand_over(self, one: Path, two: Path) -> None:
         handed = [os.open(at / "turns", os.O_RDWR) for at in (one, two)]
 
         def hand_over(number: int) -> None:
             content = number.to_bytes(8, "little")
             os.pwrite(handed[number % 2], content, 0)
             if os.pread(handed[1 - number % 2], 8, 0) != content:
-                raise SystemExit("another node does not see what was written")
+                raise SystemExit(f"a node does not see what another has written to {one}/turns")
 
-        if self._shows_writes(handed):
-            self._measure("changed data handed over", 2 * SYNCED, hand_over)
+        self._measure("changed data handed over", 2 * SYNCED, hand_over)
         for each in handed:
             os.close(each)
-
-    def _shows_writes(self, files: list[int]) -> bool:
-        """MooseFS answers a read of an open file from the kernel's old pages."""
-        os.pread(files[1], 8, 0)
-        os.pwrite(files[0], b"new data", 0)
-        return os.pread(files[1], 8, 0) == b"new data"
 
 
 def main() -> None:
