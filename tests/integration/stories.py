@@ -214,3 +214,13 @@ class Work:
 
 def can_mount() -> bool:
     return os.geteuid() == 0 and os.path.exists("/dev/fuse")
+
+
+def calm_cluster(root: Path) -> Iterator[Mounted]:
+    """For a fixture of tests in which no node fails."""
+    mounted = Mounted(root, detect=5)
+    try:
+        mounted.restore()
+        yield mounted
+    finally:
+        mounted.end()

@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.locks_beside import TIMEOUT, WAITS, Beside
-from tests.integration.stories import Mounted
+from tests.integration.stories import Mounted, calm_cluster
 
 pytestmark = needs_fuse
 
@@ -59,12 +59,7 @@ def test_a_circle_of_processes_is_refused_as_on_a_local_file(mount: Path, tmp_pa
 
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    mounted = Mounted(tmp_path_factory.mktemp("cluster") / "c", detect=5)  # no node fails, only a mount
-    try:
-        mounted.restore()
-        yield mounted
-    finally:
-        mounted.end()
+    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 @pytest.mark.root

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.stories import Mounted
+from tests.integration.stories import Mounted, calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
@@ -18,12 +18,7 @@ ROUNDS = 8  # the change must be quicker than the validity of the name, which it
 
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    mounted = Mounted(tmp_path_factory.mktemp("cluster") / "c", detect=5)  # no node fails
-    try:
-        mounted.restore()
-        yield mounted
-    finally:
-        mounted.end()
+    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 def sites(mounted: Mounted, name: str) -> Iterator[tuple[Path, Path]]:

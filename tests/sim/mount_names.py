@@ -14,10 +14,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from corral.api.gfs import RENAME_EXCHANGE
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.sim.simulation import Simulation
-from corral.sim.syscalls import RENAME_EXCHANGE
 from tests.sim.mounts import RDWR, Application, MountCluster, shared
 from tests.sim.nodes import Violation
 
@@ -114,7 +114,7 @@ class Reader(SiteUser):
 
 
 class Visitor(SiteUser):
-    """Asks for the directory itself and is then silent, so the mount does not learn that it has run."""
+    """Asks for the directory itself and is then silent, so no LOOKUP shows that it has run."""
 
     think_ns = 2 * SECOND
 

@@ -167,6 +167,8 @@ class FileUse(msgspec.Struct, gc=False):
     path: str = ""
 
 
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
 REPLY_HELD: Final = -1  # in `Notifier.runnable`: a reply to this thread is not written yet
 
 
@@ -242,7 +244,7 @@ class Filesystem(Protocol):
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        """`flags`: RENAME_NOREPLACE 1, RENAME_EXCHANGE 2; RENAME_WHITEOUT is EINVAL."""
+        """`flags`: RENAME_NOREPLACE or RENAME_EXCHANGE; RENAME_WHITEOUT is EINVAL."""
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened: ...
     async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]: ...

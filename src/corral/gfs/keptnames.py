@@ -98,7 +98,8 @@ class KeptNames:
     # --- leases ------------------------------------------------------------------------------------------------------
 
     def grant(self, directory: Directory, name: bytes, formal: int, thread: int) -> int:
-        """Returns the validity of a subdirectory's name in the reply that `thread` receives now; it may be 0."""
+        """Returns the validity of a subdirectory's name in the reply that `thread` receives now; it may be 0. The
+        caller has reported this request by `thread_ran`."""
         now = self._world.now()
         if now >= self._sweep_at:
             self._sweep(now)
@@ -111,7 +112,6 @@ class KeptNames:
             return 0
         if lease is None:
             lease = self._leases[formal] = Lease()
-        self.thread_ran(thread)
         self._replies[thread] = Reply(lease, now)
         lease.threads += 1
         self._enter(directory, (name, formal), lease)

@@ -10,16 +10,13 @@ from contextlib import suppress
 from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
-from corral.api.gfs import Caller
+from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, Caller
 from corral.gfs.allocation import Space
 from corral.gfs.dirents import Found
 from corral.gfs.format import BlockDamaged, name_hash
 from corral.gfs.glock import EX, NONDISK, NONDISK_RENAME, SH
 from corral.gfs.inode import S_IFDIR, Inode
 from corral.gfs.names import Names, check_kind, check_name, removed
-
-RENAME_NOREPLACE: Final = 1
-RENAME_EXCHANGE: Final = 2
 
 
 @final

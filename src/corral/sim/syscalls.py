@@ -15,7 +15,7 @@ import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from corral.api.gfs import ROOT, Attributes, Caller, Changes, Dirent, Entry, Filesystem, LockRange
+from corral.api.gfs import RENAME_EXCHANGE, ROOT, Attributes, Caller, Changes, Dirent, Entry, Filesystem, LockRange
 from corral.sim.kernel import PAGE, REQUEST_MAX, CachedPage, KernelInode, SimKernel, fail
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ T = TypeVar("T")
 
 SYMLINKS_MAX: Final = 40
 READDIR_SIZE: Final = 4096
-RENAME_EXCHANGE: Final = 2
 CREATING: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC  # other requests than OPEN do this
 
 

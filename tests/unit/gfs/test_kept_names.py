@@ -6,11 +6,10 @@ import pytest
 from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
-from corral.api.gfs import REPLY_HELD, ROOT, Caller, Changes
+from corral.api.gfs import RENAME_EXCHANGE, REPLY_HELD, ROOT, Caller, Changes
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.keptnames import LASTING, LATE, LOOK, NAMES_MAX, PAUSE, PROGRESS, VALID
 from corral.gfs.names import MUCH_USED
-from corral.gfs.renames import RENAME_EXCHANGE
 
 SILENT = Caller(0, 0, 77)  # a thread that sends no other request
 SOON = 10 * MILLISECOND
