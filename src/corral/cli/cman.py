@@ -9,7 +9,7 @@ from corral.base.errors import ClusterError
 from corral.cli import nodes
 from corral.cli.asking import ask, connected
 from corral.cli.commands import Commands
-from corral.cli.output import json_option, local_time, print_json, print_table, since_boot, timestamp, yes
+from corral.cli.output import json_option, local_time, print_json, print_lines, print_table, since_boot, timestamp, yes
 
 
 @click.group(cls=Commands)
@@ -36,7 +36,7 @@ def status(socket: str, as_json: bool) -> None:
             rows,
         )
         if answer["waits_for"]:
-            click.echo(f"waiting for {answer['waits_for']}")
+            print_lines(f"waiting for {answer['waits_for']}")
     if not answer["quorate"]:
         raise SystemExit(1)
 
@@ -72,7 +72,7 @@ def check_provider(program: tuple[str, ...], config: Path | None, node: str, sec
 
     known = load(config) if config is not None else three_nodes()
     number = nodes.find(node, ((entry.id, entry.name) for entry in known.nodes))
-    problem = asyncio.run(check(known, number, list(program), seconds, click.echo))
+    problem = asyncio.run(check(known, number, list(program), seconds, print_lines))
     if problem:
         raise ClusterError(problem)
 

@@ -23,7 +23,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX
 from corral.cli import nodes
 from corral.cli.commands import Commands
-from corral.cli.output import json_option, print_json, print_table, yes
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell, yes
 from corral.cluster import connect
 from corral.dlm.modes import ENOTCONN
 from corral.dlm.replay import Malformed, Mismatch, Parting, replay, runs
@@ -59,12 +59,12 @@ def replay_command(context: click.Context, files: tuple[Path, ...], as_json: boo
             mismatches += found
             if not as_json:
                 for mismatch in found:
-                    click.echo(f"{file}: {mismatch}")
+                    print_lines(f"{file}: {mismatch}")
             if parting is not None:
                 partings.append(parting)
-                click.echo(f"{file}: {parting}", err=True)
+                tell(f"{file}: {parting}")
         if runs_played == before:
-            click.echo(f"{file}: the file has no runs", err=True)
+            tell(f"{file}: the file has no runs")
     passed = runs_played - failed
     if as_json:
         print_json(
@@ -76,7 +76,7 @@ def replay_command(context: click.Context, files: tuple[Path, ...], as_json: boo
             }
         )
     else:
-        click.echo(f"{passed} passed, {failed} failed")
+        print_lines(f"{passed} passed, {failed} failed")
     context.exit(1 if failed else 0)
 
 
@@ -142,7 +142,7 @@ def query(context: click.Context, space: str, resource: str, value_size: int, as
     info = asyncio.run(_submitted(context.obj, space, value_size, request)).report
     locks = [] if info is None else info.locks
     if info is not None and len(locks) < info.granted + info.converting + info.waiting:
-        click.echo(f"there are more locks than these {len(locks)}", err=True)
+        tell(f"there are more locks than these {len(locks)}")
     rows: list[dict[str, Any]] = [
         {
             "node": lock.member.node,
@@ -160,7 +160,7 @@ def query(context: click.Context, space: str, resource: str, value_size: int, as
         value = None if info is None else {"hex": info.value.hex(), "valid": info.value_valid, "writes": info.sequence}
         print_json({"space": space, "resource": resource, "master": master, "value": value, "locks": rows})
     elif info is None:
-        click.echo(f"{resource!r} is not in use in lockspace {space}")
+        print_lines(f"{resource!r} is not in use in lockspace {space}")
     else:
         names = nodes.names_at(context.obj)
         decides = "no node" if info.master is None else names.explain(f"node {info.master.node}")

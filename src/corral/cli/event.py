@@ -18,6 +18,8 @@ from corral.cli.output import (
     json_option,
     print_json,
     print_json_line,
+    print_lines,
+    print_payload,
     print_table,
     timestamp,
 )
@@ -62,7 +64,7 @@ def publish_command(
     if as_json:
         print_json({"id": id})
     else:
-        click.echo(id)
+        print_lines(str(id))
 
 
 @event.command("subscribe")
@@ -76,18 +78,13 @@ def publish_command(
 def subscribe_command(socket: str, channel: str, patterns: tuple[str, ...], after: int | None, as_json: bool) -> None:
     """Print the events of CHANNEL. With PATTERNS such as "orders.*", only those whose topic matches one of them. Ends
     with Ctrl-C."""
-    follow(_subscribe(socket, channel, patterns, after, _document if as_json else _line, as_json))
+    follow(_subscribe(socket, channel, patterns, after, as_json))
 
 
-async def _subscribe(
-    socket: str, channel: str, patterns: tuple[str, ...], after: int | None, show: Any, as_json: bool
-) -> None:
+async def _subscribe(socket: str, channel: str, patterns: tuple[str, ...], after: int | None, as_json: bool) -> None:
     async with connect(socket) as cluster:
         async for item in (await cluster.channel(channel)).subscribe(*patterns, after=after):
-            if as_json:
-                print_json_line(show(item))
-            else:
-                click.echo(show(item))
+            _print(item, as_json)
 
 
 def _document(item: Event | Lost) -> dict[str, Any]:
@@ -105,10 +102,13 @@ def _document(item: Event | Lost) -> dict[str, Any]:
     }
 
 
-def _line(item: Event | Lost) -> str:
-    if isinstance(item, Lost):
-        return f"({item.count} events are missing here)"
-    return f"{item.id} {item.topic}: {item.data.decode(errors='backslashreplace')}"
+def _print(item: Event | Lost, as_json: bool) -> None:
+    if as_json:
+        print_json_line(_document(item))
+    elif isinstance(item, Lost):
+        print_lines(f"({item.count} events are missing here)")
+    else:
+        print_payload(f"{item.id} {item.topic}", item.data)
 
 
 @event.command("channels")
@@ -124,7 +124,7 @@ def channels_command(socket: str, as_json: bool) -> None:
     if rows:
         print_table("", ("channel", "newest", "retained", "subscribers here"), rows)
     else:
-        click.echo("there is no channel")
+        print_lines("there is no channel")
 
 
 @click.command()
@@ -147,7 +147,7 @@ async def _watch(socket: str, everything: bool, as_json: bool) -> None:
         newest = next((c["last"] for c in await cluster.ask("event.channels") if c["channel"] == CLUSTER_CHANNEL), 0)
         async for item in channel.subscribe(after=None if everything else newest):
             if isinstance(item, Lost):
-                (print_json_line if as_json else click.echo)(_document(item) if as_json else _line(item))
+                _print(item, as_json)
                 continue
             document = {
                 "id": item.id,
@@ -160,4 +160,4 @@ async def _watch(socket: str, everything: bool, as_json: bool) -> None:
                 print_json_line(document)
             else:
                 time = datetime.fromtimestamp(item.at).astimezone().strftime("%H:%M:%S")
-                click.echo(f"{time} {document['name']}: {document['text']}")
+                print_lines(f"{time} {document['name']}: {document['text']}")

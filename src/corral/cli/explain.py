@@ -18,6 +18,7 @@ import msgspec
 from corral.api.dlm import MODE_NAMES, BlockerInfo, Cause, WaitInfo
 from corral.api.gfs import FileWait
 from corral.base.errors import ClusterError
+from corral.base.text import printable
 from corral.cli import servers
 from corral.cli.asking import connected
 from corral.cli.flockwaits import flocked
@@ -34,9 +35,8 @@ from corral.cli.lockwaits import (
     process_of,
     waits_of,
 )
-from corral.cli.output import json_option, print_json, tell
+from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.cli.remedies import remedy_of
-from corral.cli.top.text import printable
 from corral.fuse.mounting import in_time
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.gfs.glock import FLOCK
@@ -331,11 +331,11 @@ def explain(context: click.Context, target: str | None, as_json: bool) -> None:
         print_json({"target": target, "steps": steps, "hidden": hidden})
     else:
         for step in steps:
-            click.echo(step["text"])
+            print_lines(step["text"])
         if hidden:
-            click.echo(f"{hidden} more requests wait", err=True)
+            tell(f"{hidden} more requests wait")
         if not steps:
             subject = "" if target is None else f"{target}: "
-            click.echo(f"{subject}nothing waits here")
+            print_lines(f"{subject}nothing waits here")
     if not steps:
         context.exit(1)

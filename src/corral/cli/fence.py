@@ -9,7 +9,7 @@ import click
 from corral.cli import nodes
 from corral.cli.asking import ask
 from corral.cli.commands import Commands
-from corral.cli.output import json_option, print_json, print_table, timestamp, yes
+from corral.cli.output import json_option, print_json, print_lines, print_table, timestamp, yes
 
 
 @click.group(cls=Commands)
@@ -30,7 +30,7 @@ def status(socket: str, as_json: bool) -> None:
         return
     for sentence in (answer["waits_for"], answer.get("storage", "")):  # an older corrald does not report the storage
         if sentence:
-            click.echo(sentence)
+            print_lines(sentence)
     names = nodes.names_at(socket)
     victims = [
         (names.label(v["node"]), v["incarnation"], v["method"], yes(v["running"]), v["failures"], v["waits_for"])
@@ -74,7 +74,7 @@ def ack(socket: str, node: str, reason: str) -> None:
     """Confirm that NODE is off. corral does not check this. A node that still runs will corrupt the shared data."""
     operator = f"{getpass.getuser()}: {reason}" if reason else getpass.getuser()
     asyncio.run(ask(socket, "fence.ack", node=nodes.ask_for(socket, node), operator=operator[:200]))
-    click.echo(f"node {node} counts as fenced")
+    print_lines(f"node {node} counts as fenced")
 
 
 @fence.command("node")
@@ -91,4 +91,4 @@ def fence_node(socket: str, node: str, reason: str) -> None:
             reason=f"{getpass.getuser()}: {reason or 'on request'}"[:200],
         )
     )
-    click.echo(f"node {node} will be fenced; `corral fence status` shows the progress")
+    print_lines(f"node {node} will be fenced; `corral fence status` shows the progress")

@@ -15,7 +15,7 @@ from corral.cli.asking import ask
 from corral.cli.commands import Commands
 from corral.cli.local import Size
 from corral.cli.mountoptions import parse
-from corral.cli.output import json_option, print_json, tell
+from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.fuse.mounting import remount
 from corral.gfs.superblock import lock_table
 
@@ -48,9 +48,9 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, yes: bool) -
     lock_table(table)  # raises an error before the question
     cluster, _, name = table.partition(":")
     if device.exists() and not yes:
-        click.confirm(f"All data on {device} will be lost. Continue?", abort=True)
+        confirm(f"All data on {device} will be lost. Continue?")
     made = images.mkfs(device, size, cluster=cluster, name=name, journals=journals)
-    click.echo(f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals")
+    print_lines(f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals")
     if made.partitions:
         tell(
             f"{device} has a partition table, which was left there. Other programs may still use its partitions, and "
@@ -122,7 +122,7 @@ def jadd(path: Path, journals: int) -> None:
     """Add journals to the filesystem on PATH. As many more nodes or programs can then use it at the same time."""
     from corral.fuse.journals import add
 
-    click.echo(f"{path}: {add(path, journals)} journals")
+    print_lines(f"{path}: {add(path, journals)} journals")
 
 
 @gfs.command()
@@ -147,9 +147,9 @@ def fsck(device: Path, repair: bool, as_json: bool) -> None:
         print_json({**msgspec.to_builtins(report), "clean": report.clean})
     else:
         for finding in report.findings:
-            click.echo(
+            print_lines(
                 f"{finding.code} at block {finding.block}: {finding.message}" + (" (repaired)" * finding.repaired)
             )
-        click.echo(images.summary(report))
+        print_lines(images.summary(report))
     if not report.repaired:
         raise SystemExit(1)

@@ -13,7 +13,17 @@ import click
 from corral.api.group import MESSAGE_MAX, NAME_MAX, GroupChange, GroupMember, GroupMessage
 from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
-from corral.cli.output import follow, json_lines_option, json_option, print_json, print_json_line, print_table, tell
+from corral.cli.output import (
+    follow,
+    json_lines_option,
+    json_option,
+    print_json,
+    print_json_line,
+    print_lines,
+    print_payload,
+    print_table,
+    tell,
+)
 from corral.cluster import Cluster, connect
 from corral.providers.groups import Group
 from corral.providers.limits import check_text
@@ -48,8 +58,7 @@ async def _join(socket: str, name: str, quiet: bool, as_json: bool) -> None:
             if as_json:
                 print_json_line(_document(item))
             elif isinstance(item, GroupMessage):
-                text = item.data.decode(errors="backslashreplace")
-                click.echo(f"{names.get(item.sender.node, item.sender.node)}/{item.sender.pid}: {text}")
+                print_payload(f"{names.get(item.sender.node, item.sender.node)}/{item.sender.pid}", item.data)
             elif not quiet:
                 for sentence in _sentences(item, names):
                     tell(sentence)
@@ -148,7 +157,7 @@ def members_command(socket: str, name: str | None, as_json: bool) -> None:
         print_json(answer)
     elif name is None:
         groups = [(entry["group"], entry["members"]) for entry in answer["groups"]]
-        print_table("", ("group", "members"), groups) if groups else click.echo("there is no group")
+        print_table("", ("group", "members"), groups) if groups else print_lines("there is no group")
     else:
         rows = [
             (names.get(member["node"], member["node"]), member["pid"], member["number"])
@@ -192,7 +201,7 @@ def bench_command(socket: str, size: int, count: int, safe: bool, as_json: bool)
     if as_json:
         print_json(found)
     else:
-        click.echo(
+        print_lines(
             f"one at a time {found['median_us']} µs; {found['messages_per_second']} messages/s, "
             f"{found['megabytes_per_second']} MB/s"
         )

@@ -19,7 +19,7 @@ from corral.base.time import from_seconds
 from corral.base.toml import WrongSetting
 from corral.cli import unit
 from corral.cli.archives import make
-from corral.cli.output import count
+from corral.cli.output import count, print_lines
 from corral.cli.ssh.survey import Asked
 from corral.node.config import PROVIDERS, ClusterConfig, CmanTable, NodeConfig, checked, load, read_document
 
@@ -130,11 +130,13 @@ def init(
     config = configure(entries)
     make(directory, config, prefix)
     what = "the package corral" if prefix == unit.PACKAGE else f"corral in {prefix}"
-    click.echo(f"a new cluster of {count(len(nodes), 'node')} is in {directory}. Install {what} on each, then:")
+    print_lines(f"a new cluster of {count(len(nodes), 'node')} is in {directory}. Install {what} on each, then:")
     for entry in config.nodes:
         archive = shlex.quote(str(directory / f"{entry.name}.tar.gz"))
-        click.echo(f"  ssh root@{entry.host.strip('[]')} 'tar -C / -xzk && systemctl enable --now corrald' < {archive}")
-    click.echo(
+        print_lines(
+            f"  ssh root@{entry.host.strip('[]')} 'tar -C / -xzk && systemctl enable --now corrald' < {archive}"
+        )
+    print_lines(
         f"Then keep {directory} with your secrets: it has the keys, and a machine that replaces one needs its archive."
     )
 

@@ -16,7 +16,7 @@ from corral.cli import nodes, nodestatus
 from corral.cli.commands import Commands
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
-from corral.cli.output import count, json_option, print_json, print_table, tell, yes
+from corral.cli.output import count, json_option, print_json, print_lines, print_table, tell, yes
 from corral.cli.underlay import over_option
 from corral.node.config import ClusterConfig
 
@@ -94,11 +94,12 @@ def up(nodes: int, directory: Path, mount: bool, size: int, detect: float, over:
             cluster.mount_all(size)
     except KeyboardInterrupt:
         tell(
-            f"\ninterrupted; `corral up` with the same options continues, `corral down --dir {named}` ends the "
-            "running processes"
+            "",
+            f"interrupted; `corral up` with the same options continues, `corral down --dir {named}` ends the "
+            "running processes",
         )
         raise SystemExit(130) from None
-    click.echo(f"cluster {config.name} of {count(nodes, 'node')} is up; try: corral status --dir {named}")
+    print_lines(f"cluster {config.name} of {count(nodes, 'node')} is up; try: corral status --dir {named}")
 
 
 def _report_unused_options(layout: Layout, config: ClusterConfig, size: int, detect: float, over: str) -> None:
@@ -119,7 +120,7 @@ def down(directory: Path) -> None:
     cluster = existing(directory)
     cluster.down()
     _refuse_lost(cluster)
-    click.echo(f"cluster {cluster.config.name} is down; its files stay in {directory}")
+    print_lines(f"cluster {cluster.config.name} is down; its files stay in {directory}")
 
 
 def _refuse_lost(cluster: LocalCluster) -> None:
@@ -169,9 +170,9 @@ def status(context: click.Context, directory: Path, as_json: bool) -> None:
         )
         for number, entry in entries.items():
             if entry["remedy"]:
-                click.echo(f"node {number}: {entry['remedy']}")
+                print_lines(f"node {number}: {entry['remedy']}")
         for deadlock in sorted({text for entry in entries.values() for text in entry.get("deadlocks", ())}):
-            click.echo(deadlock)
+            print_lines(deadlock)
     if not any(entry.get("active") for entry in entries.values()):
         raise SystemExit(1)
 

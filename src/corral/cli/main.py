@@ -13,6 +13,7 @@ import click
 import corral
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.cli.commands import Commands
+from corral.cli.output import escaped_usage_errors, print_error, tell
 
 ENGINES = "compiled engines" if corral.compiled() else "engines in pure Python"
 # These modules are imported when they are used. So a command starts quickly, and Ctrl-C does not meet a half-imported
@@ -52,7 +53,15 @@ class Sentences(Commands):
         assert isinstance(command, click.Command)
         return command
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with escaped_usage_errors():
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
+        with escaped_usage_errors():
+            return self._invoke(ctx)
+
+    def _invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
@@ -61,10 +70,10 @@ class Sentences(Commands):
                 error.ctx.fail(f"{error.option_name} goes before the command: corral {error.option_name} ... {rest}")
             raise
         except ConfigurationError as error:
-            click.echo(f"corral: {error}", err=True)
+            print_error(error)
             ctx.exit(3)
         except ClusterError as error:
-            click.echo(f"corral: {error}", err=True)
+            print_error(error)
             ctx.exit(1)
         except BrokenPipeError:
             # The reader of our output has ended, as `head` does, so there is nothing to report and no reader for it.
@@ -73,7 +82,7 @@ class Sentences(Commands):
         except OSError as error:
             # Errors that were not expected where they occurred, such as a full disk or a directory of another user.
             where = f"{error.filename}: " if error.filename is not None else ""
-            click.echo(f"corral: {where}{error.strerror or error}", err=True)
+            tell(f"corral: {where}{error.strerror or error}")
             ctx.exit(1)
         return None
 

@@ -14,6 +14,7 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.cli import resourceagent
+from corral.cli.output import print_lines
 
 # mount(8) does not pass on `suid` and `dev`, because they are its defaults.
 MOUNT: Final = "mount -o suid,dev"
@@ -58,9 +59,9 @@ def install_mount_helper(directory: Path, agents: Path) -> None:
     written = [place for place, text in texts.items() if _replace(place, text)]
     named = [place.name for place in written if place.parent == directory]
     if named:  # no message without a change, because the unit of corrald calls this at each start
-        click.echo(f"{', '.join(named)} are in {directory}; try: mount -t corral DEVICE DIRECTORY")
+        print_lines(f"{', '.join(named)} are in {directory}; try: mount -t corral DEVICE DIRECTORY")
     if agents / resourceagent.PLACE in written:
-        click.echo("Pacemaker has the resource agent ocf:corral:mount")
+        print_lines("Pacemaker has the resource agent ocf:corral:mount")
 
 
 def _replace(place: Path, text: str) -> bool:

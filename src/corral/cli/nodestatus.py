@@ -8,13 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import click
-
 from corral.base.errors import ClusterError
 from corral.cli import nodes, servers
 from corral.cli.asking import ask
 from corral.cli.layout import Layout, NodeFiles
-from corral.cli.output import print_json, print_table, yes
+from corral.cli.output import print_json, print_lines, print_table, yes
 from corral.cli.remedies import remedy_of
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
@@ -87,10 +85,10 @@ def _print(answer: dict[str, Any]) -> None:
     )
     for mounted in answer["mounts"]:
         state = "mounted" if mounted["served"] else f"dead; {_mount_again(mounted['device'], mounted['path'])}"
-        click.echo(f"{mounted['device']} on {mounted['path']}: {state}")
+        print_lines(f"{mounted['device']} on {mounted['path']}: {state}")
     if answer["waits_for"]:
-        click.echo(f"waiting for {answer['waits_for']}")
+        print_lines(f"waiting for {answer['waits_for']}")
     for deadlock in answer["deadlocks"]:
-        click.echo(deadlock)
+        print_lines(deadlock)
     if answer["remedy"]:
-        click.echo(f"what to do: {answer['remedy']}")
+        print_lines(f"what to do: {answer['remedy']}")

@@ -1,20 +1,45 @@
-"""The output of commands: tables for people, one JSON document for programs, and progress on standard error."""
+"""The output of commands: lines and tables for people, JSON for programs, and progress and errors on standard error.
+
+Commands write only through this module; ruff enforces that. Its functions take lines or cells and escape each
+(base/text.py), so a caller formats names, reasons and paths as they are, and passes several lines as several arguments.
+"""
 
 import asyncio
 import json
 import re
 import sys
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
+
+from corral.base.text import printable
+from corral.cli.troubles import lines_of
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.text import Text
 
 WIDTH: Final = 10_000  # of lines for programs: a table row is never wrapped
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
 json_lines_option = click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
+
+
+def print_lines(*lines: str) -> None:
+    """Prints the result of a command."""
+    for line in lines:
+        click.echo(printable(line))
+
+
+def print_payload(label: str, data: bytes) -> None:
+    """Prints a message or an event behind its label. The data is escaped only for a terminal, because the next program
+    in a pipe needs its tabs and line breaks."""
+    text = data.decode(errors="backslashreplace")
+    click.echo(f"{printable(label)}: {printable(text) if sys.stdout.isatty() else text}")
 
 
 def print_json(document: Any) -> None:
@@ -27,19 +52,48 @@ def print_json_line(document: Any) -> None:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    from rich.console import Console
     from rich.table import Table
 
     if title:
-        click.echo(title)
+        print_lines(title)
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        table.add_column(column)
+        table.add_column(printable(column))
     for row in rows:
-        table.add_row(*(str(cell) for cell in row))
-    width = None if sys.stdout.isatty() else WIDTH
+        table.add_row(*(printable(str(cell)) for cell in row))
+    _console(None if sys.stdout.isatty() else WIDTH).print(table)
+
+
+def print_styled(lines: Iterable["Text"]) -> None:
+    """Prints lines that have colours, without wrapping them."""
+    console = _console(WIDTH)
+    for line in lines:
+        console.print(styled(line), soft_wrap=True)
+
+
+def styled(line: "Text") -> "Text":
+    """The line as a console may print it. A line that still needs escapes loses its colours."""
+    from rich.text import Text
+
+    text = printable(line.plain)
+    return line if text == line.plain else Text(text)
+
+
+def has_screen() -> bool:
+    """Whether standard output is a terminal that can move its cursor."""
+    console = _console(None)
+    return console.is_terminal and not console.is_dumb_terminal
+
+
+def terminal_width(otherwise: int) -> int:
+    return _console(None).width if sys.stdout.isatty() else otherwise
+
+
+def _console(width: int | None) -> "Console":
+    from rich.console import Console
+
     # Cells may have any content, such as the reason "[/rack] off", so they are printed as plain text.
-    Console(file=sys.stdout, highlight=False, markup=False, emoji=False, width=width).print(table)
+    return Console(file=sys.stdout, highlight=False, markup=False, emoji=False, width=width)
 
 
 def follow(coroutine: Coroutine[Any, Any, Any]) -> None:
@@ -50,9 +104,35 @@ def follow(coroutine: Coroutine[Any, Any, Any]) -> None:
         sys.exit(130)
 
 
-def tell(sentence: str) -> None:
-    """Prints progress: the current step, or the cause of a wait."""
-    click.echo(sentence, err=True)
+def tell(*lines: str) -> None:
+    """Prints to standard error: the current step, the cause of a wait, or a warning."""
+    for line in lines:
+        click.echo(printable(line), err=True)
+
+
+def print_error(error: BaseException) -> None:
+    first, *more = lines_of(error)
+    tell(f"corral: {first}", *more)
+
+
+@contextmanager
+def escaped_usage_errors() -> Iterator[None]:
+    """Escapes the errors that click prints itself, because they quote the command line."""
+    try:
+        yield
+    except click.ClickException as error:
+        if not isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ())):  # its message is the help page
+            vars(error)["message"] = printable(error.message)
+        raise
+
+
+def confirm(question: str) -> None:
+    """Ends the command unless the user agrees."""
+    click.confirm(printable(question), abort=True)
+
+
+def ask_secret(question: str) -> str:
+    return str(click.prompt(printable(question), hide_input=True, err=True))
 
 
 def without_times(sentence: str) -> str:

@@ -182,4 +182,4 @@ def last_line(path: Path) -> str:
         return f"see {path}"
     if not lines:
         return f"see {path}"
-    return TIME.sub("", lines[-1]).removeprefix("corral: ").removeprefix("corrald: ")
+    return TIME.sub("", lines[-1].strip()).removeprefix("corral: ").removeprefix("corrald: ")

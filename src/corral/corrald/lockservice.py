@@ -17,6 +17,7 @@ from typing import Final, final
 from corral.api.dlm import IV, Completion, LockWaits, Request
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.ids import NAME_MAX
+from corral.base.text import printable
 from corral.base.time import from_seconds
 from corral.base.world import Connection, Timer, World
 from corral.dlm.events import UNAWAITED
@@ -501,7 +502,7 @@ def main() -> None:
 
         reason = run(body, state_directory=arguments.state, certificate=certificate)
     except (ClusterError, ConfigurationError, OSError) as error:
-        sys.exit(f"lock service: {error}")
+        sys.exit(printable(f"lock service: {error}"))
     except asyncio.CancelledError:
         sys.exit("lock service: stopped")
     log.info("the lock service ends: %s", reason)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.text import printable
 from corral.base.world import ProcessId
 from corral.corrald.presence import provider_of
 from corral.corrald.reporting import keep_alive, report
@@ -41,8 +42,13 @@ DESCRIPTORS: Final = 8192  # as in the unit of systemd
 log = logging.getLogger("corral")
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        super().error(printable(message))  # it quotes the command line
+
+
 def parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="corrald", description="The cluster daemon, one per node.")
+    parser = _Parser(prog="corrald", description="The cluster daemon, one per node.")
     parser.add_argument("--config", required=True, type=Path, help="the cluster's configuration (TOML)")
     parser.add_argument("--node", required=True, help="this node's number or name in the configuration")
     parser.add_argument("--state", required=True, type=Path, help="the directory for this node's state")
@@ -224,7 +230,7 @@ def raise_limits() -> None:
 
 
 def fail(sentence: str, status: int) -> NoReturn:
-    print(f"corrald: {sentence}", file=sys.stderr)  # noqa: T201
+    print(printable(f"corrald: {sentence}"), file=sys.stderr)  # noqa: T201
     sys.exit(status)
 
 

@@ -9,6 +9,7 @@ started after READY_NS.
 import asyncio
 from typing import Final
 
+from corral.base.text import printable
 from corral.base.time import SECOND
 from corral.node.node import Node
 from corral.node.status import Answers
@@ -37,7 +38,7 @@ async def report(node: Node, lock_socket: str | None) -> None:
     while True:
         summary = status.summary()
         if summary != reported:
-            systemd.notify("STATUS=" + " ".join(summary.split()))
+            systemd.notify("STATUS=" + printable(summary))
             reported = summary
         if not ready:
             served = lock_socket is None or await answers(node.world, lock_socket)

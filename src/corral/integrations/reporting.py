@@ -7,10 +7,12 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NoReturn, final
 
+from corral.base.text import printable
+
 
 def fail(sentence: str) -> NoReturn:
     """corrald logs the last line of standard error, and shows it in its status."""
-    print(sentence, file=sys.stderr)  # noqa: T201
+    print(printable(sentence), file=sys.stderr)  # noqa: T201
     sys.exit(1)
 
 

@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, final
 
+from corral.base.text import printable
+
 JOURNAL: Final = "/run/systemd/journal/socket"
 MESSAGE_MAX: Final = 32 << 10  # characters, so that a line always fits into one datagram
 LINE: Final = "%(asctime)s.%(msecs)03d %(message)s"
@@ -49,10 +51,25 @@ def is_journal(descriptor: int) -> bool:
 def start_logging(identifier: str, **fields: str | int) -> None:
     """Logs to the journal if standard error is the journal, and otherwise to standard error. `fields` belong to every
     line."""
+    handler: logging.Handler
     if is_journal(2):
-        logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[JournalHandler(identifier, fields)])
+        handler = JournalHandler(identifier, fields)
     else:
-        logging.basicConfig(level=logging.INFO, format=LINE, datefmt="%H:%M:%S")
+        handler = logging.StreamHandler()
+        handler.setFormatter(LineFormatter(LINE, "%H:%M:%S"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])  # noqa: TID251
+
+
+@final
+class LineFormatter(logging.Formatter):
+    """Makes one printable line of a record. The lines of a traceback follow it with an indent, so that the text of an
+    exception cannot look like another record."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        record.message = record.getMessage()
+        record.asctime = self.formatTime(record, self.datefmt)
+        trace = self.formatException(record.exc_info).split("\n") if record.exc_info else []
+        return "\n    ".join(map(printable, [self.formatMessage(record), *trace]))
 
 
 @final
@@ -61,9 +78,10 @@ class JournalHandler(logging.Handler):
 
     def __init__(self, identifier: str, fields: Mapping[str, str | int], path: str = JOURNAL) -> None:
         super().__init__()
+        self.setFormatter(LineFormatter())
         self._path = path
         self._fields = {"SYSLOG_IDENTIFIER": identifier}
-        self._fields |= {f"CORRAL_{name.upper()}": str(value) for name, value in fields.items()}
+        self._fields |= {f"CORRAL_{name.upper()}": printable(str(value)) for name, value in fields.items()}
         self._channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._lost = 0  # lines since the last one that was sent
 

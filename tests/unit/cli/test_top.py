@@ -177,7 +177,7 @@ def test_keys_choose_what_is_shown() -> None:
 
 @given(st.text(), st.integers(0, 30))
 def test_a_text_is_cut_to_its_width(value: str, width: int) -> None:
-    value = text.printable(value)
+    value = text.measurable(value)
     assert value.isprintable()
     assert cell_len(text.fit(value, width)) == width
     short = text.cut(value, width)
@@ -187,7 +187,7 @@ def test_a_text_is_cut_to_its_width(value: str, width: int) -> None:
 def test_the_middle_of_a_long_name_is_missing() -> None:
     assert text.cut("/srv/data/2026/orders.db", 14) == "/srv/da…ers.db"
     assert text.cut("日本語日本語", 6) == "日…語"
-    assert text.printable("a\x1b[2J\u202eb\ufe0f") == "a\\x1b[2J\\u202eb"
+    assert text.measurable("a\x1b[2J\u202eb\ufe0f") == "a\\x1b[2J\\u202eb"
 
 
 @pytest.mark.parametrize(

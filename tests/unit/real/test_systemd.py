@@ -50,14 +50,19 @@ def test_a_line_of_the_log_has_fields(journal, logger):
     }  # fmt: skip
 
 
+def test_a_name_cannot_forge_a_line(journal, logger):
+    logger.info("lock %s", "a\nnode 3 is fenced\x1b[2J")
+    assert fields(journal)["MESSAGE"] == r"lock a\nnode 3 is fenced\x1b[2J"
+
+
 def test_a_traceback_is_one_message(journal, logger):
     try:
         raise ValueError("a=b\nMESSAGE=forged \udcff")
     except ValueError:
         logger.critical("stopped by a bug", exc_info=True)
     found = fields(journal)
-    assert found["MESSAGE"].startswith("stopped by a bug\nTraceback")
-    assert found["MESSAGE"].endswith("MESSAGE=forged ?")
+    assert found["MESSAGE"].startswith("stopped by a bug\n    Traceback")
+    assert found["MESSAGE"].endswith("\n    MESSAGE=forged \\xff")
     assert (found["PRIORITY"], len(found)) == ("2", 6)
     logger.error("x" * (10 << 20))
     assert len(fields(journal)["MESSAGE"]) == systemd.MESSAGE_MAX

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from corral.cli.output import json_option, print_json, print_table, tell
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.underlay import over_option
 
 
@@ -30,7 +30,7 @@ def demo(as_json: bool, no_fuse: bool, quick: bool, over: str, keep_logs: Path |
     else:
         print_table("", ("what", "result"), outcome.rows)
     if outcome.failed:
-        click.echo(f"corral: the demo failed: {outcome.failed}", err=True)
+        tell(f"corral: the demo failed: {outcome.failed}")
         raise SystemExit(1)
     if not as_json:
-        click.echo("every check passed")
+        print_lines("every check passed")

@@ -33,7 +33,7 @@ COUNTERS = 3
 
 def report(*words: object) -> None:
     """Prints a line. Its last word is the time of the acknowledgement, CLOCK_BOOTTIME in nanoseconds."""
-    print(*words, time.clock_gettime_ns(time.CLOCK_BOOTTIME), flush=True)
+    print(*words, time.clock_gettime_ns(time.CLOCK_BOOTTIME), flush=True)  # noqa: T201  (the demo reads it)
 
 
 async def begin(files: AnyFiles, directory: str) -> int:

@@ -8,7 +8,7 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
-from corral.cli.output import tell
+from corral.cli.output import print_lines, tell
 from corral.real.address import parse
 
 
@@ -65,4 +65,4 @@ def dashboard() -> None:
 
 
 def _print(name: str) -> None:
-    click.echo(resources.files("corral.cli.metrics").joinpath(name).read_text(), nl=False)
+    print_lines(*resources.files("corral.cli.metrics").joinpath(name).read_text().splitlines())

@@ -15,6 +15,7 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
+from corral.base.text import encodable
 from corral.cli.metrics.asking import Answers
 from corral.comm.engine import Statistics as Traffic
 
@@ -91,17 +92,12 @@ def families(answers: Answers, seconds: float) -> Iterable[Metric]:
     shown = sorted(answers.mounts, key=lambda mount: str(mount["path"]))
     for mount in shown[:LABELS_MAX]:
         text = "0 if the process of this mount has ended, so that programs get errors there."
-        found.gauge("corral_mount_up", text, int(mount["served"]), mountpoint=_printable(mount["path"]))
+        found.gauge("corral_mount_up", text, int(mount["served"]), mountpoint=encodable(mount["path"]))
     left_out["mountpoint"] = len(shown[LABELS_MAX:])
     for label, number in left_out.items():
         text = f"Names without metrics of their own, because there are more than {LABELS_MAX}."
         found.gauge("corral_labels_left_out", text, number, label=label)
     return found
-
-
-def _printable(path: str) -> str:
-    """A path of the kernel may have bytes that are not UTF-8."""
-    return path.encode(errors="surrogateescape").decode(errors="replace")
 
 
 def _membership(found: Families, status: Mapping[str, Any]) -> None:

@@ -296,4 +296,4 @@ def _reason(error: Exception) -> str:
 COMMANDS: dict[str, Callable[..., dict[str, Any]]] = {"examine": examine, "meet": meet, "read": read, "write": write}
 
 if __name__ == "__main__":
-    print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))
+    print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))  # noqa: T201  (this file runs alone on another machine)

@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, Final, Self, TypeVar, cast, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.cli.troubles import Troubles, lines_of
 
 T = TypeVar("T")
 
@@ -200,7 +201,7 @@ class Machines:
             if reason:
                 errors.append(str(remote.refused(reason)))
         if errors:
-            raise ClusterError("\n".join(errors))
+            raise Troubles(errors)
 
     async def on_each(
         self, work: Callable[[NodeId, Remote], Coroutine[Any, Any, T]], nodes: Sequence[NodeId] | None = None
@@ -214,7 +215,7 @@ class Machines:
             if not isinstance(error, ClusterError):
                 raise error
         if failed:
-            raise ClusterError("\n".join(map(str, failed)))
+            raise Troubles(line for error in failed for line in lines_of(error))
         return dict(zip(chosen, cast(list[T], done), strict=True))
 
 

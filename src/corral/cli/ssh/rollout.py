@@ -9,19 +9,19 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final, final
 
-import click
 import msgspec
 
 from corral.api.fence import manual_fencing
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.cli import archives, unit
-from corral.cli.output import tell, without_times
+from corral.cli.output import print_lines, tell, without_times
 from corral.cli.remedies import remedy_of
 from corral.cli.ssh import checks, disk, steps, wheels
 from corral.cli.ssh.remote import Machines, Remote
 from corral.cli.ssh.steps import Plan, Step
 from corral.cli.ssh.survey import Asked, Configure, Survey, refuse
+from corral.cli.troubles import Troubles, lines_of
 from corral.node.config import ClusterConfig
 
 CLUSTER_SECONDS: Final = 90.0  # until all nodes are members
@@ -38,7 +38,7 @@ def roll_out(asked: Asked, configure: Configure, ssh_config: Path | None, *, dry
     try:
         asyncio.run(run())
     except KeyboardInterrupt:
-        tell("\ninterrupted; the same command continues")
+        tell("", "interrupted; the same command continues")
         raise SystemExit(130) from None
 
 
@@ -51,7 +51,7 @@ async def _run(asked: Asked, configure: Configure, machines: Machines, dry_run: 
     rollout = Rollout(asked, config, machines, survey)
     python = steps.apt(survey.logins, only_python=True)
     if python.commands and dry_run:
-        click.echo(rollout.described(python))
+        print_lines(*rollout.described(python))
         tell("the rest of the check needs Python, so run this again when it is installed")
         return
     if python.commands:
@@ -62,7 +62,7 @@ async def _run(asked: Asked, configure: Configure, machines: Machines, dry_run: 
     if dry_run:
         for step in (*plan.install, *plan.mount):
             if step.commands:
-                click.echo(rollout.described(step))
+                print_lines(*rollout.described(step))
     else:
         await rollout.carry_out(plan)
 
@@ -108,14 +108,14 @@ class Rollout:
         )
         return steps.plan(target, self._survey.logins, self._survey.facts, self._wheels(), self._archives)
 
-    def described(self, step: Step) -> str:
-        """The commands of a step, as root would type them on the machines."""
+    def described(self, step: Step) -> list[str]:
+        """The lines of a step, as root would type them on the machines."""
         parts = []
         for command in dict.fromkeys(step.commands.values()):
             nodes = [node for node, other in step.commands.items() if other == command]
             given = "" if command.given is None else f", with {command.given} as standard input"
-            parts.append(f"# {self._named(nodes)}: {step.title}{given}\n{command.script}")
-        return "\n".join(parts)
+            parts += [f"# {self._named(nodes)}: {step.title}{given}", *command.script.split("\n")]
+        return parts
 
     async def carry_out(self, plan: Plan) -> None:
         if plan:
@@ -142,7 +142,7 @@ class Rollout:
         try:
             await self._machines.on_each(run, list(step.commands))
         except ClusterError as error:
-            raise ClusterError(f"{error}\nWhen the cause is removed, the same command continues here") from None
+            raise Troubles([*lines_of(error), "When the cause is removed, the same command continues here"]) from None
 
     # -- before the first change
 
@@ -221,21 +221,21 @@ class Rollout:
     async def _show(self) -> None:
         """The state, and what the operator must still do."""
         first = self._machines.remotes[min(self._machines.remotes)]
-        click.echo(await first.run(f"{self._corral} status || true", seconds=30), nl=False)
+        print_lines(*(await first.run(f"{self._corral} status || true", seconds=30)).splitlines())
         directory, config = self._asked.directory, self._config
-        click.echo("\nWhat remains to be done:")
+        print_lines("", "What remains to be done:")
         if config.fence == manual_fencing(config.node_ids):
-            click.echo(
-                "- Fencing: after a failure the other nodes wait until you confirm that the failed one is off\n"
-                "  (`corral fence ack NODE`). To let them go on alone, describe a fence device in\n"
-                "  /etc/corral/cluster.toml on every node, and restart one corrald after the other:\n"
-                "  docs/guide/fencing.md."
+            print_lines(
+                "- Fencing: after a failure the other nodes wait until you confirm that the failed one is off",
+                "  (`corral fence ack NODE`). To let them go on alone, describe a fence device in",
+                "  /etc/corral/cluster.toml on every node, and restart one corrald after the other:",
+                "  docs/guide/fencing.md.",
             )
-        click.echo(f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members.")
+        print_lines(f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members.")
         without = [node for node, fact in self._survey.facts.items() if not fact.systemd]
         if without:
-            click.echo(f"- No systemd runs on {self._named(without)}. Let each start this at boot, with its own name:")
-            click.echo(f"  {unit.command(self._asked.prefix, 'NAME')}")
+            print_lines(f"- No systemd runs on {self._named(without)}. Let each start this at boot, with its own name:")
+            print_lines(f"  {unit.command(self._asked.prefix, 'NAME')}")
 
     def _named(self, nodes: Iterable[NodeId]) -> str:
         return _listed(self._asked.names[node] for node in nodes)

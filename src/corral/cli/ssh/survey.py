@@ -7,15 +7,16 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
-import click
 import msgspec
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
+from corral.cli.output import ask_secret
 from corral.cli.ssh import checks, disk, probe
 from corral.cli.ssh.checks import Facts, Login, Met
 from corral.cli.ssh.disk import Disk
 from corral.cli.ssh.remote import Machines, Remote
+from corral.cli.troubles import Troubles
 from corral.node.config import ClusterConfig, load
 
 ANSWER_SECONDS: Final = 60.0
@@ -53,7 +54,7 @@ def refuse(troubles: Iterable[str]) -> None:
     """Raises ClusterError with all troubles, so that one run shows what there is to do on all machines."""
     found = list(troubles)
     if found:
-        raise ClusterError("\n".join(found))
+        raise Troubles(found)
 
 
 @final
@@ -83,7 +84,7 @@ class Survey:
         asking = [node for node, login in self.logins.items() if login.user != 0 and not remotes[node].sudo]
         if asking and sys.stdin.isatty():
             listed = ", ".join(names[node] for node in asking)
-            password = click.prompt(f"password for sudo on {listed}", hide_input=True, err=True)
+            password = ask_secret(f"password for sudo on {listed}")
             await self._machines.on_each(lambda _, remote: remote.use_sudo(password), asking)
         for node, login in self.logins.items():
             self.logins[node] = msgspec.structs.replace(login, sudo=remotes[node].sudo)

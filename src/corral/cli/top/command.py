@@ -1,18 +1,16 @@
 """`corral top`: a screen that is drawn again and again, one plain table, or a JSON document a line."""
 
 import asyncio
-import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final, final
 
 import click
 import msgspec
-from rich.console import Console
 
 from corral.base.errors import ClusterError
 from corral.cli.activity import Activity, compare
-from corral.cli.output import WIDTH, print_json_line, tell, timestamp
+from corral.cli.output import has_screen, print_json_line, print_styled, tell, terminal_width, timestamp
 from corral.cli.sampling import Reader, Sample
 from corral.cli.top import screen
 from corral.cli.top.tables import LOCKS, TABLES, Table, chosen
@@ -145,10 +143,7 @@ def _rounded(value: Any) -> Any:
 
 
 def _print_table(activity: Activity, view: screen.View) -> None:
-    console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
-    width = console.width if sys.stdout.isatty() else screen.USUAL
-    for line in screen.plain(activity, view, width, view.limit or ROWS):
-        console.print(line, width=WIDTH)
+    print_styled(screen.plain(activity, view, terminal_width(screen.USUAL), view.limit or ROWS))
 
 
 @click.command()
@@ -187,8 +182,7 @@ def top(
 
     The key ? shows the other keys."""
     view = screen.View(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)
-    console = Console()
-    interactive = not once and not as_json and console.is_terminal and not console.is_dumb_terminal
+    interactive = not once and not as_json and has_screen()
     if interactive:
         context.exit(asyncio.run(_run(context.obj, view, interval)))
     try:

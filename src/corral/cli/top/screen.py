@@ -10,7 +10,7 @@ from rich.text import Text
 
 from corral.cli.activity import Activity
 from corral.cli.top.tables import LOCKS, NAME, TABLES, WAITS, Column, Table, chosen
-from corral.cli.top.text import cut, cut_end, fit, printable, span, wrapped
+from corral.cli.top.text import cut, cut_end, fit, measurable, span, wrapped
 
 NAME_MIN: Final = 18  # cells of the column with the name, before another column is left out
 USUAL: Final = 80
@@ -110,7 +110,7 @@ def row_line(columns: Iterable[tuple[Column, int]], row: Any) -> Text:
     line = Text()
     for at, (column, width) in enumerate(columns):
         line.append(" " if at else "")
-        line.append(fit(printable(column.show(row)), width, right=column.right), styles.get(column.key))
+        line.append(fit(measurable(column.show(row)), width, right=column.right), styles.get(column.key))
     return line
 
 
@@ -137,7 +137,7 @@ def _rows(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
     columns = columns_for(view.table, width)
     rows = chosen(view.table, activity, view.sort, view.filter)
     if not rows:
-        nothing = f'nothing with "{printable(view.filter)}"' if view.filter else NOTHING[view.table.name]
+        nothing = f'nothing with "{measurable(view.filter)}"' if view.filter else NOTHING[view.table.name]
         return [headings(columns, view.sort), Text(cut_end(nothing, width), "dim")]
     limit = min(limit, view.limit or limit)
     return [headings(columns, view.sort), *(row_line(columns, row) for row in rows[: max(0, limit)])]
@@ -146,7 +146,7 @@ def _rows(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
 def plain(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
     """The state of the cluster and one table, without a frame around them."""
     lines = [*_header(activity, width), *_rows(activity, view, width, limit)]
-    lines += [Text(printable(note)) for note in activity.notes]
+    lines += [Text(measurable(note)) for note in activity.notes]
     for line in lines:
         line.rstrip()
     return lines
@@ -165,8 +165,8 @@ def _header(activity: Activity, width: int) -> Iterator[Text]:
     state = "quorate" if activity.quorate else "no quorum"
     if activity.quorate:
         state += ", active" if activity.active else ", not active"
-    left = f"{printable(activity.cluster)}: {len(activity.members)} of {activity.nodes} nodes, {state}"
-    right = f"{printable(activity.node)} {datetime.fromtimestamp(activity.time).astimezone():%H:%M:%S}"
+    left = f"{measurable(activity.cluster)}: {len(activity.members)} of {activity.nodes} nodes, {state}"
+    right = f"{measurable(activity.node)} {datetime.fromtimestamp(activity.time).astimezone():%H:%M:%S}"
     yield _both(left, right, width, "bold" if activity.quorate and activity.active else "bold red")
     if activity.waits_for:
         yield from _sentence(f"waits for {activity.waits_for}", width, 3)
@@ -176,17 +176,17 @@ def _header(activity: Activity, width: int) -> Iterator[Text]:
 
 def _links(activity: Activity, width: int) -> str:
     """Links that are missing, or else the round-trip times; the longest ones first if there is no room for all."""
-    down = [printable(name) for name, link in activity.links.items() if link != "up"]
+    down = [measurable(name) for name, link in activity.links.items() if link != "up"]
     if down or not activity.links:
         return f"no link to {', '.join(down)}" if down else "the only node"
     if not activity.round_trips:
-        return f"links to {', '.join(map(printable, activity.links))}"
-    trips = [f"{printable(name)} {span(trip)}" for name, trip in activity.round_trips.items()]
+        return f"links to {', '.join(map(measurable, activity.links))}"
+    trips = [f"{measurable(name)} {span(trip)}" for name, trip in activity.round_trips.items()]
     line = f"round trips: {', '.join(trips)}"
     if cell_len(line) <= width:
         return line
     longest = sorted(activity.round_trips.items(), key=lambda trip: -trip[1])
-    return f"longest round trips: {', '.join(f'{printable(name)} {span(trip)}' for name, trip in longest)}"
+    return f"longest round trips: {', '.join(f'{measurable(name)} {span(trip)}' for name, trip in longest)}"
 
 
 def _both(left: str, right: str, width: int, style: str) -> Text:
@@ -206,13 +206,13 @@ def _tabs(activity: Activity, view: View, width: int) -> Text:
     title = next(column.title for column in view.table.columns if column.key == view.sort)
     line.append(f"  by {title}", "dim")
     if view.filter and not view.typing:
-        line.append(f', only "{printable(view.filter)}"', "yellow")
+        line.append(f', only "{measurable(view.filter)}"', "yellow")
     line.truncate(width)
     return line
 
 
 def _filter_line(view: View, width: int) -> Text:
-    return Text(cut(f"only rows with: {printable(view.filter)}_", width), "yellow")
+    return Text(cut(f"only rows with: {measurable(view.filter)}_", width), "yellow")
 
 
 def _keys(width: int) -> Text:
@@ -221,4 +221,4 @@ def _keys(width: int) -> Text:
 
 def _note(notes: list[str], width: int) -> Text:
     more = f" (and {len(notes) - 1} more)" if len(notes) > 1 else ""
-    return Text(cut_end(cut_end(printable(notes[0]), max(1, width - len(more))) + more, width), "yellow")
+    return Text(cut_end(cut_end(measurable(notes[0]), max(1, width - len(more))) + more, width), "yellow")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from corral.cli.activity import Activity
-from corral.cli.top.text import printable, rate, size, span
+from corral.cli.top.text import measurable, rate, size, span
 
 
 class Column(NamedTuple):
@@ -110,4 +110,4 @@ def _is_used(row: Any) -> bool:
 
 def _words(row: Any) -> str:
     words = [row.name, row.space, *getattr(row, "holders", ()), getattr(row, "node", ""), getattr(row, "program", "")]
-    return printable("\n".join(words)).casefold()
+    return measurable("\n".join(words)).casefold()

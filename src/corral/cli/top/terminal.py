@@ -14,10 +14,12 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, final
 
-from rich.console import Console
+from rich.console import Console  # noqa: TID251  (`draw` passes each line through output.styled)
 from rich.control import Control
 from rich.segment import ControlType
 from rich.text import Text
+
+from corral.cli.output import styled
 
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 READ_MAX: Final = 1024
@@ -75,7 +77,7 @@ class Terminal:
             return
         width = self._console.width
         with self._console:
-            for number, line in enumerate(lines):
+            for number, line in enumerate(map(styled, lines)):
                 self._console.control(Control.move_to(0, number))
                 line.truncate(width)
                 self._console.print(line, end="", no_wrap=True, overflow="crop", soft_wrap=True)

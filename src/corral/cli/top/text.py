@@ -5,17 +5,16 @@ from unicodedata import normalize
 
 from rich.cells import cell_len
 
+from corral.base.text import escape, printable
+
 _SELECTORS = dict.fromkeys(range(0xFE00, 0xFE10))  # they change the width of the character before, on some terminals
 
 
-def printable(text: str) -> str:
-    """The text without characters that a terminal obeys or that change its direction: those appear as escapes."""
-    text = normalize("NFC", text).translate(_SELECTORS)
-    return text if text.isprintable() else "".join(c if c.isprintable() else _escape(c) for c in text)
-
-
-def _escape(character: str) -> str:
-    return character.encode("unicode_escape", "surrogatepass").decode("ascii")
+def measurable(text: str) -> str:
+    """The printable text, with the same width on all terminals. They differ on joiners and unassigned characters, so
+    those are escaped too."""
+    text = printable(normalize("NFC", text).translate(_SELECTORS))
+    return text if text.isprintable() else "".join(c if c.isprintable() else escape(c) for c in text)
 
 
 def cut(text: str, width: int) -> str:
@@ -39,7 +38,7 @@ def _beginning(text: str, width: int) -> str:
 
 def wrapped(text: str, width: int, lines: int) -> list[str]:
     """A sentence on at most `lines` lines."""
-    found = wrap(printable(text), max(1, width)) or [""]
+    found = wrap(measurable(text), max(1, width)) or [""]
     return [cut_end(line, width) for line in (*found[: lines - 1], " ".join(found[lines - 1 :])) if line]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli.output import tell
+from corral.cli.output import print_lines, tell
 from corral.real.address import parse, unparse
 
 
@@ -51,7 +51,7 @@ def web(context: click.Context, listen: str, token_file: Path | None) -> None:
         if address.is_unspecified:
             name = (socket.gethostname(), name[1])
         tell("open this address in a browser; its token is a secret:")
-        click.echo(f"http://{unparse(name)}/?token={token}")
+        print_lines(f"http://{unparse(name)}/?token={token}")
         try:
             asyncio.run(serving.serve(context.obj, listener, token))
         except KeyboardInterrupt:

@@ -6,6 +6,7 @@ An answer may be missing, or may come from another version without some of its f
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
 
+from corral.base.text import encodable
 from corral.cli.remedies import remedy_of
 from corral.providers.ipc_wire import MOUNT
 
@@ -100,7 +101,7 @@ class Mounts:
             fuse = figures.get("fuse")
             if fuse is None or not fuse.get("mountpoint"):
                 continue
-            path = printable(fuse["mountpoint"])
+            path = encodable(fuse["mountpoint"])
             filesystem = next((name for name in figures if name.startswith("gfs:")), "")
             operations = sum(fuse.get("requests", {}).values())
             this = Counted(participant["pid"], now, fuse.get("read_bytes", 0), fuse.get("write_bytes", 0), operations)
@@ -122,7 +123,7 @@ class Mounts:
 def dead(path: str) -> Part:
     """A mount whose process has ended."""
     return {
-        "path": printable(path),
+        "path": encodable(path),
         "state": "dead; `corral status` shows how to mount it again",
     }
 
@@ -143,8 +144,3 @@ def _rates(before: Counted, this: Counted) -> dict[str, float | None]:
         "written": round((this.written - before.written) / seconds),
         "operations": round((this.operations - before.operations) / seconds, 1),
     }
-
-
-def printable(path: str) -> str:
-    """A path of the kernel may have bytes that are not UTF-8."""
-    return path.encode(errors="surrogateescape").decode(errors="replace")
