@@ -117,6 +117,7 @@ def without_the_last(payloads: list[bytes]) -> list[bytes]:
     return payloads[:-1] or payloads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "words"), [(twice, "delivered twice"), (backwards, "another order"), (without_the_last, "not within")]
 )

@@ -258,6 +258,7 @@ class Stubborn(Faulty):
             await self.agent.off(victim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "promise", "words"),
     [

@@ -17,6 +17,7 @@ def test_with_corralds(check: Check, corralds: Maker) -> None:
     check.run(corralds)
 
 
+@pytest.mark.slow
 def test_a_planted_bug_is_caught() -> None:
     """Each client has lockspaces of its own, so their locks never conflict."""
     with pytest.raises(AssertionError, match="EX beside CR is granted"):

@@ -118,6 +118,7 @@ class Impatient(Process):
         await super().register(group, level, service, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "promise", "words"),
     [
@@ -152,6 +153,7 @@ class Unmoved(Group):
         return super().next_round()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "promise", "words"),
     [

@@ -79,6 +79,7 @@ class Unfiltered(Faulty):
         return self.inner.subscribe(after=after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "promise", "words"),
     [

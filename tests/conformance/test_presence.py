@@ -55,6 +55,7 @@ def test_a_program(check: Check, tmp_path: Path) -> None:
     check.run(node_table(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_planted_bug_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failure is not reported."""
     start = ProgramProvider.start

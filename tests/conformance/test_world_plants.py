@@ -185,6 +185,7 @@ def a_new_page_is_the_old_file(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(page, "_create", reuse)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "plant"), PLANTS, ids=[plant.__name__ for _, plant in PLANTS])
 @pytest.mark.interpreted
 def test_a_planted_bug_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, plant: Plant) -> None:

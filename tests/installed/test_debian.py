@@ -22,6 +22,7 @@ ENTER = 'mount --rbind /dev "$0/dev" && mount -t proc proc "$0/proc" && exec chr
 NOTED = ("/root/", "/run/systemd", "/tmp/", "/var/cache/", "/var/log/")
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.root,
     pytest.mark.xdist_group("debian"),
     pytest.mark.skipif(any(shutil.which(tool) is None for tool in TOOLS), reason=f"needs {', '.join(TOOLS)}"),

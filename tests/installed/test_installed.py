@@ -10,6 +10,8 @@ from zipfile import ZipFile
 import corral_build
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SECONDS = 900  # a busy machine compiles the engines for minutes
 

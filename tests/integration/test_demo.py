@@ -12,6 +12,8 @@ import pytest
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import interrupt
 
+pytestmark = pytest.mark.slow
+
 MOMENTS = [("[1/6]", 0.5), ("[3/6]", 3.0)]  # while daemons start; while files are written
 
 

@@ -18,6 +18,8 @@ import corral
 from corral.integrations.fsspec import CorralFileSystem
 from tests.integration.localdisk import cluster_with_disk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:

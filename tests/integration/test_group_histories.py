@@ -15,7 +15,7 @@ from corral.node.config import write
 from tests.integration.netns import Network
 from tests.sim.node_groups import Talk, Violation
 
-pytestmark = [pytest.mark.root, pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns]
 
 TIMEOUT = 60.0  # seconds until all are together again and have the same
 

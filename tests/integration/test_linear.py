@@ -11,6 +11,8 @@ import pytest
 
 from tests.linear.run import Cluster, one_round
 
+pytestmark = pytest.mark.slow
+
 ROUND_SECONDS = 8.0
 
 

@@ -3,7 +3,11 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.integration.test_messages import SECONDS, Nodes, run, until_view
+
+pytestmark = pytest.mark.slow
 
 
 def test_ten_thousand_groups_outlive_a_node(tmp_path: Path) -> None:

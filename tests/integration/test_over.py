@@ -19,6 +19,8 @@ from corral.cli.underlay import Underlay
 from corral.node.config import write
 from tests.integration.fuse_support import Server, mountpoint_in, why_no_fuse
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 40.0
 WHY = Underlay.missing("corosync")
 

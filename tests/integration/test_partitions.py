@@ -15,7 +15,7 @@ from corral.node.config import ClusterConfig
 from tests.integration.netns import Network
 from tests.integration.stories import DETECT, RECOVER, Mounted, Work, until
 
-pytestmark = [pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 
 FENCE_DELAY = 3 * DETECT
 PATIENT = 2  # the node that is not fenced before it has had the time to come back

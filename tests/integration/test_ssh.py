@@ -19,6 +19,7 @@ LINK = f"{machines.BY_ID}/wwn-0x5000"
 MANAGED = machines.have_systemd()
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.root,
     pytest.mark.fuse,
     pytest.mark.skipif(bool(machines.missing()), reason=machines.missing() or "none"),

@@ -23,6 +23,8 @@ from corral.cli.layout import Layout
 from corral.cli.localcluster import LocalCluster
 from tests.integration.localdisk import local_cluster
 
+pytestmark = pytest.mark.slow
+
 # What the driver does not support (a lock is never broken), and tests for drivers of another kind.
 SKIPPED = {
     "test_get_lock_release_broken",

@@ -17,9 +17,10 @@ from tests.integration.test_explain import HOLDER, Programs, line, programs
 
 __all__ = ["local", "programs"]  # fixtures
 
-pytestmark = pytest.mark.skipif(
-    CHROMIUM is None or DRIVER is None, reason="needs Debian's chromium and chromium-driver"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(CHROMIUM is None or DRIVER is None, reason="needs Debian's chromium and chromium-driver"),
+]
 MARKUP = "<img src=x onerror=alert(1)>"
 NAMES = (MARKUP, "\"quotes' & line\nbreak", "\u202eright to left")
 # Notes the time at which the page first shows text, to the millisecond.

@@ -59,6 +59,7 @@ def test_a_seed_replays() -> None:
     assert first["installed"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.plant.__name__)
 def test_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)

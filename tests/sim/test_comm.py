@@ -93,6 +93,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert run(0) != run(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.name)
 @pytest.mark.interpreted
 def test_a_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -292,6 +292,7 @@ FOUND_BY = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("plant", "invariants", "body"),

@@ -119,6 +119,7 @@ PLANTS: list[tuple[str, Callable[..., Any], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "bug", "invariant"), PLANTS, ids=[bug.__name__ for _, bug, _ in PLANTS])
 def test_a_planted_bug_is_caught(method: str, bug: Callable[..., Any], invariant: str) -> None:
     verdicts: list[str] = []

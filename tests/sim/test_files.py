@@ -3,9 +3,13 @@
 The other ones, and fresh ones, are the campaign's: each takes ten seconds and more.
 """
 
+import pytest
+
 from corral.sim import harness
 from tests.sim import files
 from tests.sim.replay import SEEDS, run_seed
+
+pytestmark = pytest.mark.slow
 
 
 def test_shared_files_under_faults() -> None:

@@ -77,6 +77,7 @@ def caught(seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", sorted(PLANTS))
 def test_a_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,6 +93,7 @@ def caught_by_nodes(seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", sorted(NODE_PLANTS))
 def test_a_bug_planted_between_nodes_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,6 +109,7 @@ def caught_by_power(seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", sorted(POWER_PLANTS))
 def test_a_bug_planted_in_a_recovery_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,6 +125,7 @@ def caught_by_programs(seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", sorted(BUSY_PLANTS))
 def test_a_bug_planted_beside_a_commit_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,6 +141,7 @@ def broken_by_record_locks(seed: int) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", sorted(RECORD_PLANTS))
 def test_a_bug_planted_in_record_locks_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

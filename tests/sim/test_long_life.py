@@ -1,5 +1,7 @@
 """Data that grows over the life of a cluster: months of ordinary use, in a few virtual seconds."""
 
+import pytest
+
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.driver import LOG_MAX
@@ -8,6 +10,8 @@ from corral.providers.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import Cluster, lock_worker
+
+pytestmark = pytest.mark.slow
 
 
 async def opener(_cluster: Cluster, world: World, participant: Participant) -> None:

@@ -17,6 +17,8 @@ from corral.sim.simulation import Simulation
 from tests.sim.node_groups import talk
 from tests.sim.nodes import PATHS, Cluster
 
+pytestmark = pytest.mark.slow
+
 
 def test_programs_talk_under_faults() -> None:
     harness.run(1, talk)

@@ -1,6 +1,10 @@
 """Recipes on simulated nodes, a fault after the other: a few fresh seeds, and those that once failed."""
 
+import pytest
+
 from tests.sim.replay import run_seeds
+
+pytestmark = pytest.mark.slow
 
 
 def test_what_members_saw_is_as_if_one_had_done_it_all() -> None:

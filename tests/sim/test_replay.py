@@ -75,6 +75,7 @@ def test_every_engine_is_here() -> None:
 COMPILED = ("comm", "dlm", "gfs", "nodes.locks")  # in a wheel
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.interpreted] * name.startswith(COMPILED)) for name in PLANTS]
 )

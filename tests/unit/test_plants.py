@@ -296,6 +296,7 @@ def a_disk_tries_its_luck_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RealDisk, "_flush", flush)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "plant"), [entry[1:] for entry in PLANTS], ids=[e[2].__name__ for e in PLANTS])
 @pytest.mark.interpreted
 def test_a_planted_bug_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: Check, plant: Plant) -> None:
