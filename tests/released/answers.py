@@ -1,4 +1,4 @@
-"""Lists the fields that each command prints with --json: python -m tests.released.answers > answers.json
+"""Lists the fields that each command prints with --json.
 
 A small story gives every list something to hold: a lock is held while another waits, and a node is killed that only an
 operator can fence.
@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.integration.stories import until
-from tests.released.stored import unpack
-from tests.released.surface import written
-from tests.released.version import PRESENT, Version
+from tests.released.version import Version
 
 HOLDER: Final = """
 import corral, sys
@@ -93,16 +91,3 @@ def answers(corral: Version, home: Path) -> dict[str, Any]:
 def fsck_answer(corral: Version, image: Path) -> dict[str, Any]:
     """Of a filesystem that was not unmounted."""
     return {"gfs fsck": fields(corral.json("gfs", "fsck", image, accept=(1,)))}
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="corral-released-") as temporary:
-        directory = Path(temporary) / "cluster"
-        unpack(directory)
-        listed = fsck_answer(PRESENT, directory / "disk.img")
-        try:
-            PRESENT.corral("up", "--dir", directory)
-            listed |= answers(PRESENT, directory)
-        finally:
-            PRESENT.corral("down", "--dir", directory)
-    print(written(listed))

@@ -1,26 +1,23 @@
-"""Makes cluster.tar.xz: a cluster of three nodes that lost power: python -m tests.released.stored
+"""Makes and reads the cluster.tar.xz of a release: a cluster of three nodes that lost power.
 
-It needs root and FUSE. The archive is the cluster's directory: configuration, certificates, the state of each node, and
-the image of the filesystem that all three had mounted and were writing to.
+Making it needs root and FUSE. The archive is the cluster's directory: configuration, certificates, the state of each
+node, and the image of the filesystem that all three had mounted and were writing to.
 """
 
 import contextlib
 import hashlib
 import os
 import re
-import subprocess
-import sys
 import tarfile
-import tempfile
 from pathlib import Path
 from typing import Final
 
 import corral
 from corral.cli.layout import free_port
 from corral.real.process import machine_id
-from tests.released.version import PRESENT, Version
+from tests.released.version import Release, Version
 
-ARCHIVE: Final = Path(__file__).with_name("cluster.tar.xz")
+ARCHIVE: Final = "cluster.tar.xz"
 KEPT: Final = re.compile(r"cluster\.toml|disk\.img|token|pki.*|node\d(/state(/\w+\.store)?)?")
 NO_MACHINE: Final = "0" * 32
 
@@ -100,7 +97,7 @@ def check(files: corral.sync.Files) -> None:
 # --- the cluster -----------------------------------------------------------------------------------------------------
 
 
-def make(directory: Path, version: Version = PRESENT) -> None:
+def make(directory: Path, version: Version) -> None:
     of = ("--dir", directory)
     version.corral("up", *of, "--size", "64M", "--mount")
     version.corral("down", *of)
@@ -119,17 +116,16 @@ def make(directory: Path, version: Version = PRESENT) -> None:
     os.fsync(removed)
     (mounts[0] / "removed").unlink()
     (mounts[1] / "unsynced").write_text("may be there")
-    kills = [
-        subprocess.Popen([sys.executable, "-m", "corral.cli.main", "node", "kill", str(node), *map(str, of)])
-        for node in (1, 2, 3)
-    ]
-    assert [kill.wait() for kill in kills] == [0, 0, 0]
+    kills = [version.start("-m", "corral.cli.main", "node", "kill", node, *of) for node in (1, 2, 3)]
+    for kill in kills:
+        _, complaints = kill.communicate()
+        assert kill.returncode == 0, complaints
     with contextlib.suppress(OSError):  # its mount is dead
         os.close(removed)
     version.corral("down", *of)
 
 
-def pack(directory: Path) -> None:
+def pack(release: Release, directory: Path) -> None:
     def kept(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
         entry.uid = entry.gid = entry.mtime = 0
         entry.uname = entry.gname = ""
@@ -137,28 +133,17 @@ def pack(directory: Path) -> None:
 
     configuration = directory / "cluster.toml"
     configuration.write_text(configuration.read_text().replace(machine_id(), NO_MACHINE))
-    with tarfile.open(ARCHIVE, "w:xz", preset=9) as archive:
+    with tarfile.open(release.folder / ARCHIVE, "w:xz", preset=9) as archive:
         for path in sorted(directory.iterdir()):
             archive.add(path, path.name, filter=kept)
 
 
-def unpack(directory: Path) -> int:
+def unpack(release: Release, directory: Path) -> int:
     """The cluster as it lost power, at free addresses of this machine; returns the last token that it gave out."""
-    with tarfile.open(ARCHIVE) as archive:
+    with tarfile.open(release.folder / ARCHIVE) as archive:
         archive.extractall(directory, filter="tar")
     taken: set[int] = set()
     configuration = directory / "cluster.toml"
     text = configuration.read_text().replace(NO_MACHINE, machine_id())
     configuration.write_text(re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port(taken)), text))
     return int((directory / "token").read_text())
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="corral-released-") as temporary:
-        home = Path(temporary) / "cluster"
-        try:
-            make(home)
-        finally:
-            subprocess.run([sys.executable, "-m", "corral.cli.main", "down", "--dir", home], check=False)
-        pack(home)
-        print(ARCHIVE, ARCHIVE.stat().st_size)

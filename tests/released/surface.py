@@ -1,4 +1,4 @@
-"""Lists the public surface of the corral that Python imports: python -m tests.released.surface > surface.json
+"""Lists the public surface of the corral that Python imports.
 
 A signature is written as Python writes it, without annotations.
 The accepted values of an option are found by trying some.
@@ -13,6 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any, Final, TypeVar, cast
 from unittest.mock import patch
@@ -33,14 +34,47 @@ MODULES: Final = (
     "corral.api.cman",
     "corral.api.comm",
     "corral.api.dlm",
+    "corral.api.event",
     "corral.api.fence",
     "corral.api.gfs",
+    "corral.api.group",
     "corral.doors",
+    "corral.testing",
 )
+# Modules of which only these names are public.
+NAMES: Final = {
+    "corral.base.ids": ("NodeIncarnation",),
+    "corral.integrations.corosync": ("main",),
+    "corral.integrations.fsspec": ("CorralFileSystem",),
+    "corral.integrations.heartbeat": ("main",),
+    "corral.integrations.tipc": ("main",),
+    "corral.integrations.tooz": ("CorralDriver", "CorralLock"),
+    "corral.providers.events": ("Channel", "Subscription"),
+    "corral.providers.groups": ("Group",),
+    "corral.providers.locks": ("Backend", "FastBackend", "LockSpace"),
+    "corral.testing.cman": ("CHECKS", "CRASH", "FAILURES"),
+    "corral.testing.comm": ("CHECKS", "CRASH", "RECONNECT", "TICKETS"),
+    "corral.testing.dlm": ("CHECKS", "CRASH", "QUERIES", "RANGES"),
+    "corral.testing.event": ("CHECKS",),
+    "corral.testing.fence": (
+        *("CHECKS", "SERVICE_CHECKS", "DEFECTS", "ON", "RESTARTS", "STATUS"),
+        *("Fencer", "FencingNode", "program"),
+    ),
+    "corral.testing.group": ("CHECKS", "STATE"),
+    "corral.testing.presence": ("CHECKS", "FAILURES", "Source"),
+}
+# These classes also have members for corral itself. Programs get those of the contract, and the names after it.
+OFFERED: Final = {
+    "corral.providers.events.Channel": ("corral.api.event.Channel",),
+    "corral.providers.events.Subscription": ("corral.api.event.Subscription",),
+    "corral.providers.groups.Group": ("corral.api.group.Group", "quorate"),
+    "corral.providers.locks.LockSpace": ("corral.api.dlm.Lockspace",),
+}
 # corral alone makes objects of these; a program is handed them.
 HANDED_OUT: Final = {
     *("Cluster", "Connecting", "LocalCluster", "Opening", "Space", "Held"),
     *("File", "Files", "Leadership", "Permit", "Element"),
+    *("Group", "Channel", "Subscription", "CorralLock"),
 }
 OPERATORS: Final = (
     "__enter__",
@@ -57,6 +91,12 @@ SAMPLES: Final = {
     "DIRECTORY": str(HERE),
     "FILE": __file__,
 }
+
+MOUNT_OPTIONS: Final = (
+    "ro rw suid nosuid dev nodev exec noexec remount socket=/run/other.sock defaults auto noauto nofail _netdev user "
+    "nouser users owner group loud silent async allow_other default_permissions atime noatime relatime norelatime "
+    "strictatime nostrictatime diratime nodiratime lazytime nolazytime x-systemd.automount X-mount.mkdir comment=text"
+)
 
 Described = dict[str, Any]
 
@@ -106,6 +146,9 @@ def describe_class(kind: type) -> Described:
         for name, member in vars(base).items()
         if not name.startswith("_") or name in OPERATORS
     }
+    if offered := OFFERED.get(f"{kind.__module__}.{kind.__name__}"):
+        contract, *more = offered
+        members = {name: members[name] for name in (*vars(resolve_name(contract)), *more) if name in members}
     found: Described = {"members": dict(sorted(members.items()))}
     if bases:
         found["is a"] = bases
@@ -146,7 +189,7 @@ def plain(value: Any) -> str:
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{plain(key)}: {plain(each)}" for key, each in value.items()) + "}"
     text = repr(value)
-    return "..." if re.match(r"<|typing\.|[\w.]+\(", text) else text
+    return "..." if re.match(r"\(?<|typing\.|[\w.]+\(", text) else text
 
 
 # --- commands --------------------------------------------------------------------------------------------------------
@@ -231,6 +274,19 @@ def argparse_command(module: str, arguments: list[str]) -> Described:
     return {"options": options, "arguments": []}
 
 
+def mount_options() -> dict[str, str]:
+    from corral.base.errors import ClusterError
+    from corral.cli.mountoptions import parse
+
+    found = dict.fromkeys(MOUNT_OPTIONS.split(), "accepted")
+    for option in found:
+        try:
+            parse([option])
+        except ClusterError:
+            found[option] = "refused"
+    return found
+
+
 # --- cluster.toml ----------------------------------------------------------------------------------------------------
 
 
@@ -241,18 +297,20 @@ def configuration(path: Path) -> Any:
     return msgspec.to_builtins(load(path), str_keys=True)
 
 
-def surface() -> Described:
+def surface(folder: Path) -> Described:
+    """The whole surface. `folder` has the configuration files."""
     names = {module: public_names(importlib.import_module(module)) for module in MODULES}
-    return surface_of(names)
+    return surface_of(names | NAMES, folder)
 
 
-def surface_of(names: Mapping[str, Iterable[str]]) -> Described:
+def surface_of(names: Mapping[str, Iterable[str]], folder: Path) -> Described:
     with patch.dict(os.environ):
         os.environ.pop("CORRAL_SOCKET", None)  # it would be taken for a default
         return {
             "python": python(names),
             "commands": commands(),
-            "configuration": {file.name: configuration(file) for file in sorted(HERE.glob("*.toml"))},
+            "mount options": mount_options(),
+            "configuration": {file.name: configuration(file) for file in sorted(folder.glob("*.toml"))},
         }
 
 
@@ -263,7 +321,3 @@ def written(document: Any, margin: str = "") -> str:
     inner = f"{margin} "
     lines = [f"{inner}{json.dumps(key)}: {written(value, inner)}" for key, value in sorted(document.items())]
     return "{\n" + ",\n".join(lines) + f"\n{margin}}}"
-
-
-if __name__ == "__main__":
-    print(written(surface()))

@@ -3,7 +3,6 @@
 Programs and scripts written for f6fd770 run on it.
 """
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,16 +10,16 @@ import pytest
 
 import corral
 from tests.released import answers, compare, stored
-from tests.released.version import PRESENT
+from tests.released.version import PRESENT, RELEASES
 
-HERE = Path(__file__).parent
+HERE = RELEASES[0].folder
 PROGRAMS = sorted((HERE / "programs").glob("*.py"))
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("released") / "cluster"
-    stored.unpack(directory)
+    stored.unpack(RELEASES[0], directory)
     try:
         PRESENT.corral("up", "--dir", directory)
         yield directory
@@ -48,8 +47,8 @@ def test_a_released_program_runs(program: Path, home: Path) -> None:
 
 def test_every_json_output_has_the_released_fields(home: Path, tmp_path: Path) -> None:
     """Last, because it kills a node."""
-    stored.unpack(tmp_path)
-    known = json.loads((HERE / "answers.json").read_text())
+    stored.unpack(RELEASES[0], tmp_path)
+    known = RELEASES[0].recorded("answers.json")
     present = answers.fsck_answer(PRESENT, tmp_path / "disk.img") | answers.answers(PRESENT, home)
     missing = [
         sentence

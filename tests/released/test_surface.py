@@ -1,19 +1,20 @@
-"""The interface that f6fd770 offered to programs, scripts and configurations is still there, with the same meaning."""
+"""The interface that each release offered to programs, scripts and configurations is there, with the same meaning."""
 
 import copy
-import json
 from typing import Any
 
 import pytest
 
 from tests.released import compare, surface
+from tests.released.version import NEWEST, RELEASES, Release
 
-RELEASED: dict[str, Any] = json.loads((surface.HERE / "surface.json").read_text())
+RELEASED: dict[str, Any] = NEWEST.recorded("surface.json")
 
 
-def test_the_released_surface_is_still_there() -> None:
-    present = surface.surface_of(RELEASED["python"])
-    missing = compare.surfaces(RELEASED, present)
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_released_surface_is_still_there(release: Release) -> None:
+    known = release.recorded("surface.json")
+    missing = compare.surfaces(known, surface.surface_of(known["python"], release.folder))
     advice = "this would break programs of users; tests/released/__init__.py says what to do"
     assert not missing, "\n".join([advice, *missing])
 
@@ -63,6 +64,7 @@ UP = "commands/corral up/options"
         (f"{UP}/--name", {"accepts": "word", "required": "True"}, "`corral up` needs --name, which released scripts"),
         (f"{UP}/--name", {"accepts": "word"}, None),
         ("commands/corral gfs fsck/arguments", [], "`corral gfs fsck` takes 0 arguments, not 1"),
+        ("mount options/noatime", "refused", "mount options.noatime was 'accepted', and is 'refused'"),
         ("configuration/full.toml/recover_ns", 1, "full.toml is understood otherwise: .recover_ns was 9000000000"),
         ("configuration/full.toml/added", 1, None),
     ],

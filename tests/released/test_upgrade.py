@@ -10,11 +10,11 @@ import pytest
 
 import corral
 from tests.released import stored
-from tests.released.version import PRESENT, RELEASED, Version, released
+from tests.released.version import PRESENT, RELEASES, Version
 
-pytestmark = [pytest.mark.root, pytest.mark.fuse]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
-PROGRAMS = Path(__file__).parent / "programs"
+PROGRAMS = RELEASES[0].folder / "programs"
 NODES = (1, 2, 3)
 OLD = 1  # the node that is upgraded last
 ADDITIONS = 40
@@ -54,9 +54,7 @@ class Cluster:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    old = released(tmp_path_factory.mktemp("released"))
-    if old is None:
-        pytest.skip(f"commit {RELEASED} is not in this clone, which is shallow")
+    old = RELEASES[0].checkout(tmp_path_factory.mktemp("released"))
     cluster = Cluster(tmp_path_factory.mktemp("upgrade") / "cluster", old)
     try:
         cluster.corral("up", "--nodes", len(NODES), "--size", "64M", "--mount", version=old)

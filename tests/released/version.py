@@ -1,4 +1,4 @@
-"""One version of corral as users run it: its commands and Python programs, from the sources in a directory."""
+"""The releases, and one version of corral as users run it: its commands and Python programs."""
 
 import io
 import json
@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[2]
-RELEASED: Final = "f6fd770"
 SECONDS: Final = 120
 
 
@@ -50,11 +49,29 @@ class Version(NamedTuple):
 PRESENT: Final = Version("this version")
 
 
-def released(directory: Path) -> Version | None:
-    """The released version, with sources from the repository's history; None where that has no such commit."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "src"], capture_output=True, check=False)
-    if packed.returncode:
-        return None
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(directory, filter="data")
-    return Version(RELEASED, directory / "src")
+class Release(NamedTuple):
+    """A released commit. Its folder has what was recorded of it."""
+
+    commit: str
+
+    @property
+    def folder(self) -> Path:
+        return Path(__file__).with_name(self.commit)
+
+    def __str__(self) -> str:
+        return self.commit
+
+    def recorded(self, name: str) -> Any:
+        return json.loads((self.folder / name).read_text())
+
+    def checkout(self, directory: Path) -> Version:
+        """Unpacks the sources from the history of the repository."""
+        packed = subprocess.run(["git", "-C", ROOT, "archive", self.commit, "src"], capture_output=True, check=False)
+        assert packed.returncode == 0, f"this clone lacks commit {self}; get it with: git fetch --unshallow"
+        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
+            archive.extractall(directory, filter="data")
+        return Version(self.commit, directory / "src")
+
+
+RELEASES: Final = (Release("f6fd770"), Release("3bc3758"))  # the oldest first
+NEWEST: Final = RELEASES[-1]
