@@ -56,11 +56,13 @@ class Channel(Protocol):
 
     async def publish(self, topic: str, data: bytes | str = b"", *, retain: Seconds = 0, priority: int = NORMAL) -> int:
         """Returns the id of the event when its order is fixed. Later subscribers get the event for `retain` seconds.
-        A subscriber that is behind gets the events of priority 0 first, those of priority 3 last."""
+        A subscriber that is behind gets the events of priority 0 first, those of priority 3 last. Raises
+        OutcomeUnknown when the event may or may not have been published."""
 
     async def clear(self, id: int) -> None:
         """Later subscribers do not get this event."""
 
     def subscribe(self, *patterns: str, after: int | None = None) -> Subscription:
-        """The events whose topic matches one of `patterns`, in which `*` stands for any characters; without a pattern,
-        all events. Begins with the retained events, or with those after the id `after`."""
+        """The events whose topic matches one of `patterns`, in which `*` stands for any characters, `?` for one, and
+        `[ab]` for one of these; without a pattern, all events. A pattern also matches the topic with the same text.
+        Begins with the retained events, or with those after the id `after`."""

@@ -42,6 +42,14 @@ class NotMember(ClusterError):
     """This process is not, or no longer, a member of the cluster or group."""
 
 
+class OutcomeUnknown(ClusterError):
+    """A message or an event may or may not have been delivered. After every other error, it was not sent."""
+
+
+class Disconnected(OutcomeUnknown, NotMember):
+    """The membership or the connection ended while a message or an event was in transit."""
+
+
 class FenceError(ClusterError):
     """A fence action failed or could not be verified."""
 

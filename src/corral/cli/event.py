@@ -73,17 +73,22 @@ def publish_command(
 @click.option(
     "--after", type=click.IntRange(0), help="Begin after the event with this id instead of with all retained events."
 )
+@click.option("--exact", is_flag=True, help="Take PATTERNS as topics, in which *, ? and [ ] are no wildcards.")
 @json_lines_option
 @click.pass_obj
-def subscribe_command(socket: str, channel: str, patterns: tuple[str, ...], after: int | None, as_json: bool) -> None:
+def subscribe_command(
+    socket: str, channel: str, patterns: tuple[str, ...], after: int | None, exact: bool, as_json: bool
+) -> None:
     """Print the events of CHANNEL. With PATTERNS such as "orders.*", only those whose topic matches one of them. Ends
     with Ctrl-C."""
-    follow(_subscribe(socket, channel, patterns, after, as_json))
+    follow(_subscribe(socket, channel, patterns, after, exact, as_json))
 
 
-async def _subscribe(socket: str, channel: str, patterns: tuple[str, ...], after: int | None, as_json: bool) -> None:
+async def _subscribe(
+    socket: str, channel: str, patterns: tuple[str, ...], after: int | None, exact: bool, as_json: bool
+) -> None:
     async with connect(socket) as cluster:
-        async for item in (await cluster.channel(channel)).subscribe(*patterns, after=after):
+        async for item in (await cluster.channel(channel)).subscribe(*patterns, after=after, exact=exact):
             _print(item, as_json)
 
 

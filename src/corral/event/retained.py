@@ -6,7 +6,7 @@ only the last place that it has read, and the events that it can no longer recei
 
 import heapq
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from typing import Final, final
 
 from corral.api.event import PRIORITIES
@@ -85,11 +85,12 @@ class Row:
 
 @final
 class Retained:
-    __slots__ = ("_expiry", "bytes", "entries", "rows")
+    __slots__ = ("_expiry", "bytes", "entries", "rows", "topics")
 
     def __init__(self) -> None:
         self.entries: Final[dict[int, RetainedEvent]] = {}  # by id, oldest first
         self.rows: Final = tuple(Row() for _ in range(PRIORITIES))
+        self.topics: Final[Counter[str]] = Counter()  # of the entries
         self.bytes = 0
         # A heap of ends and ids, including events whose retention was ended early.
         self._expiry: Final[list[tuple[Instant, int]]] = []
@@ -99,6 +100,7 @@ class Retained:
 
     def add(self, entry: RetainedEvent) -> None:
         self.entries[entry.id] = entry
+        self.topics[entry.published.topic] += 1
         self.bytes += entry.size
         self.rows[entry.published.priority].add(entry)
         heapq.heappush(self._expiry, (entry.until, entry.id))
@@ -108,6 +110,9 @@ class Retained:
         if entry is None:
             return
         entry.until = 0
+        self.topics[entry.published.topic] -= 1
+        if not self.topics[entry.published.topic]:
+            del self.topics[entry.published.topic]
         self.bytes -= entry.size
         self.rows[entry.published.priority].end(entry)
         if len(self._expiry) > 2 * len(self.entries) + EXPIRED_MAX:

@@ -7,15 +7,14 @@ lost otherwise.
 Invariant EVENT-2: a subscriber receives every event that it requested, or one Lost in its place.
 """
 
-import re
 from collections import deque
-from fnmatch import translate
 from typing import Final, final
 
 from corral.api.event import PRIORITIES, Lost
 from corral.base.time import Instant
 from corral.event.backlog import Backlog
 from corral.event.retained import Retained, RetainedEvent, Row
+from corral.event.topics import Topics
 
 WAITING: Final = 4096  # events that may wait
 WAITING_BYTES: Final = 8 << 20
@@ -24,9 +23,8 @@ SEARCHED: Final = 1024  # retained events that one `take()` examines to find a m
 
 @final
 class Subscriber:
-    """An event matches if its topic matches one of `patterns`, in which `*` stands for any characters, `?` for one
-    character, and `[ab]` for one of these. `after`: the id of the last event that it has, until its channel is known
-    here."""
+    """An event matches if its topic matches one of `patterns` (`topics.py`). `after`: the id of the last event that
+    it has, until its channel is known here."""
 
     __slots__ = (
         "_backlogs",
@@ -34,7 +32,7 @@ class Subscriber:
         "_bytes",
         "_count",
         "_lost",
-        "_match",
+        "_topics",
         "_waiting",
         "after",
         "begun",
@@ -47,7 +45,7 @@ class Subscriber:
         self.begun = False  # whether it receives the events of its channel
         self.settled = False  # its node has applied all that was ordered before it came, so `after` may be unknown
         self.searched = 0  # retained events that it has looked at
-        self._match: Final = re.compile("|".join(translate(pattern) for pattern in patterns)).match
+        self._topics: Final = Topics(patterns)
         self._waiting: Final[tuple[deque[RetainedEvent], ...]] = tuple(deque() for _ in range(PRIORITIES))
         self._count = 0
         self._bytes = 0
@@ -58,12 +56,14 @@ class Subscriber:
     def begin(self, retained: Retained, now: Instant) -> None:
         """Begins with all events that the channel retains."""
         self._leave_rows()
+        self._topics.meet(retained.topics)
         self._begun = now
         self._backlogs = tuple(Backlog(row, row.oldest - 1, row.last) for row in retained.rows)
 
     def resume(self, retained: Retained, after: int, until: int) -> int:
         """Begins with the retained events after one id, up to another. Returns their number."""
         self._leave_rows()
+        self._topics.meet(retained.topics)
         self._backlogs = tuple(Backlog(row, row.place(after), row.place(until)) for row in retained.rows)
         return sum(backlog.events for backlog in self._backlogs)
 
@@ -76,7 +76,7 @@ class Subscriber:
 
     def offer(self, entry: RetainedEvent) -> bool:
         """Returns whether the event matches."""
-        if not self._match(entry.published.topic):
+        if not self._topics.select(entry.published.topic):
             return False
         self._waiting[entry.published.priority].append(entry)
         self._count += 1
@@ -135,6 +135,6 @@ class Subscriber:
                 self._lost += backlog.skip()
                 if self._lost or not backlog:
                     return None
-            elif entry.until > self._begun and self._match(entry.published.topic):
+            elif entry.until > self._begun and self._topics.select(entry.published.topic):
                 return entry
         return None

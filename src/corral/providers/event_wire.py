@@ -59,11 +59,12 @@ TO_EVENTS: Codec[ToEvents] = Codec((PublishEvent, ClearEvent, Subscribe, TakeEve
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=144):
-    """`error` is empty if the request succeeded."""
+    """`error` is empty if the request succeeded. `unknown`: it may have taken effect in spite of the error."""
 
     request: int
     error: str
     value: Any = None
+    unknown: bool = False
 
 
 class EventBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=145):

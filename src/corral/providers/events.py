@@ -22,9 +22,10 @@ from corral.api.event import (
     Event,
     Lost,
 )
-from corral.base.errors import ClusterError, NotMember, OutOfRange, PeerError
+from corral.base.errors import ClusterError, Disconnected, NotMember, OutcomeUnknown, OutOfRange, PeerError
 from corral.base.time import Seconds
 from corral.base.world import Connection
+from corral.event.topics import pattern_for
 from corral.providers import event_wire as wire
 from corral.providers.groups import Connect
 from corral.providers.limits import ID_MAX, check_number, check_text
@@ -66,9 +67,12 @@ class Channels:
         self.transmit(make(self._next))
         return await done
 
-    def subscribe(self, channel: str, patterns: tuple[str, ...], after: int | None) -> "Subscription":
+    def subscribe(
+        self, channel: str, patterns: tuple[str, ...], after: int | None, exact: bool = False
+    ) -> "Subscription":
         self._next += 1
-        subscription = Subscription(self, wire.Subscribe(self._next, channel, list(patterns), after))
+        request = wire.Subscribe(self._next, channel, list(map(pattern_for, patterns) if exact else patterns), after)
+        subscription = Subscription(self, request, frozenset(patterns) if exact else None)
         finalize(subscription, _dropped, asyncio.get_running_loop(), self, self._next).atexit = False
         if self._connection is not None:
             self.begin(subscription)
@@ -115,7 +119,7 @@ class Channels:
                 if done is None or done.done():
                     continue
                 if message.error:
-                    done.set_exception(ClusterError(message.error))
+                    done.set_exception((OutcomeUnknown if message.unknown else ClusterError)(message.error))
                 else:
                     done.set_result(message.value)
             else:
@@ -129,7 +133,7 @@ class Channels:
         requests, self._requests = self._requests, {}
         for done in requests.values():
             if not done.done():
-                done.set_exception(NotMember(f"{reason}; the event may or may not have been published"))
+                done.set_exception(Disconnected(f"{reason}; the event may or may not have been published"))
         self._open.clear()
         subscriptions = list(self._subscriptions.values())
         self._subscriptions.clear()
@@ -154,7 +158,7 @@ class Channel:
     async def publish(self, topic: str, data: bytes | str = b"", *, retain: Seconds = 0, priority: int = NORMAL) -> int:
         """Returns the id of the event when its order is fixed. `retain`: the number of seconds during which new
         subscribers still receive it. `priority`: 0 to 3; a subscriber that is behind receives events with priority 0
-        first."""
+        first. Raises OutcomeUnknown when the event may or may not have been published."""
         check_text("a topic", topic, TOPIC_MAX)
         data = data.encode() if isinstance(data, str) else bytes(memoryview(data))
         if len(data) > DATA_MAX:
@@ -172,24 +176,30 @@ class Channel:
         check_number("the id of an event", id, 1, ID_MAX)
         await self._channels.ask(lambda request: wire.ClearEvent(request, self.name, id))
 
-    def subscribe(self, *patterns: str, after: int | None = None) -> "Subscription":
-        """Iterate over the result: it has an `Event` for each event whose topic matches one of `patterns` (`*` stands
-        for any characters; no pattern: all topics). It begins with the retained events, or with those after the id
-        `after`. A `Lost` marks a place where events are missing."""
+    def subscribe(self, *patterns: str, after: int | None = None, exact: bool = False) -> "Subscription":
+        """Iterate over the result: it has an `Event` for each event whose topic matches one of `patterns` (no pattern:
+        all topics). It begins with the retained events, or with those after the id `after`. A `Lost` marks a place
+        where events are missing.
+
+        `*` stands for any characters, `?` for one, and `[ab]` for one of these; `[*]`, `[?]` and `[[]` stand for the
+        character itself. A pattern also matches the topic with the same text. Once the subscription has met that topic,
+        a pattern without `*` matches no other one. `exact`: the patterns are topics, without any wildcards."""
         for pattern in patterns:
             check_text("a pattern", pattern, TOPIC_MAX)
         if len(patterns) > wire.PATTERNS_MAX:
             raise OutOfRange(f"a subscription has at most {wire.PATTERNS_MAX} patterns, not {len(patterns)}")
         if after is not None:
             check_number("the id of an event", after, 0, ID_MAX)
-        return self._channels.subscribe(self.name, patterns or ("*",), after)
+        return self._channels.subscribe(self.name, patterns or ("*",), after, exact and bool(patterns))
 
 
 @final
 class Subscription:
-    """`begun`: corrald has the request. If there was no connection, the first `__anext__` makes one."""
+    """`begun`: corrald has the request. If there was no connection, the first `__anext__` makes one.
+    `topics`: the only ones that the program wants, because the patterns of the request can match a few more."""
 
-    def __init__(self, channels: Channels, request: wire.Subscribe) -> None:
+    def __init__(self, channels: Channels, request: wire.Subscribe, topics: frozenset[str] | None = None) -> None:
+        self._topics = topics
         self.request: Final = request
         self.begun = False
         self._channels = channels
@@ -227,7 +237,10 @@ class Subscription:
         self.end("it was closed")
 
     def add(self, items: list[Event | Lost]) -> None:
-        self._items.extend(items)
+        topics = self._topics
+        wanted = items if topics is None else [item for item in items if isinstance(item, Lost) or item.topic in topics]
+        self._taken += len(items) - len(wanted)
+        self._items.extend(wanted)
         self._arrived.set()
 
     def end(self, reason: str) -> None:

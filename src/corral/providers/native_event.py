@@ -323,7 +323,7 @@ class Caller:
         def answer(id: int | None, error: str) -> None:
             self._waiting -= 1
             self._waiting_bytes -= length
-            self._send(wire.Done(message.request, error, id))
+            self._send(wire.Done(message.request, error, id, unknown=error == LOST))
 
         if isinstance(message, wire.ClearEvent):
             self._service.clear(message.channel, message.id, answer)

@@ -9,7 +9,7 @@ import pytest
 
 from corral.api.event import Event
 from corral.api.group import TOO_SLOW
-from corral.base.errors import ClusterError, NotMember
+from corral.base.errors import ClusterError, NotMember, OutcomeUnknown
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.cluster import _guest_world
 from corral.group.events import Leave
@@ -96,7 +96,7 @@ def test_publishers_get_an_answer_when_the_service_loses_its_group() -> None:
             results = await asyncio.gather(*publishing, return_exceptions=True)
             lost = [result for result in results if not isinstance(result, int)]
             assert lost, "the service has lost no event, so this test shows nothing"
-            assert all("may or may not" in str(error) for error in lost)
+            assert all(isinstance(error, OutcomeUnknown) for error in lost)
             channels = events.services[1].engine.channels
             assert await channel.publish("t", b"last") == channels["c"].first + 1 + len(results) - len(lost)
             await eventually(lambda: "corral" in channels, "the event of the node is published again")
