@@ -4,11 +4,14 @@ A read in a thread wakes that thread and then the loop, which takes longer than 
 kernel wakes the loop itself, through an eventfd. Only reads take this way: a write of a process that was killed must
 not be under way when the process is gone, and the kernel promises that only for synchronous writes.
 
-io_submit can block when a device has no room for more requests. So at most `SLOTS` reads are under way.
+io_submit runs in the loop, and would sleep there while the queue of a device is full or frozen. So each request has
+RWF_NOWAIT, with which it fails instead, and the caller repeats it in a thread. Where the kernel, the device or the
+filesystem of an image does not support that flag, all reads go to threads.
 """
 
 import asyncio
 import ctypes
+import errno
 import mmap
 import os
 import platform
@@ -28,6 +31,8 @@ _IOCB: Final = struct.Struct("=QIIHhIQQqQII")
 _EVENT: Final = struct.Struct("=QQqq")
 _PREAD: Final = 0
 _RESFD: Final = 1
+_NOWAIT: Final = 8  # RWF_NOWAIT
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
 
 _syscall: Final = ctypes.CDLL(None, use_errno=True).syscall
 
@@ -48,20 +53,24 @@ class DirectReads:
         self._submit = submit, self._context, ctypes.c_long(1), iocbs
         self._collect = events, self._context, ctypes.c_long(0), ctypes.c_long(SLOTS), self._events, None
         self._free = list(range(SLOTS))
+        self._supported = True
         self._waiting: dict[int, tuple[asyncio.Future[bytearray | None], int, Ended]] = {}  # by slot, with the length
         self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         loop.add_reader(self._eventfd, self._completed)
 
     def read(self, fd: int, offset: int, length: int, ended: Ended) -> "asyncio.Future[bytearray | None] | None":
-        """None if this read cannot take this way now. The result is None if the read failed or was short: the same
-        read in a thread then shows the error. `ended` is called when the read has ended, also if the awaiting task was
-        cancelled before."""
-        if not self._free or length > SLOT_SIZE:
+        """None if this read cannot take this way now. The result is None if the read failed, was short or would have
+        had to wait: the same read in a thread then waits, or shows the error. `ended` is called when the read has
+        ended, also if the awaiting task was cancelled before."""
+        if not self._supported or not self._free or length > SLOT_SIZE:
             return None
         slot = self._free[-1]
         address = self._address + slot * SLOT_SIZE
-        _IOCB.pack_into(self._iocb, 0, slot, 0, 0, _PREAD, 0, fd, address, length, offset, 0, _RESFD, self._eventfd)
+        _IOCB.pack_into(
+            self._iocb, 0, slot, 0, _NOWAIT, _PREAD, 0, fd, address, length, offset, 0, _RESFD, self._eventfd
+        )
         if _syscall(*self._submit) != 1:
+            self._supported = ctypes.get_errno() not in _UNSUPPORTED
             return None
         del self._free[-1]
         future: asyncio.Future[bytearray | None] = self._loop.create_future()
@@ -77,6 +86,8 @@ class DirectReads:
         for index in range(_syscall(*self._collect)):
             slot, _, result, _ = _EVENT.unpack_from(self._events, index * _EVENT.size)
             future, length, ended = self._waiting.pop(slot)
+            if result < 0 and -result in _UNSUPPORTED:  # a device may refuse the flag only when it gets the request
+                self._supported = False
             if not future.done():
                 at = slot * SLOT_SIZE
                 future.set_result(bytearray(self._memory[at : at + length]) if result == length else None)

@@ -24,7 +24,7 @@ import stat
 import struct
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 from corral.base.world import Buffer, Write, always
 from corral.real import claim
@@ -72,10 +72,11 @@ def is_aligned(view: memoryview) -> bool:
 class _Step:
     """A checked write. `copy`: its buffers are not aligned, so they go through the thread's buffer."""
 
-    __slots__ = ("copy", "flush", "offset", "views")
+    __slots__ = ("copy", "flush", "length", "offset", "views")
 
-    def __init__(self, offset: int, views: list[memoryview], *, copy: bool, flush: bool) -> None:
+    def __init__(self, offset: int, length: int, views: list[memoryview], *, copy: bool, flush: bool) -> None:
         self.offset = offset
+        self.length = length
         self.views = views
         self.copy = copy
         self.flush = flush
@@ -94,6 +95,7 @@ class RealDisk:
         *,
         direct: bool,
         device: bool,
+        size: int,
         claimed: int | None = None,
         reads: DirectReads | None = None,
     ) -> None:
@@ -104,7 +106,7 @@ class RealDisk:
         self._claimed = claimed
         self._reads = reads
         self._device = device
-        self._size = _size_of(fd)
+        self._size = size
         self._under_way = 0
         self._quiet = asyncio.Event()
         self._quiet.set()
@@ -119,11 +121,13 @@ class RealDisk:
 
     @property
     def size(self) -> int:
-        self._size = _size_of(self._fd)
+        """As it was at the opening, or at the last transfer beyond the known end."""
         return self._size
 
     async def read(self, offset: int, length: int) -> bytearray:
         self._check_range(offset, length)
+        if offset + length > self._size:
+            await self._check_end(offset, length)
         if self._reads is not None:
             quick = self._reads.read(self._fd, offset, length, self._ended)
             if quick is not None:
@@ -139,6 +143,9 @@ class RealDisk:
 
     async def write_in_order(self, writes: Sequence[Write], may_go_on: Callable[[], bool]) -> int:
         steps = [self._step(write) for write in writes]
+        for step in steps:
+            if step.offset + step.length > self._size:
+                await self._check_end(step.offset, step.length)
         flush = any(step.flush for step in steps)
         if flush:
             self._check_flushes()
@@ -155,10 +162,11 @@ class RealDisk:
 
     def _step(self, write: Write) -> "_Step":
         views = [memoryview(buffer).cast("B") for buffer in write.buffers]
-        self._check_range(write.offset, sum(view.nbytes for view in views))
+        length = sum(view.nbytes for view in views)
+        self._check_range(write.offset, length)
         views = [view for view in views if view.nbytes]
         as_they_are = len(views) <= VECTORS_MAX and (not self.direct or all(map(is_aligned, views)))
-        return _Step(write.offset, views, copy=not as_they_are, flush=write.flush)
+        return _Step(write.offset, length, views, copy=not as_they_are, flush=write.flush)
 
     async def flush(self) -> None:
         self._check_flushes()
@@ -173,6 +181,8 @@ class RealDisk:
     async def discard(self, offset: int, length: int) -> None:
         """Best effort: a device that does not support it keeps the blocks."""
         self._check_range(offset, length)
+        if offset + length > self._size:
+            await self._check_end(offset, length)
         if length:
             await self._submit(self._ended, self._discard, offset, length)
 
@@ -194,7 +204,11 @@ class RealDisk:
             raise OSError(errno.EBADF, f"{self.path} is closed")
         if offset % BLOCK or length % BLOCK or offset < 0 or length < 0:
             raise ValueError(f"{self.path}: offset {offset} and length {length} are not multiples of {BLOCK}")
-        if offset + length > self._size and offset + length > self.size:
+
+    async def _check_end(self, offset: int, length: int) -> None:
+        """The disk may have grown. A thread asks for its size, because that can wait for a lock or a file server."""
+        self._size = await self._submit(self._ended, _size_of, self._fd)
+        if offset + length > self._size:
             raise ValueError(f"{self.path}: {length} bytes at {offset} are beyond its end at {self._size}")
 
     def _submit(self, ended: Ended, fn: Any, *arguments: Any) -> "asyncio.Future[Any]":
@@ -372,9 +386,19 @@ def _size_of(fd: int) -> int:
     return os.lseek(fd, 0, os.SEEK_END) // BLOCK * BLOCK
 
 
-def _open(path: str, *, shared: bool, alone: bool) -> tuple[int, bool, bool, int | None]:
-    """Returns the descriptor, whether it is direct, whether it is a device, and the descriptor of the kernel's claim.
-    Runs in a thread, because opening a device may take long."""
+class _Opened(NamedTuple):
+    """`claimed`: the descriptor of the kernel's claim."""
+
+    fd: int
+    direct: bool
+    device: bool
+    claimed: int | None
+    size: int
+    on_nfs: bool
+
+
+def _open(path: str, *, shared: bool, alone: bool) -> _Opened:
+    """Runs in a thread, because each of these calls may wait for the device or a file server."""
     flags = os.O_RDWR | os.O_CLOEXEC
     try:
         fd = os.open(path, flags | os.O_DIRECT)
@@ -401,11 +425,12 @@ def _open(path: str, *, shared: bool, alone: bool) -> tuple[int, bool, bool, int
                 f"{path} does not take O_DIRECT, so each host would read from its own page cache what others have "
                 "changed since: use a block device that all hosts share",
             )
+        size, on_nfs = _size_of(fd), _filesystem_of(fd) == NFS
         claimed = (claim.own if alone else claim.share)(fd, path)
     except BaseException:
         os.close(fd)
         raise
-    return fd, direct, device, claimed
+    return _Opened(fd, direct, device, claimed, size, on_nfs)
 
 
 def _check_sectors(fd: int, path: str) -> None:
@@ -444,16 +469,17 @@ def _takes_direct(fd: int) -> bool:
 async def open_disk(workers: Workers, path: str, *, shared: bool = False, alone: bool = False) -> RealDisk:
     """`shared`: other hosts use the disk too. `alone`: no other process on this machine may use it.
     Raises OSError with a sentence."""
-    fd, direct, device, claimed = await workers.submit(functools.partial(_open, path, shared=shared, alone=alone))
+    opened: _Opened = await workers.submit(functools.partial(_open, path, shared=shared, alone=alone))
+    fd, direct, device, claimed, size, on_nfs = opened
     if not direct:
         log.warning(
             "%s does not take O_DIRECT: buffered, with fdatasync; safe only when all nodes are on this host", path
         )
-    if _filesystem_of(fd) == NFS:
+    if on_nfs:
         log.warning(
             "%s is on NFS: a write of a killed mount may reach the server after the others have recovered its journal, "
             "and damage the filesystem. Use a block device for data that matters",
             path,
         )
     reads = open_reads(asyncio.get_running_loop()) if direct else None
-    return RealDisk(workers, fd, path, direct=direct, device=device, claimed=claimed, reads=reads)
+    return RealDisk(workers, fd, path, direct=direct, device=device, size=size, claimed=claimed, reads=reads)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ctypes
 import errno
 import logging
 import mmap
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 from corral.base.world import Write
+from corral.real import aio
 from corral.real import disk as disks
 from corral.real.disk import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
 from tests.unit.real.support import Bench, eventually, on_loop
@@ -499,3 +501,51 @@ def test_many_reads_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, a
             await disk.read(SIZE - BLOCK, BLOCK)
 
     on_loop(tmp_path, main)
+
+
+@pytest.mark.parametrize(("refusal", "attempts"), [(errno.EAGAIN, 3), (errno.EOPNOTSUPP, 1), (errno.EINVAL, 1)])
+def test_the_loop_submits_no_read_that_may_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int, attempts: int
+) -> None:
+    """A full queue costs one attempt for each read, a missing support of RWF_NOWAIT only one in all."""
+    flags: list[int] = []
+
+    async def body(disk: RealDisk) -> None:
+        if disk._reads is None:
+            pytest.skip("this kernel or filesystem has no asynchronous direct reads")
+        reads, call = disk._reads, aio._syscall
+
+        def refusing(*arguments: Any) -> int:
+            if arguments[0] is not reads._submit[0]:
+                return int(call(*arguments))
+            flags.append(aio._IOCB.unpack_from(reads._iocb)[2])
+            ctypes.set_errno(refusal)
+            return -1
+
+        monkeypatch.setattr(aio, "_syscall", refusing)
+        await disk.write(0, [b"x" * BLOCK])
+        assert [await disk.read(0, BLOCK) for _ in range(3)] == [b"x" * BLOCK] * 3
+
+    with_disk(tmp_path, body)
+    assert flags == [os.RWF_NOWAIT] * attempts
+
+
+def test_the_loop_asks_neither_for_the_size_nor_for_the_filesystem(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads = set()
+
+    def watched(function: Callable[[int], int]) -> Callable[[int], int]:
+        return lambda fd: threads.add(threading.current_thread()) or function(fd)
+
+    monkeypatch.setattr(disks, "_size_of", watched(disks._size_of))
+    monkeypatch.setattr(disks, "_filesystem_of", watched(disks._filesystem_of))
+
+    async def body(disk: RealDisk) -> None:
+        os.truncate(disk.path, SIZE + BLOCK)
+        await disk.write(SIZE, [bytes(BLOCK)])
+        assert disk.size == SIZE + BLOCK
+        assert threads
+        assert threading.current_thread() not in threads
+
+    with_disk(tmp_path, body)
