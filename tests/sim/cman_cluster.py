@@ -528,6 +528,9 @@ class Cluster(Faults, Checks):
             when = session.last[number] + self.rng.randint(1, 20 * MILLISECOND)
             self.at(when, self.peer_event, node, other, session, down, node=node)
 
+    def afterwards(self) -> None:
+        """For checks that need a cluster that is whole again."""
+
     def whole(self) -> bool:
         """One quorate view of all nodes, and every node serves in it."""
         if len({node.serving() for node in self.nodes.values()}) != 1:
@@ -579,11 +582,13 @@ def run(
             for n in cluster.nodes.values()
         )
         raise Violation(f"CMAN-11: no whole view {LIVENESS_BOUND // MILLISECOND} ms after the last fault: {states}")
+    heal_ms = (cluster.now - healed) // MILLISECOND
+    cluster.afterwards()
     cluster.check_sequence()
     return {
         "seed": seed,
         "nodes": len(cluster.nodes),
-        "heal_ms": (cluster.now - healed) // MILLISECOND,
+        "heal_ms": heal_ms,
         "virtual_ms": cluster.now // MILLISECOND,
         "digest": cluster.digest,
         **cluster.counts,

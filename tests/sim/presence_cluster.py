@@ -5,8 +5,13 @@ fault `fault_report` lasts, a provider reports what is not true: lost nodes as p
 where there is none.
 
 A lost node goes on until it is fenced, so recovery in miniature has a fencing here: before a member is done with a
-view, each victim of that view has been killed, and what relied on its lease lives on as a zombie."""
+view, each victim of that view has been killed, and what relied on its lease lives on as a zombie.
 
+A corrald can *hang*: it does not run, but its machine does, so every provider reports it and its sessions stay. Random
+faults end by themselves, so each run ends with a short hang that must change nothing (PRES-5), and with one that only a
+fence ends (PRES-4). In some runs, some corralds are of version 0.1.0, which has no probes."""
+
+from random import Random
 from typing import Any, final
 
 from corral.api.cman import Presence
@@ -17,10 +22,11 @@ from corral.base.view import View
 from corral.cman.events import Installed, Leave
 from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.state import State
-from corral.cman.wire import NodeState
+from corral.cman.wire import ANSWERS, NODE_STATES, NodeState
 from corral.sim.messages import brief
 from tests.sim import cman_cluster
-from tests.sim.cman_cluster import Cluster, Node, Zombie
+from tests.sim.cman_checks import Violation
+from tests.sim.cman_cluster import LIVENESS_BOUND, Cluster, Node, Zombie
 from tests.sim.cman_faults import DETECT, FAULTS
 
 LOOK = DETECT // 5
@@ -33,6 +39,8 @@ class PresenceNode(Node):
         self.victims: tuple[NodeIncarnation, ...] = ()
         self.report: Presence | None = None  # the last one under way
         self.left = False
+        self.hangs = False
+        self.released = self.cluster.chance.random() < self.cluster.released_share
         super().start()
 
     def make_beat(self, state: State, quiet: bool) -> Any:
@@ -51,18 +59,26 @@ class PresenceNode(Node):
         self.feed_member(Leave())
 
     def lease_extended(self, until: int) -> None:
-        super().lease_extended(until)
         if self.left:
-            self.zombies = [zombie._replace(lease_until=until) for zombie in self.zombies]
+            raise Violation(f"PRES-1: node {self.node} is leaving, and has renewed the lease of its last clients")
+        super().lease_extended(until)
 
     def send_beat(self, peer: MemberId, message: Any) -> None:
-        self.cluster.message(self, peer, message)
+        self.cluster.message(self, peer, self.as_known(message))
 
     def take(self, received: Received[Any]) -> None:
-        if isinstance(received.message, NodeState):
-            self.feed_beat(received)
+        if isinstance(received.message, NODE_STATES.types):
+            self.feed_beat(Received(received.peer, self.as_known(received.message)))
         else:
             self.feed_member(received)
+
+    def as_known(self, message: Any) -> Any:
+        """The part of a message of the port PRESENCE that the version of this node knows."""
+        if not self.released:
+            return message
+        if not isinstance(message, NodeState):
+            raise Violation(f"PRES-5: {message} was sent to node {self.node}, whose version does not know it")
+        return NodeState(message.up, message.flags & ~ANSWERS)
 
     def emitted(self, event: Any) -> None:
         if isinstance(event, Installed):
@@ -87,12 +103,16 @@ class PresenceNode(Node):
         self.await_guard(view)
 
 
-@final
 class PresenceCluster(Cluster):
     node_type = PresenceNode
     nodes: dict[NodeId, PresenceNode]  # type: ignore[assignment]
 
     def __init__(self, seed: int, size: int) -> None:
+        self.chance = Random(
+            seed ^ 0x4A46
+        )  # for hangs and versions, so that they leave the other draws of a seed alone
+        self.released_share = self.chance.choice((0.0, 0.0, 0.4))
+        self.hang_share = 0.5  # of the pauses
         super().__init__(seed, size)
         self.lying = False
         if "fault_loss" in self.kinds:
@@ -132,11 +152,51 @@ class PresenceCluster(Cluster):
             other
             for other in self.nodes_ids
             if self.nodes[other].running
-            and not self.nodes[other].paused
+            and (self.nodes[other].hangs or not self.nodes[other].paused)
             and (other, node) not in self.cut
             and (node, other) not in self.cut
         )
         return Presence(present, self.record.quorate(present))
+
+    def fault_pause(self) -> None:
+        if self.chance.random() >= self.hang_share:
+            super().fault_pause()
+            return
+        node = self.pick()
+        if node.running and not node.paused:
+            node.paused = node.hangs = True
+            self.later(self.span() + self.chance.choice((0, self.timing.recover_ns)), self.resume, node, node.life)
+
+    def resume(self, node: Any, life: int) -> None:
+        if node.life == life:
+            node.hangs = False
+        super().resume(node, life)
+
+    def afterwards(self) -> None:
+        self.ambush = None
+        self.run_until(self.now + 3 * DETECT)  # the last late reports and messages arrive
+        if not self.run_until(self.now + LIVENESS_BOUND, self.whole):
+            raise Violation("CMAN-11: the whole view has not lasted")
+        node = self.nodes[self.chance.choice(self.nodes_ids)]
+        self.check_short_hang(node)
+        others = [other for other in self.nodes.values() if other is not node]
+        if len(others) >= 2 and not node.released and not all(other.released for other in others):
+            self.check_endless_hang(node)
+
+    def check_short_hang(self, node: PresenceNode) -> None:
+        before = node.serving()
+        node.paused = node.hangs = True
+        self.run_until(self.now + self.timing.recover_ns - DETECT // 20)
+        self.resume(node, node.life)
+        self.run_until(self.now + DETECT)
+        if not self.whole() or node.serving() != before:
+            raise Violation(f"PRES-5: the view {before} has not survived a short hang of node {node.node}")
+
+    def check_endless_hang(self, node: PresenceNode) -> None:
+        life = node.life
+        node.paused = node.hangs = True
+        if not self.run_until(self.now + LIVENESS_BOUND, lambda: node.life != life and self.whole()):
+            raise Violation(f"PRES-4: the corrald of node {node.node} hangs, and the cluster has not recovered")
 
     def fault_report(self) -> None:
         self.lying = True
@@ -150,8 +210,17 @@ class PresenceCluster(Cluster):
         self.lying = False
 
 
-def run(seed: int, **options: Any) -> dict[str, int]:
-    return cman_cluster.run(seed, cluster_type=PresenceCluster, **options)
+@final
+class ReleasedCluster(PresenceCluster):
+    """All corralds are of version 0.1.0, and only whole machines pause."""
+
+    def __init__(self, seed: int, size: int) -> None:
+        super().__init__(seed, size)
+        self.released_share, self.hang_share = 1.0, 0.0
 
 
-__all__ = ["FAULTS", "PresenceCluster", "run"]
+def run(seed: int, cluster_type: type[PresenceCluster] = PresenceCluster, **options: Any) -> dict[str, int]:
+    return cman_cluster.run(seed, cluster_type=cluster_type, **options)
+
+
+__all__ = ["FAULTS", "PresenceCluster", "ReleasedCluster", "run"]

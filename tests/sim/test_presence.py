@@ -7,7 +7,7 @@ from random import SystemRandom
 import pytest
 
 from tests.sim.cman_plants import Plant
-from tests.sim.presence_cluster import run
+from tests.sim.presence_cluster import ReleasedCluster, run
 from tests.sim.presence_plants import PLANTS
 from tests.sim.replay import explained
 
@@ -27,13 +27,13 @@ def test_fresh_seeds_hold_every_invariant() -> None:
 
 def test_a_view_forms_again_after_members_had_seemed_to_make_no_progress() -> None:
     """A node went on passing over members that had just accepted the view with it, and left that view for its own."""
-    run(483)
+    run(483, ReleasedCluster)
 
 
 def test_a_view_that_contains_a_leaving_node_waits_for_its_lease() -> None:
     """The node had promised the view just before it asked to leave, so it was a member, and no member counted its
     lease."""
-    run(308061357154)
+    run(308061357154, ReleasedCluster)
 
 
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.plant.__name__)

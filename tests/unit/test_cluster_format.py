@@ -61,7 +61,8 @@ def numbers(heading: str) -> list[int]:
 
 
 def test_the_documented_flags_and_reasons_are_those_of_the_code() -> None:
-    assert numbers("Flags of a node") == [wire.WILLING, wire.QUIET, wire.FORGOTTEN, wire.STATEFUL, wire.HANGING]
+    flags = [wire.WILLING, wire.QUIET, wire.FORGOTTEN, wire.STATEFUL, wire.HANGING, wire.ANSWERS]
+    assert numbers("Flags of a node") == flags
     reasons = [wire.PROMISED, wire.UNWILLING, wire.UNREACHABLE, wire.DISPLACING, wire.OUTDATED, wire.WAIT]
     assert numbers("Reasons of a refusal") == reasons
 
@@ -77,6 +78,8 @@ VERSION_1 = [
         "9a01030902019201029205019204010107",
     ),
     (wire.NODE_STATES, wire.NodeState((1, 2), 1), "930192010201"),
+    (wire.NODE_STATES, wire.Probe(), "9102"),
+    (wire.NODE_STATES, wire.Alive(), "9103"),
     (
         wire.MESSAGES,
         wire.Status(ViewId(5, 1), ViewId(4, 1), VIEW, 9, 3),

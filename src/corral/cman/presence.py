@@ -8,6 +8,10 @@ report different things, or the same things in another order, still see one sequ
 A link to a node is up while the provider counts that node as present, this node has a session with its corrald, and the
 corrald has sent its state in that session.
 
+A provider reports machines, and a kernel keeps the connections of a process that hangs. So each corrald also *probes*
+the others, and a link is down while a probe is unanswered for `recover`. Probes only decide about links: an answer
+extends no lease, and a corrald that hangs is fenced like any lost node.
+
 The lease. A provider proves nothing about a node that it has lost: a paused or cut-off node goes on. So no service may
 rely on the lease of a lost node before that node is fenced with a proof that its processes have ended. Each corrald
 renews its lease by itself, while its provider counts it as present in a quorate cluster. The lease then only bounds how
@@ -19,6 +23,8 @@ PRES-1   The lease is renewed only while the provider reports this node as prese
 PRES-2   At `guard_until(view)`, the lease of every node outside the view that was fenced or has left has ended, and so
          has this node's own lease if it is leaving.
 PRES-3   A node whose provider does not report a quorum does not vote (flag QUIET).
+PRES-4   The link to a corrald that hangs goes down, whatever the provider reports, if both corralds know probes.
+PRES-5   A corrald that hangs for less than `recover` keeps its links. One that does not know probes receives none.
 """
 
 from typing import Final, NamedTuple, final
@@ -45,7 +51,7 @@ from corral.cman.events import (
 )
 from corral.cman.leaseguard import LeaseGuard
 from corral.cman.timing import Timing
-from corral.cman.wire import FORGOTTEN, HANGING, QUIET, WILLING, NodeState
+from corral.cman.wire import ANSWERS, FORGOTTEN, HANGING, QUIET, WILLING, Alive, NodeState, PresenceMessage, Probe
 
 UP_MAX: Final = 64  # nodes in one message
 
@@ -63,7 +69,7 @@ class Leaving(NamedTuple):
 PresenceEvent = (
     PeerUp
     | PeerDown
-    | Received[NodeState]
+    | Received[PresenceMessage]
     | Presence
     | Accepted
     | Installed
@@ -81,7 +87,19 @@ PresenceEvent = (
 class Link:
     """The connection to one corrald in its present incarnation, and the last state that it has sent."""
 
-    __slots__ = ("incarnation", "peer", "seen_up", "session", "silent_since", "state", "up")
+    __slots__ = (
+        "answers",
+        "incarnation",
+        "next_probe",
+        "peer",
+        "probed_at",
+        "seen_up",
+        "session",
+        "silent_since",
+        "state",
+        "unanswered_ns",
+        "up",
+    )
 
     def __init__(self, peer: MemberId, session: int) -> None:
         self.peer: Final = peer
@@ -91,6 +109,10 @@ class Link:
         self.state: int | None = None  # its flags, once it has sent them in this session
         self.seen_up: frozenset[NodeId] = frozenset()
         self.up = False
+        self.answers = False  # it has announced in this session that it answers probes
+        self.next_probe: Instant = 0
+        self.probed_at: Instant = FOREVER  # when the probe was sent that it has not answered yet
+        self.unanswered_ns: Nanoseconds = 0  # the age of that probe, in the time in which this node ran
 
 
 @final
@@ -149,7 +171,7 @@ class PresenceEngine:
         elif isinstance(event, Presence):
             self._reported(event)
         elif isinstance(event, PeerUp):
-            self._peer_up(event.peer, event.session)
+            self._peer_up(now, event.peer, event.session)
         elif isinstance(event, PeerDown):
             self._peer_down(now, event)
         elif isinstance(event, Accepted):
@@ -183,7 +205,13 @@ class PresenceEngine:
 
     @property
     def up(self) -> tuple[NodeId, ...]:
-        return tuple(node for node in sorted(self._links) if self._links[node].up)
+        """For operators. A corrald whose answer is `detect` late is left out, although it may still stay a member."""
+        return tuple(node for node in self._linked() if not self.overdue_ns(node))
+
+    def overdue_ns(self, node: NodeId) -> Nanoseconds:
+        """For how long that corrald has not answered a probe; 0 if that is less than `detect`."""
+        link = self._links.get(node)
+        return link.unanswered_ns if link is not None and link.unanswered_ns >= self.timing.detect_ns else 0
 
     def round_trip_ns(self, node: NodeId) -> Nanoseconds:
         """Not known, because the other cluster does not report it."""
@@ -202,13 +230,16 @@ class PresenceEngine:
 
     # --- links -----------------------------------------------------------------------------------------------------
 
+    def _linked(self) -> tuple[NodeId, ...]:
+        return tuple(node for node in sorted(self._links) if self._links[node].up)
+
     def _reported(self, report: Presence) -> None:
         known = Presence(report.nodes & frozenset(self.nodes), report.quorate)
         if known != self.reported:
             self.reported = known
             self._changed = True
 
-    def _peer_up(self, peer: MemberId, session: int) -> None:
+    def _peer_up(self, now: Instant, peer: MemberId, session: int) -> None:
         if peer.node not in self.nodes or peer.node == self.me.node or peer.serial != 0:
             self.dropped += 1
             return
@@ -219,6 +250,9 @@ class PresenceEngine:
             link = self._links[peer.node] = Link(peer, session)
         link.session = session
         link.silent_since = FOREVER
+        # A probe may have been lost with the old session. The state, with which each session begins, is its answer.
+        link.probed_at = now if link.answers or link.probed_at != FOREVER else FOREVER
+        link.answers = False
         self._out.send.append((peer, self._state()))
 
     def _peer_down(self, now: Instant, event: PeerDown) -> None:
@@ -231,10 +265,12 @@ class PresenceEngine:
             self._disconnected(event.peer.node, link, "its corrald refuses connections")
 
     def _was_stalled(self, late: Nanoseconds) -> None:
-        """This node or its loop did not run, so it could not connect again in that time."""
+        """This node or its loop did not run, so it could neither connect again nor receive an answer in that time."""
         for link in self._links.values():
             if link.silent_since != FOREVER:
                 link.silent_since += late
+            if link.probed_at != FOREVER:
+                link.probed_at += late
 
     def _disconnected(self, node: NodeId, link: Link, reason: str) -> None:
         link.state = None
@@ -246,22 +282,41 @@ class PresenceEngine:
             self._changed = True
             self._out.emit.append(LinkDown(node, link.incarnation, reason))
 
-    def _received(self, peer: MemberId, message: NodeState) -> None:
+    def _received(self, peer: MemberId, message: PresenceMessage) -> None:
         link = self._links.get(peer.node)
-        if link is None or link.session is None or link.peer != peer or len(message.up) > UP_MAX:
+        if link is None or link.session is None or link.peer != peer:
             self.dropped += 1
-            return
-        link.state = message.flags
-        link.seen_up = frozenset(message.up)
-        self._changed = True
+        elif isinstance(message, Probe):
+            self._out.send.append((peer, Alive()))
+        elif isinstance(message, Alive):
+            link.probed_at = FOREVER
+        elif len(message.up) > UP_MAX:
+            self.dropped += 1
+        else:
+            link.state = message.flags
+            link.seen_up = frozenset(message.up)
+            link.answers = bool(message.flags & ANSWERS)
+            link.probed_at = FOREVER
+            self._changed = True
+
+    def _probe(self, now: Instant, link: Link) -> None:
+        """Needs no deadline of its own, because the engine is called for each renewal of the lease."""
+        if link.answers and link.session is not None and link.probed_at == FOREVER and link.next_probe <= now:
+            link.probed_at = now
+            link.next_probe = now + self.timing.probe_ns
+            self._out.send.append((link.peer, Probe()))
+        link.unanswered_ns = max(0, now - link.probed_at)
 
     def _check_links(self, now: Instant) -> None:
         for node, link in self._links.items():
+            self._probe(now, link)
             if node not in self.reported.nodes:
                 # Its state stays valid, in case the provider reports the node again within the same session.
                 self._link_down(node, link, "the membership below has lost it")
             elif link.silent_since + self.timing.detect_ns <= now:
                 self._disconnected(node, link, "no connection to its corrald")
+            elif link.unanswered_ns >= self.timing.recover_ns:
+                self._link_down(node, link, "its corrald does not answer")
             elif link.state is not None and not link.up:
                 link.up = True
                 self._changed = True
@@ -313,7 +368,7 @@ class PresenceEngine:
         return self.flags | self._hanging | (0 if votes else QUIET)
 
     def _state(self) -> NodeState:
-        return NodeState(self.up, self._own_flags())
+        return NodeState(self._linked(), self._own_flags() | ANSWERS)
 
     def _send_state(self) -> None:
         state = self._state()
@@ -325,7 +380,7 @@ class PresenceEngine:
                     self._out.send.append((link.peer, state))
 
     def _connectivity(self) -> ConnectivityChanged:
-        rows = {self.me.node: Row(self.me.incarnation, frozenset(self.up), self._own_flags())}
+        rows = {self.me.node: Row(self.me.incarnation, frozenset(self._linked()), self._own_flags())}
         for node in sorted(self._links):
             link = self._links[node]
             if link.up and link.state is not None:

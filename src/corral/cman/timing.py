@@ -1,6 +1,6 @@
 """Every timer of the cluster, derived from the two options `detect` and `recover`.
 
-A link without heartbeats stays up for `detect`. `recover` limits a round, a stalled participant and a flapping link.
+A link without heartbeats stays up for `detect`. `recover` limits a round, a stalled process and a flapping link.
 All other lengths are derived here and nowhere else. `table()` returns them for `corral status --timing`.
 
 The lease: L = detect - heartbeat - rho * detect. The newest counter of a peer is first echoed at most one heartbeat
@@ -53,6 +53,7 @@ class Timing:
         "lull_ns",
         "patience_ns",
         "phase_ns",
+        "probe_ns",
         "recover_ns",
         "retry_ns",
         "settle_ns",
@@ -80,6 +81,7 @@ class Timing:
         self.detect_ns: Final = detect_ns
         self.recover_ns: Final = recover_ns
         self.heartbeat_ns: Final = detect_ns // heartbeats_per_detect
+        self.probe_ns: Final = detect_ns // 2
         self.late_ns: Final = self.heartbeat_ns // 4
         self.lease_ns: Final = detect_ns - self.heartbeat_ns - detect_ns * RHO_PPM // MILLION
         self.guard_ns: Final = guard_of(self.lease_ns)
@@ -101,8 +103,9 @@ class Timing:
         """Name, length and meaning of every timer, for `corral status --timing`."""
         return [
             ("detect", self.detect_ns, "a link without a heartbeat or an echo for this long is down"),
-            ("recover", self.recover_ns, "bounds a round, a stalled participant and a flapping link"),
+            ("recover", self.recover_ns, "bounds a round, a stalled participant or corrald, and a flapping link"),
             ("heartbeat", self.heartbeat_ns, "interval of heartbeats to every peer"),
+            ("probe", self.probe_ns, "with another cluster's membership: interval of asking whether a corrald runs"),
             ("late", self.late_ns, "a node that wakes this much too late was stalled, and does not blame its peers"),
             ("lease", self.lease_ns, "services may act this long after the sending of a heartbeat a quorum has echoed"),
             ("guard", self.guard_ns, "services of a new view wait this long after the last echo to a lost member"),

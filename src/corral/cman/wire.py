@@ -18,6 +18,7 @@ QUIET: Final = 2  # neither votes nor echoes, because an earlier incarnation may
 FORGOTTEN: Final = 4  # has no memory: neither votes nor echoes until a quorate view has given it one
 STATEFUL: Final = 8  # participants of an earlier incarnation may still run, so its return never averts a fencing
 HANGING: Final = 16  # its state disk does not answer: no member while the other nodes are a quorum
+ANSWERS: Final = 32  # only in a NodeState: it answers a Probe, which version 0.1.0 does not know
 
 # Reasons in a Nack, the refusal of a Prepare.
 PROMISED: Final = 1  # a higher epoch, which the Nack carries
@@ -59,7 +60,16 @@ class NodeState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     flags: int
 
 
-NODE_STATES: Final[Codec[NodeState]] = Codec([NodeState])
+class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """Asks whether the receiver's corrald runs. The next one follows only after an Alive or a NodeState."""
+
+
+class Alive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """The answer to a Probe."""
+
+
+PresenceMessage = NodeState | Probe | Alive
+NODE_STATES: Final[Codec[PresenceMessage]] = Codec([NodeState, Probe, Alive])
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):

@@ -2,7 +2,7 @@
 they come.
 
     HeartbeatLinks   corral's own heartbeats, as datagrams
-    ProvidedLinks    the membership of another cluster (`api.cman.PresenceProvider`); corralds exchange only their state
+    ProvidedLinks    the membership of another cluster (`api.cman.PresenceProvider`); corralds exchange state and probes
 """
 
 from collections.abc import Callable, Mapping
@@ -12,7 +12,7 @@ from corral.api.cman import Presence, PresenceProvider
 from corral.base.engine import Received
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
-from corral.base.time import Instant, Nanoseconds
+from corral.base.time import SECOND, Instant, Nanoseconds
 from corral.base.view import QuorumRecord
 from corral.base.world import World
 from corral.cman.events import Proved
@@ -152,6 +152,12 @@ class ProvidedLinks:
         disconnected = self._comm.why_down(node)
         if disconnected:
             return f"{disconnected} ({name} reports the node as present)" if present else disconnected
+        if present and (overdue := self.engine.overdue_ns(node)):
+            limit = self.engine.timing.recover_ns
+            return (
+                f"it is connected and {name} reports it, but its corrald has not answered for {overdue / SECOND:.1f} s "
+                f"(it counts as failed after {limit / SECOND:g} s): check whether that process is stopped or hangs"
+            )
         if present:
             return f"it is connected, but does not send its state: check that its provider is {name} too"
         return f"it is connected, but {name} does not report it as present"

@@ -14,7 +14,7 @@ from corral.cman.events import Accepted, ConnectivityChanged, LeaseExtended, Lea
 from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.quorum import first_record
 from corral.cman.timing import Timing, guard_of
-from corral.cman.wire import QUIET, WILLING, NodeState
+from corral.cman.wire import ANSWERS, QUIET, WILLING, Alive, NodeState, Probe
 
 TIMING = Timing(SECOND)
 RECORD = first_record({1: 1, 2: 1, 3: 1}, TIMING.lease_ns)
@@ -119,3 +119,55 @@ def test_a_node_without_the_quorum_of_its_provider_does_not_vote(step: Stepped) 
 
     assert not flags(step(ALL)) & QUIET
     assert flags(step(Presence(frozenset((1, 2)), False))) & QUIET
+
+
+PEER = MemberId(2, 10, 0)
+
+
+def probed(step: Stepped) -> None:
+    """Node 2 knows probes and has one to answer. Node 3 is of version 0.1.0."""
+    step.enter()
+    step(Received(PEER, NodeState((), WILLING | ANSWERS)))
+    assert step.ready.send == [(PEER, Probe())]
+
+
+def ticks(step: Stepped, duration: int) -> list[Any]:
+    """The events and messages of that time."""
+    found: list[Any] = []
+    for _ in range(duration // TIMING.heartbeat_ns):
+        found += step(TICK, at=step.now - START + TIMING.heartbeat_ns)
+        found += [message for _, message in step.ready.send]
+    return found
+
+
+def test_a_corrald_that_hangs_loses_its_link_after_recover_and_gets_no_further_probe(step: Stepped) -> None:
+    probed(step)
+    assert not kinds(ticks(step, TIMING.recover_ns - TIMING.heartbeat_ns), LinkDown, Probe)
+    assert kinds(ticks(step, 100 * SECOND), LinkDown, Probe) == [LinkDown(2, 10, "its corrald does not answer")]
+    assert kinds(step(Received(PEER, Alive())), LinkUp) == [LinkUp(2, 10)]
+
+
+def test_operators_do_not_see_a_link_as_up_while_its_answer_is_late(step: Stepped) -> None:
+    probed(step)
+    ticks(step, TIMING.detect_ns)
+    assert (step.engine.up, step.engine.overdue_ns(2)) == ((3,), TIMING.detect_ns)
+    step(Received(PEER, Alive()))
+    assert (step.engine.up, step.engine.overdue_ns(2)) == ((2, 3), 0)
+
+
+def test_a_node_that_was_stalled_does_not_blame_the_probed_one(step: Stepped) -> None:
+    probed(step)
+    assert not kinds(step(TICK, at=100 * SECOND), LinkDown)
+    assert step.engine.up == (2, 3)
+
+
+def test_a_corrald_that_hangs_directly_after_it_has_connected_again_is_noticed(step: Stepped) -> None:
+    probed(step)
+    step(Received(PEER, Alive()), PeerDown(PEER, 1, "reset"), PeerUp(PEER, 2))
+    assert kinds(ticks(step, TIMING.recover_ns), LinkDown, Probe) == [LinkDown(2, 10, "its corrald does not answer")]
+
+
+def test_a_probe_is_answered(step: Stepped) -> None:
+    step.enter()
+    step(Received(PEER, Probe()))
+    assert step.ready.send == [(PEER, Alive())]

@@ -5,15 +5,18 @@ from types import SimpleNamespace
 import pytest
 
 from corral.api.cman import Presence
+from corral.base.time import SECOND
+from corral.cman.timing import Timing
 from corral.node.links import HeartbeatLinks, ProvidedLinks
 
 
-def why_down(disconnected: str, reported: frozenset[int] | None) -> str:
+def why_down(disconnected: str, reported: frozenset[int] | None, overdue_ns: int = 0) -> str:
     """`reported`: the nodes that corosync reports; None for corral's own heartbeats."""
     comm = SimpleNamespace(why_down=lambda node: disconnected)
     if reported is None:
         return HeartbeatLinks(None, comm, None).why_down(2)  # type: ignore[arg-type]
-    engine, provider = SimpleNamespace(reported=Presence(reported, True)), SimpleNamespace(name="corosync")
+    engine = SimpleNamespace(reported=Presence(reported, True), overdue_ns=lambda _: overdue_ns, timing=Timing(SECOND))
+    provider = SimpleNamespace(name="corosync")
     return ProvidedLinks(None, comm, engine, provider).why_down(2)  # type: ignore[arg-type]
 
 
@@ -38,3 +41,8 @@ def test_a_node_that_only_the_provider_sees_has_both_causes() -> None:
 
 def test_a_node_that_sends_no_state_may_have_another_provider() -> None:
     assert "check that its provider is corosync too" in why_down("", frozenset({1, 2}))
+
+
+def test_a_corrald_that_does_not_answer_is_named_with_its_limit() -> None:
+    sentence = why_down("", frozenset({1, 2}), 2 * SECOND)
+    assert "its corrald has not answered for 2.0 s (it counts as failed after 5 s)" in sentence
