@@ -3,7 +3,8 @@
     python -m corral.sim tests.sim.provided:locks SEED [--trace FILE]
 
 The provider of a node sees the machines that its own machine can reach in both directions and whose corrald runs. It
-notices a change up to 3 s late, each node at another time, and while it is late it reports nothing at all.
+notices a change up to 3 s late, each node at another time, and while it is late it reports nothing at all. It
+counts a quorum as the program for TIPC does.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from corral.api.cman import Presence
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
+from corral.integrations.tipc import is_quorate
 from corral.sim.links import Cut
 from corral.sim.simulation import Simulation
 from tests.sim import nodes
@@ -51,7 +53,7 @@ class SimulatedProvider:
 
     def _truth(self) -> Presence:
         there = frozenset(node for node in self._cluster.numbers if self._sees(node))
-        return Presence(there, 2 * len(there) > len(self._cluster.numbers))
+        return Presence(there, is_quorate(len(there), len(self._cluster.numbers)))
 
     def _sees(self, node: NodeId) -> bool:
         machine = self._cluster.sim.machines[f"n{node}"]

@@ -4,8 +4,14 @@ import os
 import time
 from random import SystemRandom
 
+import msgspec
 import pytest
 
+from corral.base.time import SECOND
+from corral.node.config import CmanTable
+from corral.sim import harness
+from corral.sim.simulation import Simulation
+from tests.sim import nodes, provided
 from tests.sim.cman_plants import Plant
 from tests.sim.presence_cluster import ReleasedCluster, run
 from tests.sim.presence_plants import PLANTS
@@ -36,6 +42,23 @@ def test_a_view_that_contains_a_leaving_node_waits_for_its_lease() -> None:
     run(308061357154, ReleasedCluster)
 
 
+@pytest.mark.parametrize(("two_node", "serving"), [(True, [1]), (False, [])])
+def test_two_nodes_whose_providers_both_report_a_quorum_after_a_cut(two_node: bool, serving: list[int]) -> None:
+    """Only `two_node` lets one of them continue, and never both."""
+
+    async def body(sim: Simulation) -> None:
+        pair = provided.Cluster(sim, 2, nodes.lock_worker)
+        pair.config = msgspec.structs.replace(pair.config, cman=CmanTable(two_node=two_node))
+        await pair.keep_running(15 * SECOND)
+        assert pair.settled()
+        sim.network.partition(("n1",), ("n2",))
+        await pair.keep_running(sim.now + 20 * SECOND)
+        assert [number for number, node in pair.oracle.living().items() if node.active] == serving
+
+    harness.run(1, body)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.plant.__name__)
 def test_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)

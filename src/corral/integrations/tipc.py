@@ -2,7 +2,7 @@
 
 TIPC is a protocol of the Linux kernel that monitors its links and keeps a table of services. This program publishes one
 service instance for its node and subscribes to those of all others. The kernel withdraws an instance when its program
-ends or its node is lost. TIPC has no quorum, so this program counts the configured nodes.
+ends or its node is lost. TIPC has no quorum, so this program counts the configured nodes (`is_quorate`).
 """
 
 import socket
@@ -22,6 +22,12 @@ SERVICE_MIN: Final = 64  # lower types are TIPC's own
 def service_type(cluster: str) -> int:
     """A number of its own for each cluster on the same network."""
     return max(SERVICE_MIN, zlib.crc32(b"corral:" + cluster.encode()))
+
+
+def is_quorate(present: int, configured: int) -> bool:
+    """A majority, or one of two nodes. corrald needs a majority of its own too: one of two nodes gets that only with
+    `two_node`, after the other one was fenced or has left."""
+    return 2 * present > configured or (present, configured) == (1, 2)
 
 
 class Table:
@@ -57,7 +63,7 @@ def main() -> None:
 
     def changed() -> None:
         members = [node for node, sockets in table.present.items() if sockets > 0]
-        reporter.report(members, 2 * len(members) > reporter.size)
+        reporter.report(members, is_quorate(len(members), reporter.size))
 
     serve({table.events.fileno(): table.read}, changed, "TIPC")
 

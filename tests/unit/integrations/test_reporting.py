@@ -5,6 +5,7 @@ import json
 import pytest
 
 from corral.integrations.reporting import Reporter
+from corral.integrations.tipc import is_quorate
 
 
 def reporter(monkeypatch: pytest.MonkeyPatch, me: int, name: str) -> Reporter:
@@ -40,3 +41,9 @@ def test_only_changes_are_reported(monkeypatch: pytest.MonkeyPatch, capsys: pyte
         known.report(members, True)
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [(line["view"], line["members"]) for line in lines] == [(1, [1]), (2, [1, 2])]
+
+
+@pytest.mark.parametrize(("configured", "needed"), [(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)])
+def test_tipc_reports_a_quorum_for_a_majority_and_for_one_of_two(configured: int, needed: int) -> None:
+    present = range(configured + 1)
+    assert [count for count in present if is_quorate(count, configured)] == list(present[needed:])
