@@ -149,6 +149,15 @@ def test_two_programs_with_the_same_labels_are_added():
     assert value(found, "corral_journal_commits_total", filesystem="home", mountpoint="") == 18
 
 
+def test_a_state_of_two_programs_with_the_same_labels_stays_0_or_1():
+    found = answers()
+    well = {"gfs:home": FIGURES["gfs:home"]}
+    failed = {"gfs:home": FIGURES["gfs:home"] | {"withdrawn": "a write failed", "gate_closed": True}}
+    found.corrald["figures"] += [participant("files of /dev/sdb", figures) for figures in (failed, failed, well)]
+    for name in ("corral_filesystem_withdrawn", "corral_filesystem_suspended"):
+        assert value(found, name, filesystem="home", mountpoint="") == 1
+
+
 # --- rules and dashboard ---------------------------------------------------------------------------------------------
 
 

@@ -5,7 +5,8 @@ missing too. The names of lockspaces and mount points come from users, so at mos
 time, the first by name; `corral_labels_left_out` counts the others.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, final
 
 from prometheus_client.core import (
@@ -52,6 +53,10 @@ class Families:
     def gauge(self, name: str, text: str, value: Any, **labels: str) -> None:
         self._add(GaugeMetricFamily, name, text, (value,), labels)
 
+    def state(self, name: str, text: str, value: int | None, **labels: str) -> None:
+        """A gauge that is 0 or 1: it is 1 if that is so for any participant with these labels."""
+        self._add(GaugeMetricFamily, name, text, (value,), labels, max)
+
     def counter(self, name: str, text: str, value: Any, **labels: str) -> None:
         """`name` without `_total`, which the library appends."""
         self._add(CounterMetricFamily, name, text, (value,), labels)
@@ -60,13 +65,19 @@ class Families:
         self._add(SummaryMetricFamily, name, text, (number, total), labels)
 
     def _add(
-        self, kind: type[Metric], name: str, text: str, values: tuple[Any, ...], labels: Mapping[str, str]
+        self,
+        kind: type[Metric],
+        name: str,
+        text: str,
+        values: tuple[Any, ...],
+        labels: Mapping[str, str],
+        combine: Callable[[float, float], float] = operator.add,
     ) -> None:
         if not all(isinstance(value, int | float) for value in values):
             return
         samples = self._found.setdefault(name, (kind, text, {}))[2]
         present = samples.setdefault(tuple(labels.items()), [0.0] * len(values))
-        present[:] = [before + value for before, value in zip(present, values, strict=True)]
+        present[:] = [combine(before, value) for before, value in zip(present, values, strict=True)]
 
     def __iter__(self) -> Iterator[Metric]:
         for name, (kind, text, samples) in self._found.items():
@@ -92,7 +103,7 @@ def families(answers: Answers, seconds: float) -> Iterable[Metric]:
     shown = sorted(answers.mounts, key=lambda mount: str(mount["path"]))
     for mount in shown[:LABELS_MAX]:
         text = "0 if the process of this mount has ended, so that programs get errors there."
-        found.gauge("corral_mount_up", text, int(mount["served"]), mountpoint=encodable(mount["path"]))
+        found.state("corral_mount_up", text, int(mount["served"]), mountpoint=encodable(mount["path"]))
     left_out["mountpoint"] = len(shown[LABELS_MAX:])
     for label, number in left_out.items():
         text = f"Names without metrics of their own, because there are more than {LABELS_MAX}."
@@ -204,16 +215,16 @@ def _lockspace(found: Families, name: str, figures: Any) -> None:
     text = "Requests that waited for longer than 5 s."
     found.counter("corral_locks_waited_long", text, at(figures, "warned"), lockspace=name)
     text = "1 while a recovery of the lockspace runs."
-    found.gauge("corral_lockspace_suspended", text, flag(at(figures, "suspended")), lockspace=name)
+    found.state("corral_lockspace_suspended", text, flag(at(figures, "suspended")), lockspace=name)
 
 
 def _filesystem(found: Families, name: str, figures: Any, fuse: Any) -> None:
     labels = {"filesystem": name, "mountpoint": at(fuse, "mountpoint") or ""}  # a program needs no mount point
     text = "1 after the mount has given up, because it could not trust its own writes any more."
     withdrawn = None if at(figures, "slot") is None else int(at(figures, "withdrawn") is not None)
-    found.gauge("corral_filesystem_withdrawn", text, withdrawn, **labels)
+    found.state("corral_filesystem_withdrawn", text, withdrawn, **labels)
     text = "1 while a recovery of the filesystem runs."
-    found.gauge("corral_filesystem_suspended", text, flag(at(figures, "gate_closed")), **labels)
+    found.state("corral_filesystem_suspended", text, flag(at(figures, "gate_closed")), **labels)
     text = "The part of the journal that has changes which are not in place yet."
     found.gauge("corral_journal_used_bytes", text, times(BLOCK, at(figures, "journal_used")), **labels)
     size = times(BLOCK, at(figures, "journal_blocks"))
