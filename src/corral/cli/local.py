@@ -58,7 +58,9 @@ def existing(directory: Path) -> LocalCluster:
 
 
 @click.command()
-@click.option("--nodes", type=click.IntRange(1, 32), default=3, show_default=True, help="The number of nodes.")
+@click.option(
+    "--nodes", type=click.IntRange(1, 32), default=3, show_default=True, help="The number of nodes of a new cluster."
+)
 @dir_option
 @click.option("--mount", is_flag=True, help="Create a filesystem on DIR/disk.img and mount it on every node.")
 @click.option("--size", type=Size(), default="1G", show_default=True, help="Size of the shared disk image.")
@@ -73,18 +75,21 @@ def up(nodes: int, directory: Path, mount: bool, size: int, detect: float, over:
     """Start a cluster on this machine in the background. Returns when its services run. May be called again."""
     layout = Layout(directory.absolute())
     named = shlex.quote(str(directory))
+    source = click.get_current_context().get_parameter_source
     if layout.config.exists():
         config = layout.load()
     else:
         tell(f"creating a cluster of {count(nodes, 'node')} in {directory}")
-        if click.get_current_context().get_parameter_source("detect") is ParameterSource.DEFAULT:
+        if source("detect") is ParameterSource.DEFAULT:
             # When many nodes start at once, each gets its processor only now and then.
             detect = max(detect, round(nodes / len(os.sched_getaffinity(0)) / 4, 1))
         config = make(layout, nodes, detect=detect, over=over)
-    if len(config.nodes) != nodes:
+    if source("nodes") is ParameterSource.DEFAULT:
+        nodes = len(config.nodes)
+    elif len(config.nodes) != nodes:
         raise ClusterError(
-            f"the cluster in {directory} has {count(len(config.nodes), 'node')}, not {nodes}; name another directory, "
-            f"or end it with `corral down --dir {named}` and remove the directory"
+            f"the cluster in {directory} has {count(len(config.nodes), 'node')}, not {nodes}; continue with it by "
+            f"`corral up --dir {named}`, or name another directory for a new cluster"
         )
     _report_unused_options(layout, config, size, detect, over)
     cluster = LocalCluster(layout, config, tell)
