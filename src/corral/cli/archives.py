@@ -42,7 +42,7 @@ def make(directory: Path, config: ClusterConfig, prefix: str) -> None:
         first_states(config, lambda node: roots[node] / STATE)
         for entry in config.nodes:
             pki.create_node(new / "pki", entry.id)
-            for_systemd = unit.installed(prefix, entry.id, config.recover_ns)
+            for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)
             _furnish(roots[entry.id], entry.id, new, for_systemd)
             _pack(roots[entry.id], archive_of(new, entry), (STATE, *for_systemd))
             shutil.rmtree(roots[entry.id])
@@ -59,7 +59,7 @@ def archive_of(directory: Path, entry: NodeConfig) -> Path:
 def make_again(directory: Path, config: ClusterConfig, entry: NodeConfig, prefix: str) -> None:
     """The archive for a machine that has lost its files. It has no state: the node gets that from the others, because
     with its first state it would forget its promises."""
-    for_systemd = unit.installed(prefix, entry.id, config.recover_ns)
+    for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)
     with tempfile.TemporaryDirectory(prefix=".again-", dir=directory) as root:
         _furnish(Path(root), entry.id, directory, for_systemd)
         _pack(Path(root), archive_of(directory, entry), for_systemd)

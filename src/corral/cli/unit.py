@@ -75,6 +75,18 @@ NODE: Final = """\
 Environment=NODE=%H
 """
 
+PROVIDER_UNITS: Final = {"corosync": "corosync.service", "heartbeat": "heartbeat.service"}
+
+# It follows the other sections, of the unit or of the drop-in.
+PART_OF: Final = """
+# The membership comes from this unit. Without it, the other nodes would fence a corrald that still runs.
+[Unit]
+PartOf={unit}
+
+[Install]
+WantedBy={unit}
+"""
+
 DROP_IN_TEXT: Final = """\
 [Service]
 Environment=NODE={node}
@@ -132,14 +144,15 @@ def _timeouts(recover_ns: int) -> dict[str, int]:
     return {"start": recover + 60, "stop": 4 * recover + 10, "watchdog": recover + 30}
 
 
-def installed(prefix: str, node: int, recover_ns: int) -> dict[str, str]:
+def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[str, str]:
     """The files that one node needs beside corral in the directory `prefix`, by path below /."""
     times = _timeouts(recover_ns)
+    part_of = PART_OF.format(unit=PROVIDER_UNITS[provider]) if provider in PROVIDER_UNITS else ""
     if Path(prefix) == Path(PACKAGE):
-        return {DROP_IN: DROP_IN_TEXT.format(node=node, **times)}
+        return {DROP_IN: DROP_IN_TEXT.format(node=node, **times) + part_of}
     prepare = PREPARE.format(prefix=prefix)
     return {
-        UNIT: UNIT_TEXT.format(unit="", service=prepare, command=command(prefix, node), **times),
+        UNIT: UNIT_TEXT.format(unit="", service=prepare, command=command(prefix, node), **times) + part_of,
         METRICS: metrics(prefix),
         WEB: web(prefix),
         GROUP: GROUP_TEXT,

@@ -308,6 +308,15 @@ def test_an_interrupted_up_names_the_commands_to_continue_or_end(made, monkeypat
     assert f"`corral down --dir {made.root}` ends the running processes" in done.output
 
 
+def test_up_continues_with_the_nodes_of_an_existing_cluster(made, monkeypatch):
+    monkeypatch.setattr(LocalCluster, "up", lambda _cluster: None)
+    done = corral("up", "--dir", made.root)
+    assert (done.exit_code, "of 1 node is up" in done.output) == (0, True)
+    done = corral("up", "--nodes", 3, "--dir", made.root)
+    assert done.exit_code == 1
+    assert f"has 1 node, not 3; continue with it by `corral up --dir {made.root}`, or name another" in done.output
+
+
 def test_a_command_is_imported_at_its_use():
     """So Ctrl-C right after the start reaches a program that can handle it."""
     code = "import sys, corral.cli.main; sys.exit('corral.cli.local' in sys.modules)"
@@ -602,6 +611,16 @@ def test_corrald_stops_before_the_cluster_that_provides_its_membership():
     before = " ".join(re.findall("^Before=(.*)$", unit.UNIT_TEXT, re.MULTILINE)).split()
     assert {"corosync.service", "heartbeat.service"} <= set(after)
     assert before == ["pacemaker.service"]  # it unmounts filesystems of corral when it stops
+
+
+@pytest.mark.parametrize("prefix", [unit.PACKAGE, "/opt/corral"])
+@pytest.mark.parametrize(("provider", "units"), [("corosync", ["corosync.service"]), ("tipc", []), ("native", [])])
+def test_corrald_stops_and_starts_with_the_daemon_of_its_provider(tmp_path, prefix, provider, units):
+    corral("init", tmp_path / "home", "--node", "h", "--provider", provider, "--prefix", prefix)
+    with tarfile.open(tmp_path / "home" / "node1.tar.gz") as archive:
+        text = archive.extractfile(unit.DROP_IN if prefix == unit.PACKAGE else unit.UNIT).read().decode()
+    assert re.findall(r"^\[Unit\]\nPartOf=(.*)$", text, re.MULTILINE) == units
+    assert re.findall(r"^\[Install\]\nWantedBy=(.*\.service)$", text, re.MULTILINE) == units
 
 
 def test_a_failed_start_of_the_unit_leaves_the_sockets_of_a_corrald_that_runs_by_hand():
