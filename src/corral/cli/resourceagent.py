@@ -9,7 +9,8 @@ from typing import Final
 DIRECTORY: Final = Path("/usr/lib/ocf/resource.d")
 PLACE: Final = "corral/mount"
 
-# Exit statuses of the OCF: 0 success or running, 1 error, 2 wrong parameters, 3 unknown action, 7 not running.
+# Exit statuses of the OCF: 0 success or running, 1 error, 2 parameters that are wrong on this node,
+# 3 unknown action, 6 parameters that are wrong on every node, 7 not running.
 SCRIPT: Final = """\
 #!/bin/sh
 # Mounts a filesystem of corral. Parameters: device, directory, options, unit.
@@ -19,8 +20,10 @@ is_mounted() { findmnt --noheadings --types fuse.corral --mountpoint "$directory
 
 monitor() {
     is_mounted || return 7
+    # The kernel answers a plain stat from its cache, also when the process of the mount has ended; statfs reaches it.
     # Without a reply in time (124), the mount waits as all others do, for example for a fence. A restart cannot help.
-    timeout 15 stat "$directory" > /dev/null 2>&1
+    # A signal may not end a stat that waits in the mount, so the timeout is for a shell that waits for it.
+    timeout 10 sh -c 'stat --file-system "$1" & wait $!' sh "$directory" > /dev/null 2>&1
     case $? in 0 | 124) return 0 ;; esac
     echo "$directory is mounted, but does not answer" >&2
     return 1
@@ -30,6 +33,7 @@ start() {
     monitor && return 0
     is_mounted && umount -l "$directory"  # a mount whose process has ended
     if [ -n "$unit" ]; then systemctl start "$unit" || return 1; fi
+    export CORRAL_MOUNT_CALLERS=$$  # nothing is mounted after this script was killed
     mkdir -p "$directory" && mount -t corral ${options:+-o "$options"} "$device" "$directory" || return 1
 }
 
@@ -45,8 +49,9 @@ stop() {
 }
 
 validate() {
+    case $directory in /*) ;; *) echo "directory: $directory is not an absolute path" >&2; return 6 ;; esac
+    case $device in /*) ;; *) echo "device: $device is not an absolute path" >&2; return 6 ;; esac
     [ -e "$device" ] || { echo "device: $device does not exist" >&2; return 2; }
-    case $directory in /*) ;; *) echo "directory: $directory is not an absolute path" >&2; return 2 ;; esac
 }
 
 metadata() {
@@ -81,7 +86,7 @@ mount the filesystem on all nodes.</longdesc>
 </parameter>
 </parameters>
 <actions>
-<action name="start" timeout="90s"/>
+<action name="start" timeout="600s"/>
 <action name="stop" timeout="120s"/>
 <action name="monitor" depth="0" timeout="20s" interval="20s"/>
 <action name="validate-all" timeout="20s"/>
