@@ -65,6 +65,7 @@ nav:
       - cluster.toml: docs/guide/configuration.md
       - Fencing: docs/guide/fencing.md
       - Membership from another cluster: docs/guide/membership.md
+      - Limits: docs/guide/limits.md
       - Troubleshooting: docs/guide/troubleshooting.md
   - Inside:
       - Architecture: docs/architecture.md

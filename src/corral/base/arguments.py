@@ -6,6 +6,9 @@ Wherever bytes are accepted, text is accepted too, as its UTF-8.
 from operator import index
 from typing import SupportsIndex
 
+from corral.base.errors import OutOfRange
+from corral.base.text import quoted
+
 
 def to_bytes(value: object, argument: str, most: int | None = None) -> bytes:
     """Raises TypeError for a value that is neither bytes nor str, ValueError for more than `most` bytes."""
@@ -31,12 +34,20 @@ def to_integer(value: object, argument: str, least: int, most: int) -> int:
 
 
 def check_name(name: object, argument: str, most: int) -> None:
-    """Raises TypeError or ValueError unless the name is text of 1 to `most` bytes."""
+    """Raises TypeError or OutOfRange, a ValueError, unless the name is text of 1 to `most` bytes."""
     if not isinstance(name, str):
         raise TypeError(f"{argument} is a str, not {type(name).__name__}")
-    length = len(name.encode())
+    length = encoded_length(name, argument)
     if not 0 < length <= most:
-        raise ValueError(f"{argument} is 1 to {most} bytes, not {length}")
+        raise OutOfRange(f"{argument} is 1 to {most} bytes, not {length}")
+
+
+def encoded_length(text: str, argument: str) -> int:
+    """Bytes in UTF-8. Raises OutOfRange for a surrogate, as Python makes of a command line that is not UTF-8."""
+    try:
+        return len(text.encode())
+    except UnicodeEncodeError:
+        raise OutOfRange(f"{argument} is text, and {quoted(text)} cannot be encoded in UTF-8") from None
 
 
 def check_seconds(seconds: object, argument: str = "timeout") -> None:

@@ -7,12 +7,14 @@ gives each participant its serial and never uses one twice within the incarnatio
 
 from typing import Final, NamedTuple, TypeAlias
 
+from corral.base import limits
+
 NodeId: TypeAlias = int  # 1 .. NODE_MAX, configured
 Incarnation: TypeAlias = int  # max(last one + 1, seconds since 1970 at the start)
 Serial: TypeAlias = int  # 0 is corrald
 
 NODE_MAX: Final = 4095
-NAME_MAX: Final = 64  # bytes in a lock, lockspace, group or cluster name
+NAME_MAX: Final = limits.NAME_MAX
 
 
 class MemberId(NamedTuple):

@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec import inspect
 
+from corral.base.limits import QUOTED_MAX, TOML_TABLE_MAX
+from corral.base.text import quoted, shortened
 from corral.base.toml import Path, WrongSetting
 
 T = TypeVar("T")
@@ -62,9 +64,12 @@ def _check(value: object, kind: inspect.Type, path: Path, setting: Setting | Non
     elif isinstance(kind, inspect.StructType):
         _check_struct(_of_kind(value, dict, path, setting), kind, path)
     elif isinstance(kind, inspect.DictType):
-        for key, inner in _of_kind(value, dict, path, setting).items():
-            if isinstance(kind.key_type, inspect.IntType) and not (key.isascii() and key.isdigit()):
-                raise WrongSetting((*path, key), f"{dotted((*path, key))}: expected a number in place of {key!r}")
+        table = _of_kind(value, dict, path, setting)
+        if len(table) > TOML_TABLE_MAX:
+            raise wrong(path, f"at most {TOML_TABLE_MAX} keys", len(table))
+        for key, inner in table.items():
+            if isinstance(kind.key_type, inspect.IntType) and not (key.isascii() and key.isdigit() and len(key) < 19):
+                raise WrongSetting((*path, key), f"{dotted((*path, key))}: expected a number in place of {quoted(key)}")
             _check(inner, kind.value_type, (*path, key))
     elif isinstance(kind, inspect.ListType):
         if isinstance(value, dict) and isinstance(kind.item_type, inspect.StructType):
@@ -72,6 +77,8 @@ def _check(value: object, kind: inspect.Type, path: Path, setting: Setting | Non
             raise WrongSetting(path, f"{name}: expected [[{name}]] above each of these tables, got [{name}]")
         for at, inner in enumerate(_of_kind(value, list, path, setting)):
             _check(inner, kind.item_type, (*path, at))
+        if setting is not None and not setting.valid(value):
+            raise wrong(path, setting.accepted, value)
     else:
         for leaf, accepted in _LEAVES:
             if isinstance(kind, leaf):
@@ -146,7 +153,7 @@ def wrong(path: Path, accepted: str, got: object) -> WrongSetting:
 
 def dotted(path: Path) -> str:
     """As in the header of a table: `fence.devices.agent`."""
-    return ".".join(part for part in path if isinstance(part, str))
+    return ".".join(shortened(part, QUOTED_MAX) for part in path if isinstance(part, str))
 
 
 def _nearest(key: str, known: Iterable[str]) -> str:

@@ -11,6 +11,8 @@ result is for people; programs get the exact text with --json.
 import re
 from typing import Final
 
+from corral.base.limits import QUOTED_MAX
+
 _UNSAFE: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f"  # C0, DEL and C1
     r"\u2028\u2029"  # the separators of lines and paragraphs
@@ -35,3 +37,18 @@ def escape(character: str) -> str:
 def encodable(path: str) -> str:
     """A path for a format that quotes text itself but needs UTF-8, as metrics do. Other bytes become U+FFFD."""
     return path.encode(errors="surrogateescape").decode(errors="replace")
+
+
+def shortened(text: str, most: int) -> str:
+    """At most `most` characters. A longer text ends with three dots."""
+    return text if len(text) <= most else f"{text[: most - 3]}..."
+
+
+def excerpt(text: str, most: int) -> str:
+    """The beginning of a foreign text that is kept or passed on: printable, and at most `most` characters."""
+    return printable(text[:most])[:most]
+
+
+def quoted(value: object) -> str:
+    """A wrong value as an error repeats it."""
+    return shortened(repr(value), QUOTED_MAX)

@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from corral.base.errors import ConfigurationError
+from corral.base.limits import QUOTED_MAX, TOML_WORD_MAX
+from corral.base.text import shortened
+from corral.base.tomlscan import Excessive, statements
 
 Path: TypeAlias = tuple[str | int, ...]  # keys of tables and positions in arrays, from the top of the file
 
-STATEMENT_LINES_MAX: Final = 500  # a longer value is not searched for its end, which would take quadratic time
 # The longer marks first: that of UTF-32 begins with that of UTF-16.
 MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -67,9 +69,14 @@ def decode(data: bytes, source: str) -> str:
 
 
 def parse(text: str, source: str) -> Document:
+    """Time and memory are bounded for every text (tomlscan.py)."""
+    text = text.replace("\r\n", "\n")
     try:
+        statements(text)
         return Document(source, text, tomllib.loads(text))
-    except (ValueError, RecursionError) as error:  # ValueError also for a number of more digits than int() takes
+    except Excessive as error:
+        raise ConfigurationError(f"{source}:{error.line}: {error}") from None
+    except ValueError as error:
         raise ConfigurationError(_not_toml(text, source, str(error))) from None
 
 
@@ -82,6 +89,7 @@ def _not_toml(text: str, source: str, error: str) -> str:
     if match is None:
         return f"{source} is not TOML: {error}"
     cause, line, column = match.groups()
+    cause = shortened(cause, QUOTED_MAX)  # it may quote a key
     if line is None:
         return f"{source}:{len(lines)}: is not TOML: {cause} at the end of the file"
     rest = lines[int(line) - 1][int(column) - 1 :]
@@ -108,9 +116,9 @@ def line_of(text: str, path: Path) -> int:
     best, depth = 0, 0
     table: Path = ()
     counts: dict[Path, int] = {}  # of each array of tables, how many there were so far
-    for first, lines, content in _statements(text.split("\n")):
+    for first, lines, content in _statements(text):
         keys = _keys(content)
-        head = lines[0].lstrip()
+        head = lines[0]
         if head.startswith("["):
             found = table = _header(keys, counts, repeated=head.startswith("[["))
         else:
@@ -142,20 +150,12 @@ def _labelled(value: object) -> list[tuple[str | int, str, object]]:
     return []
 
 
-def _statements(lines: Sequence[str]) -> Iterator[tuple[int, Sequence[str], dict[str, Any]]]:
-    """Line number, lines and content of each header and each assignment. The shortest run of lines that is TOML by
-    itself is one of these, because a value of several lines is none before its end."""
-    first = 0
-    for last in range(1, len(lines) + 1):
-        try:
-            content = tomllib.loads("\n".join(lines[first:last]))
-        except ValueError:
-            if last - first >= STATEMENT_LINES_MAX:
-                return
-            continue
-        if content:
-            yield first + 1, lines[first:last], content
-        first = last
+def _statements(text: str) -> Iterator[tuple[int, Sequence[str], dict[str, Any]]]:
+    """Line number, lines and content of each header and each assignment of a valid text."""
+    line, counted = 1, 0
+    for begin, end in statements(text):
+        line, counted = line + text.count("\n", counted, begin), begin
+        yield line, text[begin:end].split("\n"), tomllib.loads(text[begin:end])
 
 
 def _keys(content: dict[str, Any]) -> Path:
@@ -186,8 +186,8 @@ def _common(one: Path, other: Path) -> int:
 
 def _line_within(lines: Sequence[str], rest: Path) -> int:
     """Where a value of several lines names the key; its first line when that is not clear."""
-    if not rest or not isinstance(rest[-1], str):
+    if not rest or not isinstance(rest[-1], str) or len(rest[-1]) > TOML_WORD_MAX:
         return 0
-    key = re.compile(rf"""(?<![\w-])["']?{re.escape(rest[-1])}["']?\s*=""")
+    key = re.compile(rf"""(?<![\w-])["']?{re.escape(rest[-1])}["']?\s{{0,80}}=""")
     found = [number for number, line in enumerate(lines) if key.search(line)]
     return found[0] if len(found) == 1 else 0

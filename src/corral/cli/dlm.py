@@ -2,6 +2,7 @@
 kernel's lock manager."""
 
 import asyncio
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ from corral.api.dlm import (
 )
 from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX
+from corral.base.limits import RECORDING_MAX
+from corral.base.text import quoted
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell, yes
@@ -83,7 +86,11 @@ def replay_command(context: click.Context, files: tuple[Path, ...], as_json: boo
 def _replayed(file: Path) -> Iterator[tuple[list[Mismatch], Parting | None]]:
     """The result of each run in the file. Raises ClusterError if it contains anything else."""
     try:
-        for run in runs(file.read_text("utf-8")):
+        with file.open(encoding="utf-8") as recording:
+            text = recording.read(RECORDING_MAX + 1)
+        if len(text) > RECORDING_MAX:
+            raise ClusterError(f"{file} has more than {RECORDING_MAX >> 20} MiB; split it between two lines")
+        for run in runs(text):
             yield replay(run)
     except (Malformed, UnicodeDecodeError, OSError) as error:
         raise ClusterError(f"{file} is not a recording of lock manager runs: {error}") from None
@@ -105,7 +112,7 @@ async def _submitted(socket: str, space: str, value_size: int, request: Request)
         if group_of(space) not in groups:
             known = [name.removeprefix(group_of("")) for name in groups if name.startswith(group_of(""))]
             raise ClusterError(
-                f"there is no lockspace {space!r}; "
+                f"there is no lockspace {quoted(space)}; "
                 + (f"there are: {', '.join(known)}" if known else "there is none yet")
             )
         answer: asyncio.Future[Completion] = asyncio.get_running_loop().create_future()
@@ -136,9 +143,10 @@ def _mode(mode: int, span: tuple[int, int] | None) -> str:
 def query(context: click.Context, space: str, resource: str, value_size: int, as_json: bool) -> None:
     """Show the locks on a resource. Lists the locks on RESOURCE of lockspace SPACE, and the requests that wait. Exit
     status 1 if the name is not in use."""
-    if not 0 < len(resource.encode()) <= NAME_MAX:
-        raise ClusterError(f"{resource!r} is not the name of a resource: a name has 1 to {NAME_MAX} bytes")
-    request = Request("query", resource.encode(), flags=QUERY_ALL | QUERY_QUEUES)
+    name = os.fsencode(resource)
+    if not 0 < len(name) <= NAME_MAX:
+        raise ClusterError(f"{quoted(resource)} is not the name of a resource: a name has 1 to {NAME_MAX} bytes")
+    request = Request("query", name, flags=QUERY_ALL | QUERY_QUEUES)
     info = asyncio.run(_submitted(context.obj, space, value_size, request)).report
     locks = [] if info is None else info.locks
     if info is not None and len(locks) < info.granted + info.converting + info.waiting:
@@ -189,7 +197,8 @@ async def _release(socket: str, name: str, value_size: int, force: int) -> None:
             for process in await cluster.ask("participants")
         ):
             raise ClusterError(
-                f"no program has opened a lockspace {name!r} on this node; `corral cman groups` lists the nodes of each"
+                f"no program has opened a lockspace {quoted(name)} on this node; "
+                "`corral cman groups` lists the nodes of each"
             )
         space = await cluster.lockspace(name, value_size=value_size)
         await space.release(force)

@@ -6,7 +6,7 @@ import stat
 import sys
 from collections.abc import AsyncIterator, Callable
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -27,6 +27,8 @@ from corral.cli.output import (
 from corral.cluster import Cluster, connect
 from corral.providers.groups import Group
 from corral.providers.limits import check_text
+
+LONG_LINE: Final = f"a line has more than {MESSAGE_MAX} bytes, the limit of a message"
 
 safe_option = click.option("--safe", is_flag=True, help="Deliver the message only when every node has it.")
 
@@ -92,8 +94,10 @@ async def _lines() -> AsyncIterator[bytes]:
         return
     kind = os.fstat(sys.stdin.fileno()).st_mode
     if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind) or sys.stdin.isatty()):
-        for line in sys.stdin.buffer:
-            yield line.removesuffix(b"\n")
+        while line := sys.stdin.buffer.readline(MESSAGE_MAX + 1):
+            if len(line := line.removesuffix(b"\n")) > MESSAGE_MAX:
+                raise OutOfRange(LONG_LINE)
+            yield line
         return
     reader = asyncio.StreamReader(limit=MESSAGE_MAX + 2)
     # Use a copy of the descriptor: the event loop makes it non-blocking, and the shell shares the original.
@@ -103,7 +107,7 @@ async def _lines() -> AsyncIterator[bytes]:
         try:
             line = await reader.readline()
         except ValueError:
-            raise OutOfRange(f"a line has more than {MESSAGE_MAX} bytes, the limit of a message") from None
+            raise OutOfRange(LONG_LINE) from None
         if not line:
             return
         yield line.removesuffix(b"\n")

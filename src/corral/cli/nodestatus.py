@@ -69,7 +69,7 @@ def show(socket: str, *, as_json: bool) -> None:
 def _mount_again(device: str, path: str, fstab: Path = Path("/etc/fstab")) -> str:
     """The command for a mount whose process is gone. The new mount replaces the old one, so `umount` is not needed."""
     try:
-        lines = [line.split() for line in fstab.read_text().splitlines()]
+        lines = [line.split() for line in fstab.read_text(errors="surrogateescape").splitlines()]
     except OSError:
         lines = []
     if any(fields[1:2] == [path] and not fields[0].startswith("#") for fields in lines):

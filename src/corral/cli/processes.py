@@ -22,6 +22,7 @@ from corral.real.process import boot_id, start_time
 from corral.real.procstat import has_died
 
 END_SECONDS: Final = 10.0
+TAIL: Final = 1 << 16  # bytes at the end of a log that are searched for its last line
 TIME: Final = re.compile(r"^\d\d:\d\d:\d\d\.\d\d\d ")  # the beginning of a log line
 ALONE_SECONDS: Final = 60.0  # longer than any work done under `alone`
 
@@ -80,7 +81,8 @@ _killed: set[ProcessId] = set()  # children that ended by SIGKILL
 def read_pid_file(path: Path) -> ProcessId | None:
     """The process of that file, if it is alive."""
     try:
-        words = path.read_text().split()
+        with path.open() as file:
+            words = file.read(200).split()
         process = ProcessId(int(words[0]), int(words[1]), words[2])
     except (OSError, ValueError, IndexError):
         return None
@@ -177,7 +179,9 @@ def kill(processes: Iterable[ProcessId]) -> None:
 def last_line(path: Path) -> str:
     """The last message that a process logged."""
     try:
-        lines = [line for line in path.read_text(errors="replace").splitlines() if line.strip()]
+        with path.open("rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL))
+            lines = [line for line in log.read(TAIL).decode(errors="replace").splitlines() if line.strip()]
     except OSError:
         return f"see {path}"
     if not lines:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId
+from corral.base.text import printable
 from corral.base.world import ProcessId
 from corral.comm import wire
 from corral.comm.wire import Hello, Welcome
@@ -81,8 +82,3 @@ def check_welcome(identity: Identity, peer: MemberId, ticket: bytes, attempt: in
         raise PeerError(f"WELCOME in version {body.version}, features {body.incompatible:#x}")
     if body.session != session or body.attempt != attempt:
         raise PeerError(f"WELCOME to session {body.session}, attempt {body.attempt}; asked for {session}, {attempt}")
-
-
-def printable(text: str) -> str:
-    """Text from a peer, made safe for one line of a log."""
-    return "".join(c if c.isprintable() else "?" for c in text[: wire.REASON_MAX])

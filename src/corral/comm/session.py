@@ -41,11 +41,12 @@ from typing import Final, final
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.errors import Busy, PeerError
 from corral.base.ids import Incarnation, MemberId
+from corral.base.text import printable
 from corral.base.time import FOREVER, Instant
 from corral.base.world import ProcessId
 from corral.comm import wire
 from corral.comm.actions import Abandon, Action, CommCounters, Connect, Deliver, Limits, RefusedAsStale, Shut, Write
-from corral.comm.handshake import Identity, check_welcome, hello_from, printable, welcome_from
+from corral.comm.handshake import Identity, check_welcome, hello_from, welcome_from
 from corral.comm.seal import Opener, Sealer, derive
 from corral.comm.wire import Close, Hello, Refuse, Welcome
 from corral.wire import frame

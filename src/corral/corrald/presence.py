@@ -16,6 +16,8 @@ import msgspec
 from corral.api.cman import Presence, PresenceProvider
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.limits import NODE_NAME_MAX, QUOTED_MAX
+from corral.base.text import excerpt
 from corral.node import plugins
 from corral.node.config import NODES_MAX, ClusterConfig
 
@@ -68,13 +70,14 @@ class Reader:
             found = _DECODER.decode(line)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             shown = line[:80].decode(errors="replace").strip()
-            raise ClusterError(f"the line {shown!r} is not valid: {error}") from None
+            raise ClusterError(f"the line {shown!r} is not valid: {excerpt(str(error), QUOTED_MAX)}") from None
         last = self._last
         if last is not None and found.view <= last.view:
             self.repeated = self.repeated or (found.view == last.view and found != last)
             return None
         self._last = found
-        self.unknown = tuple(sorted({str(member) for member in found.members if member not in self._nodes}))[:NODES_MAX]
+        unknown = {excerpt(str(member), NODE_NAME_MAX) for member in found.members if member not in self._nodes}
+        self.unknown = tuple(sorted(unknown))[:NODES_MAX]
         nodes = frozenset(self._nodes[member] for member in found.members if member in self._nodes)
         states = {self._nodes[node]: state for node, state in found.states.items() if node in self._nodes}
         return Presence(nodes, found.quorate, tuple(sorted(states.items())))
@@ -217,7 +220,7 @@ class LastLine:
     def shown(self) -> str:
         """In brackets, for the end of a sentence; empty if there is none."""
         lines = self._end.decode(errors="replace").strip().splitlines()
-        text = "".join(character for character in lines[-1][:200] if character.isprintable()) if lines else ""
+        text = excerpt(lines[-1], QUOTED_MAX) if lines else ""
         return f" ({text})" if text else ""
 
 

@@ -27,6 +27,7 @@ from typing import Final, TypeAlias, final
 
 from corral.api.dlm import IV, BlockerInfo, Cause, WaitInfo
 from corral.base.ids import NAME_MAX, MemberId
+from corral.base.limits import PROGRAM_MAX
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.dlm.events import Deadlocked, Explain, Explained, ListWaits, WaitsListed
 from corral.dlm.modes import is_down
@@ -95,7 +96,7 @@ class Search:
         info = BlockerInfo(blocker.member, blocker.lock, blocker.mode, blocker.behind is not None)
         holder = self.holders.get((blocker.member, blocker.lock))
         if holder is not None:
-            info.held_ns, info.program = holder.held_ns, holder.program
+            info.held_ns, info.program = holder.held_ns, holder.program[:PROGRAM_MAX]
             info.waits = [wait.lock for wait in holder.waits]
         return info
 

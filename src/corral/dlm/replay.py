@@ -379,5 +379,5 @@ def runs(text: str) -> Iterator[Any]:
         if line.strip():
             try:
                 yield json.loads(line)
-            except ValueError as error:
+            except (ValueError, RecursionError) as error:
                 raise Malformed(f"line {number} is not JSON: {error}") from None

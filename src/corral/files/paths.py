@@ -12,12 +12,13 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from errno import EEXIST, EINVAL, EISDIR, ELOOP, ENOENT
+from errno import EEXIST, EINVAL, EISDIR, ELOOP, ENAMETOOLONG, ENOENT
 from operator import index
 from stat import S_ISDIR, S_ISLNK
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, final, overload
 
 from corral.api.gfs import ROOT, Attributes, Caller, Changes, Filesystem, FilesystemUsage
+from corral.base.limits import PATH_MAX
 from corral.files.file import File, OpeningFile
 from corral.files.gate import Gate
 from corral.files.handle import Handle, from_zero
@@ -304,6 +305,8 @@ class Files:
 
 
 def _names(path: bytes) -> list[bytes]:
+    if len(path) > PATH_MAX:
+        raise OSError(ENAMETOOLONG, f"a path has at most {PATH_MAX} bytes, not {len(path)}", os.fsdecode(path[:100]))
     return [name for name in path.split(b"/") if name not in (b"", b".")]
 
 

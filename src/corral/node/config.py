@@ -15,6 +15,7 @@ import msgspec
 from corral.api.fence import FenceConfig, parse_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NODE_MAX, NodeId
+from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRAM_WORDS_MAX
 from corral.base.settings import convert, setting, wrong
 from corral.base.time import Nanoseconds, Seconds, from_seconds, to_seconds
 from corral.base.toml import Document, WrongSetting, decode
@@ -22,11 +23,9 @@ from corral.base.toml import parse as parse_toml
 from corral.node import plugins
 
 NODES_MAX: Final = 32
-FILE_MAX: Final = 1 << 20
 DETECT_MIN: Final = 0.1
 DETECT_MAX: Final = 120.0
 RECOVER_MAX: Final = 3600.0
-CLUSTER_NAME_MAX: Final = 32
 PROVIDERS: Final = ("native", "corosync", "heartbeat", "tipc", "program")
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CLUSTER_NAME_MAX}}}")
@@ -130,8 +129,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         str,
         setting(
             "the node's name in status and logs",
-            "text, different for each node",
-            lambda name: name.isprintable(),
+            f"printable text of at most {NODE_NAME_MAX} bytes, different for each node",
+            lambda name: name.isprintable() and len(name.encode()) <= NODE_NAME_MAX,
             example="alpha",
             default="none",
         ),
@@ -158,8 +157,8 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         list[str],
         setting(
             "the command that reports the membership: the path of a program, and its arguments",
-            "an array of texts",
-            lambda words: True,
+            f"an array of at most {PROGRAM_WORDS_MAX} texts without NUL",
+            lambda words: len(words) <= PROGRAM_WORDS_MAX and not any("\0" in word for word in words),
             example=["/usr/local/bin/members", "--all"],
             default="the one that corral has for this provider",
         ),
@@ -237,7 +236,7 @@ def read_document(path: Path) -> Document:
 def checked(config: ClusterConfig) -> ClusterConfig:
     """A configuration made by a program, checked as a file would be. Raises ConfigurationError with key, cause and
     accepted values."""
-    return _of_table(parse_toml(dumps(config), "").table)
+    return _of_table(parse_toml(dumps(config), "the configuration").table)
 
 
 def _of_document(document: Document) -> ClusterConfig:

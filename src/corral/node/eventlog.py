@@ -4,6 +4,8 @@ Its length is bounded."""
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
+from corral.base.limits import SENTENCE_MAX
+from corral.base.text import shortened
 from corral.base.time import Instant
 
 ENTRIES_MAX: Final = 512
@@ -32,7 +34,7 @@ class EventLog:
         self._entries: list[LogEntry] = []
 
     def note(self, kind: str, text: str) -> None:
-        text = self._explain(text)
+        text = shortened(self._explain(text[: SENTENCE_MAX + 1]), SENTENCE_MAX)
         if len(self._entries) >= ENTRIES_MAX:
             del self._entries[: ENTRIES_MAX // 4]
         self._entries.append(LogEntry(self._now(), kind, text))

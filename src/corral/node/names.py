@@ -7,6 +7,7 @@ from typing import Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.text import quoted
 
 MENTION: Final = re.compile(r"\b(node (\d{1,4}))\b")
 
@@ -48,4 +49,4 @@ def find(text: str, nodes: Iterable[tuple[NodeId, str]]) -> NodeId:
     if text in by_text:
         return by_text[text]
     there_are = ", ".join(f"{number} ({name})" if name else str(number) for number, name in known)
-    raise ClusterError(f"there is no node {text!r} in this cluster; its nodes are {there_are}")
+    raise ClusterError(f"there is no node {quoted(text)} in this cluster; its nodes are {there_are}")

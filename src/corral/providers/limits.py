@@ -1,7 +1,9 @@
 """Checks the arguments of a program before they are sent, because corrald disconnects a program that exceeds a
 limit."""
 
+from corral.base.arguments import encoded_length
 from corral.base.errors import OutOfRange
+from corral.base.text import quoted
 
 ID_MAX = 1 << 53
 
@@ -9,11 +11,8 @@ ID_MAX = 1 << 53
 def check_text(what: str, text: str, limit: int) -> None:
     """`limit`: bytes in UTF-8."""
     if not isinstance(text, str):
-        raise TypeError(f"{what} is a str, not {text!r}")
-    try:
-        length = len(text.encode())
-    except UnicodeEncodeError:
-        raise OutOfRange(f"{what} is text, and {text!r} cannot be encoded in UTF-8") from None
+        raise TypeError(f"{what} is a str, not {quoted(text)}")
+    length = encoded_length(text, what)
     if not 1 <= length <= limit:
         raise OutOfRange(f"{what} has 1 to {limit} bytes, not {length}")
 

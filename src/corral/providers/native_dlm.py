@@ -20,6 +20,8 @@ from corral.api.dlm import MODE_NAMES, VALUE_SIZE, WARN_NS, Completion, LockWait
 from corral.base.engine import Received
 from corral.base.errors import ClusterError, NotMember, PeerError
 from corral.base.ids import MemberId
+from corral.base.limits import PROGRAM_MAX
+from corral.base.text import excerpt
 from corral.base.time import MILLISECOND, Instant
 from corral.base.view import Round
 from corral.base.world import Timer, World
@@ -127,7 +129,7 @@ class NativeLockspace:
         finally:
             joining.cancel()
         self._open = True
-        self._feed(Named(0, f"{self._world.process.me.pid} {self._participant.purpose}"))
+        self._feed(Named(0, excerpt(f"{self._world.process.me.pid} {self._participant.purpose}", PROGRAM_MAX)))
         self._participant.answers[self.group] = self._answers
         self._watch_lease()
 

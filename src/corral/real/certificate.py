@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from corral.base.ids import NodeId
+from corral.base.limits import FILE_MAX
 from corral.real.identity import NodeCertificate, names_of
 
 FLIGHTS: Final = 4  # of a handshake, with room to spare
@@ -30,8 +31,10 @@ def load_certificate(directory: str | Path, node: NodeId) -> NodeCertificate:
 
 
 def _load(home: Path, node: NodeId) -> NodeCertificate | None:
-    """None if this is not the certificate of that node, or if others can read its key."""
+    """None if this is not the certificate of that node, if a file is too long, or if others can read its key."""
     ca, certificate, key = home / "ca.crt", home / f"node-{node}.crt", home / f"node-{node}.key"
+    if any(file.stat().st_size > FILE_MAX for file in (ca, certificate, key)):
+        return None
     server = context(ssl.PROTOCOL_TLS_SERVER, ca, certificate, key)
     client = context(ssl.PROTOCOL_TLS_CLIENT, ca, certificate, key)
     subjects: list[Any] = [authority["subject"] for authority in client.get_ca_certs()]

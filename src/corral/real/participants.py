@@ -100,10 +100,8 @@ def parse_lines(content: bytes) -> list[ProcessId]:
             continue
         words = line.split()
         if len(words) == 3 and _is_number(words[0], 9) and _is_number(words[1], 19) and len(words[2]) <= 64:
-            process = ProcessId(int(words[0]), int(words[1]), words[2])
-            if process not in found:
-                found.append(process)
-    return found
+            found.append(ProcessId(int(words[0]), int(words[1]), words[2]))
+    return list(dict.fromkeys(found))
 
 
 def _is_number(word: str, digits: int) -> bool:

@@ -20,6 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NAME_MAX, NODE_MAX, NodeId
+from corral.base.limits import FILE_MAX
+from corral.base.text import quoted
 from corral.real.certificate import context
 from corral.real.identity import NodeCertificate, names_of, node_uri
 
@@ -95,8 +97,8 @@ def create_node(directory: str | Path, node: NodeId, *, replace: bool = False) -
 
 
 def check_cluster_name(cluster: str) -> None:
-    if not cluster or len(cluster.encode()) > NAME_MAX or not cluster.isprintable():
-        raise ConfigurationError(f"cluster name {cluster!r} must be 1 to {NAME_MAX} bytes of printable text")
+    if not cluster or not cluster.isprintable() or len(cluster.encode()) > NAME_MAX:
+        raise ConfigurationError(f"cluster name {quoted(cluster)} must be 1 to {NAME_MAX} bytes of printable text")
 
 
 def _subject(cluster: str, common_name: str) -> x509.Name:
@@ -220,13 +222,16 @@ def _load_key(path: Path, what: str) -> ec.EllipticCurvePrivateKey:
 
 def _parse(path: Path, what: str, parser: Callable[[bytes], T]) -> T:
     try:
-        content = path.read_bytes()
+        with path.open("rb") as file:
+            content = file.read(FILE_MAX + 1)
     except FileNotFoundError:
         raise ConfigurationError(
             f"{path} is missing ({what}): copy it here, or make it with the cluster's CA"
         ) from None
     except OSError as error:
         raise ConfigurationError(f"{path} ({what}) cannot be read: {error.strerror}; check owner and mode") from None
+    if len(content) > FILE_MAX:
+        raise ConfigurationError(f"{path} has more than {FILE_MAX} bytes, too many for {what}: restore it from a copy")
     try:
         return parser(content)
     except (ValueError, TypeError) as error:

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, final
 
-from corral.base.text import printable
+from corral.base.limits import LOG_LINE_MAX
+from corral.base.text import excerpt, printable
 
 JOURNAL: Final = "/run/systemd/journal/socket"
-MESSAGE_MAX: Final = 32 << 10  # characters, so that a line always fits into one datagram
 LINE: Final = "%(asctime)s.%(msecs)03d %(message)s"
 
 
@@ -69,7 +69,9 @@ class LineFormatter(logging.Formatter):
         record.message = record.getMessage()
         record.asctime = self.formatTime(record, self.datefmt)
         trace = self.formatException(record.exc_info).split("\n") if record.exc_info else []
-        return "\n    ".join(map(printable, [self.formatMessage(record), *trace]))
+        return "\n    ".join(excerpt(line, LOG_LINE_MAX) for line in [self.formatMessage(record), *trace])[
+            :LOG_LINE_MAX
+        ]
 
 
 @final
@@ -87,7 +89,7 @@ class JournalHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            fields = {"MESSAGE": self.format(record)[:MESSAGE_MAX], "PRIORITY": str(_priority(record.levelno))}
+            fields = {"MESSAGE": self.format(record), "PRIORITY": str(_priority(record.levelno))}
             fields |= self._fields | {"LOGGER": record.name}
             if event := getattr(record, "event", ""):
                 fields["CORRAL_EVENT"] = event

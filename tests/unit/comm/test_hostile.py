@@ -277,7 +277,7 @@ def test_a_refusals_text_is_made_printable(rig: Rig) -> None:
     refused = wire.control(REFUSE, 0, 0, wire.Refuse(wire.REFUSE_TICKET, MemberId(2, 5, 0), "\x1b[31mred\n"))
     caller = answering(rig, refused)
     told = [event for event in caller.log if isinstance(event, Rejected)]
-    assert [event.detail for event in told] == ["?[31mred?"]
+    assert [event.detail for event in told] == [r"\x1b[31mred\n"]
 
 
 def test_an_unanswered_hello_is_given_up(rig: Rig) -> None:

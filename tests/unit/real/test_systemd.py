@@ -6,6 +6,7 @@ import socket
 
 import pytest
 
+from corral.base.limits import LOG_LINE_MAX
 from corral.real import systemd
 
 
@@ -65,7 +66,7 @@ def test_a_traceback_is_one_message(journal, logger):
     assert found["MESSAGE"].endswith("\n    MESSAGE=forged \\xff")
     assert (found["PRIORITY"], len(found)) == ("2", 6)
     logger.error("x" * (10 << 20))
-    assert len(fields(journal)["MESSAGE"]) == systemd.MESSAGE_MAX
+    assert len(fields(journal)["MESSAGE"]) == LOG_LINE_MAX
 
 
 def test_a_journal_that_does_not_read_delays_nothing(journal, logger):

@@ -152,7 +152,7 @@ def decode(name: str, output: str, kind: type[S]) -> S:
     """Reads the last line, because a login shell may print others before it. Raises ClusterError."""
     try:
         return msgspec.json.decode(output.rstrip().rpartition("\n")[2], type=kind)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise ClusterError(f"{name}: its answer cannot be read ({error}); run the same command again") from None
 
 

@@ -19,7 +19,6 @@ import socket
 import stat
 import subprocess
 import sys
-import tomllib
 from collections.abc import Callable
 from typing import Any
 
@@ -30,6 +29,13 @@ CONFIG = "/etc/corral/cluster.toml"
 STATE = "/var/lib/corral/cman.store"
 SOCKET = "/run/corral/corrald.sock"
 LINKS = "/dev/disk/by-id"
+# It runs in a process of its own, because a small file can make tomllib use all memory.
+READ_UUID = """
+import resource, sys, tomllib
+resource.setrlimit(resource.RLIMIT_AS, (512 << 20, 512 << 20))
+resource.setrlimit(resource.RLIMIT_CPU, (2, 2))
+print(str(tomllib.load(sys.stdin.buffer)["cluster"]["uuid"])[:100], end="")
+"""
 
 
 def examine(prefix: str, device: str, mountpoint: str) -> dict[str, Any]:
@@ -63,10 +69,11 @@ def _cluster() -> str:
     """The identity of the cluster to which this machine belongs."""
     try:
         with open(CONFIG, "rb") as file:
-            return str(tomllib.load(file)["cluster"]["uuid"])
+            command = [sys.executable, "-I", "-c", READ_UUID]
+            return subprocess.run(command, stdin=file, capture_output=True, text=True, timeout=20, check=True).stdout
     except FileNotFoundError:
         return ""
-    except (OSError, ValueError, KeyError, TypeError):
+    except (OSError, ValueError, subprocess.SubprocessError):
         return "unknown"
 
 

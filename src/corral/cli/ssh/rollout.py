@@ -204,7 +204,7 @@ class Rollout:
             output = await first.run(f"{self._corral} cman status --json || true", seconds=30)
             try:
                 status = msgspec.json.decode(output[output.find("{") :], type=Status)
-            except msgspec.DecodeError:
+            except (msgspec.DecodeError, RecursionError):
                 status = Status(False, [], f"corrald of {first.name}")
             missing = [entry.name for entry in self._config.nodes if entry.id not in status.members]
             if status.active and not missing:
