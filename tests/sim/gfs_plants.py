@@ -141,10 +141,10 @@ def lost_write_back(patch: pytest.MonkeyPatch) -> None:
     """A write-back pass forgets its last block."""
     real = DataCache._collect
 
-    def careless(self: DataCache, data: Any, runs: list[Any], chunks: Any) -> None:
-        real(self, data, runs, chunks)
-        if len(runs) > 1:
-            runs.pop()
+    def careless(self: DataCache, data: Any, into: Any) -> None:
+        real(self, data, into)
+        if len(into.runs) > 1:
+            into.runs.pop()
 
     patch.setattr(DataCache, "_collect", careless)
 
@@ -241,7 +241,16 @@ def no_gate(patch: pytest.MonkeyPatch) -> None:
 
 def cut_before_written(patch: pytest.MonkeyPatch) -> None:
     """Blocks cut off a file are not written, although a commit under way still contains them."""
-    patch.setattr(DataCache, "write_yet", lambda self, data, index, blocks: None)
+    real = FileData.cut
+
+    def cut(self: FileData, end_block: int) -> None:
+        extents, waiting = self.inode.extents, self.cache._next
+        if extents is not None and waiting is not None:
+            gone = {place + at for _, place, count in extents.runs(end_block, 64) if place for at in range(count)}
+            waiting.runs = [run for run in waiting.runs if run[0] not in gone]
+        real(self, end_block)
+
+    patch.setattr(FileData, "cut", cut)
 
 
 def write_over_what_was_cut_off(patch: pytest.MonkeyPatch) -> None:

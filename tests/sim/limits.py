@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from corral.gfs import allocation, data, extent, inodetable, journal, ordered, prefetch
+from corral.gfs import allocation, data, extent, inodetable, journal, ordered, prefetch, room
 from corral.gfs import format as fmt
 
 CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
@@ -25,6 +25,7 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (extent, "NODE_ITEMS", (3,)),
     (fmt, "HEIGHT_MAX", (16,)),
     (allocation, "BITMAPS_MAX", (0, 1, 1024)),
+    (room, "LOAD_MAX", (4, 30, 12288)),
 )
 
 

@@ -2,6 +2,7 @@
 
 mount.py        `mount()`: one mounted and served filesystem
 mounting.py     the system calls: mount(2) or fusermount3, dead mounts, unmounting, aborting
+control.py      the kernel's control files of a connection
 mounttable.py   the kernel's table of mounts
 users.py        the processes that keep a mount busy
 guardian.py     a process of its own that ends the connection of a killed mount
@@ -10,6 +11,7 @@ journals.py     requests more journals from the process of a mount
 
 session.py      the loop: read requests, run their handlers, reply
 negotiation.py  the reply to INIT: protocol version and flags
+window.py       bounds the reads and writes that wait
 interrupts.py   the requests that end when their caller receives a signal
 heldreplies.py  the replies that wait until this node may act
 operations.py   from an opcode to a call of the `Filesystem`, and to the payload of the reply

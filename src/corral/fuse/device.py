@@ -5,8 +5,8 @@ page, and an O_DIRECT write can use it there. Invariant FUSE-2: a mapping that a
 again. `detach` takes it out of use, and the next request gets another one; `attach` returns it when the handler has
 ended. Most requests finish at once and share one mapping.
 
-At most `DETACHED_MAX` mappings are out at a time. A WRITE beyond that gets a copy of its data. The kernel limits the
-number of its open requests: one per thread, plus max_background.
+At most `DETACHED_MAX` mappings are out at a time. A WRITE beyond that gets a copy of its data. window.py limits
+the number of those.
 """
 
 import errno

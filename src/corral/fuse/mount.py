@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from corral.api.gfs import Filesystem, Notifier
+from corral.fuse.control import open_control
 from corral.fuse.mounting import (
     DEFAULTS,
     MountError,
@@ -122,6 +123,7 @@ async def mount(
         may_reply=may_reply,
         abort=functools.partial(abort_connection, entry),
         polling=polling,
+        max_background=open_control(entry.device, "max_background"),
     )
     session.start()
     try:

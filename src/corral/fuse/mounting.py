@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from corral.base.errors import ClusterError
+from corral.fuse.control import open_control, write_control
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at
 from corral.fuse.negotiation import Limits
 from corral.fuse.users import named, users_of
@@ -41,13 +42,8 @@ _MS_NOSUID: Final = 2
 _MS_NODEV: Final = 4
 _MS_NOEXEC: Final = 8
 _MS_REMOUNT: Final = 32
-_MS_REC: Final = 1 << 14
-_MS_PRIVATE: Final = 1 << 18
 _MNT_FORCE: Final = 1
 _MNT_DETACH: Final = 2
-
-_CLONE_NEWNS: Final = 0x20000
-_CONNECTIONS: Final = "/sys/fs/fuse/connections"
 
 # System calls that the C library may not have, by their numbers, which are the same on every architecture.
 _OPEN_TREE: Final = 428
@@ -384,8 +380,6 @@ def abort_connection(mounted: MountEntry) -> bool:
         return True
     if os.geteuid() != 0:
         return False  # without the control file only root can; the end of the server's process has the same effect
-    if _abort_privately(mounted.device):
-        return True
     with contextlib.suppress(OSError):
         in_use = os.open(mounted.path, os.O_PATH)  # otherwise umount2 would unmount it as well
         try:
@@ -398,31 +392,14 @@ def abort_connection(mounted: MountEntry) -> bool:
 
 
 def _abort(connection: int) -> bool:
-    """By the kernel's control file. Returns False if there is none."""
-    with contextlib.suppress(OSError), open(f"{_CONNECTIONS}/{connection}/abort", "w") as control:
-        control.write("1")
-        return True
-    return False
-
-
-def _abort_privately(connection: int) -> bool:
-    """The same where the control files are not mounted, as in most containers. A thread mounts them for itself."""
-    aborted = []
-
-    def run() -> None:
-        place = _CONNECTIONS.encode()
-        if (
-            _libc.unshare(_CLONE_NEWNS) == 0
-            and _libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None) == 0
-            and _libc.mount(b"fusectl", place, b"fusectl", ctypes.c_ulong(0), None) == 0
-            and _abort(connection)
-        ):
-            aborted.append(connection)
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    return bool(aborted)
+    """Aborts by the kernel's control file. Returns False if there is none."""
+    control = open_control(connection, "abort")
+    if control is None:
+        return False
+    try:
+        return write_control(control, 1)
+    finally:
+        os.close(control)
 
 
 def abort_and_detach(mounted: MountEntry) -> None:

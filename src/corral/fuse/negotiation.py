@@ -29,9 +29,8 @@ class UnsupportedKernel(ClusterError):
 
 
 class Limits(NamedTuple):
-    """`max_background`: requests that read ahead or write back pages at the same time. If reads that wait for other
-    nodes could use them all, no page could be written back for another node, which may wait in the same way.
-    `minor_max` forces an older protocol, for tests."""
+    """`max_background`: the most requests that read ahead, write back pages or belong to asynchronous I/O at the same
+    time; window.py usually allows fewer. `minor_max` forces an older protocol, for tests."""
 
     max_write: int = 1 << 20
     max_background: int = 65535

@@ -40,8 +40,11 @@ import asyncio
 import errno
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from mmap import mmap
 from typing import Final, TypeAlias, final
 
@@ -83,6 +86,7 @@ class KernelNotifier:
         self._barriers = _Writers(loop)
         self._learning = _Writers(loop)
         self._looking = _Writers(loop)
+        self._nudging = _Writers(loop)
         self._learned: list[sizes.Learning] = []  # calls of `learn_size` under way
         self._device_writers = (
             self._invalidations,
@@ -92,6 +96,7 @@ class KernelNotifier:
             self._voiding,
             self._barriers,
         )
+        self._all_writers = (*self._device_writers, self._learning, self._looking, self._nudging)
         self.setattrs = SetattrReplies(self._pass_lock)
         self._attached = False
         self.all_received: Callable[[], Awaitable[None]] | None = None  # set by the session
@@ -110,9 +115,22 @@ class KernelNotifier:
     def failed(self) -> int:
         return sum(writers.failed for writers in self._device_writers)
 
+    def longest_wait_ns(self) -> int:
+        """The age of the oldest notification that the kernel has not carried out; 0 if there is none."""
+        now = time.monotonic_ns()
+        return max(now - next(iter(each.since.values()), now) for each in (*self._device_writers, self._learning))
+
+    def nudge(self) -> "asyncio.Future[bool] | None":
+        """Makes the kernel send the background requests that a raised `max_background` allows. It does that only when
+        such a request begins or ends, so a thread opens and closes the root directory. Returns the future of that, or
+        None if the last nudge has not ended."""
+        if not self._attached or self.place is None or self._nudging.since:
+            return None
+        return self._nudging.write(partial(_open_and_close, self.place[0]))
+
     def attach(self, fd: int) -> None:
         self._attached = True
-        for writers in (*self._device_writers, self._learning, self._looking):
+        for writers in self._all_writers:
             writers.open(fd)
 
     async def invalidate_inode(self, ino: int, offset: int = 0, length: int = 0) -> bool:
@@ -182,13 +200,18 @@ class KernelNotifier:
     def detach(self) -> None:
         """The mount has ended, but its file must still be open. Waiting calls complete, and the threads end."""
         self._attached = False
-        for writers in (*self._device_writers, self._learning, self._looking):
+        for writers in self._all_writers:
             writers.close()
         self.setattrs.close()
 
     def join(self, timeout_s: float) -> bool:
         """Call this outside the loop, after `detach`. Returns False if a thread still uses the device."""
         return all(writers.join(timeout_s) for writers in self._device_writers)
+
+
+def _open_and_close(directory: str) -> None:
+    with suppress(OSError):
+        os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
 
 @final
@@ -198,6 +221,7 @@ class _Writers:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.sent = 0
         self.failed = 0
+        self.since: dict[asyncio.Future[bool], int] = {}  # when each unfinished job was requested, the oldest first
         self._loop = loop
         self._fd = -1
         self._lock = threading.Condition()
@@ -215,6 +239,7 @@ class _Writers:
             waiting, self._queue = self._queue, deque()
             self._lock.notify_all()
         for _, future in waiting:
+            del self.since[future]
             if not future.done():
                 future.set_result(True)
 
@@ -232,6 +257,7 @@ class _Writers:
             if len(self._queue) >= QUEUE_MAX:
                 raise NotifierOverrun(f"{QUEUE_MAX} cache notifications wait for the kernel; is a reader stuck?")
             self._queue.append((job, future))
+            self.since[future] = time.monotonic_ns()
             if self._idle >= len(self._queue):
                 self._lock.notify()
             elif len(self._threads) < THREADS_MAX:
@@ -245,6 +271,7 @@ class _Writers:
             done, self._done = self._done, []
         for future, error in done:
             self.sent += 1
+            del self.since[future]
             if error and error not in _EXPECTED:
                 self.failed += 1
                 if not future.done():

@@ -18,7 +18,7 @@ Invariants
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
             LINK for it, or after a warning that names the file (see applied.py).
 
-Requests that a signal may end: see interrupts.py.
+Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py.
 
 Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so only notifications drop pages
 (docs/design/fuse.md).
@@ -27,6 +27,7 @@ Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so
 import asyncio
 import contextlib
 import errno
+import os
 import select
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -38,30 +39,34 @@ from corral.api.gfs import Filesystem, FileUse
 from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
-from corral.base.time import MILLISECOND
+from corral.base.time import MILLISECOND, SECOND
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.applied import Asking
+from corral.fuse.control import write_control
 from corral.fuse.errors import Withdrawn
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
 from corral.fuse.negotiation import Limits, UnsupportedKernel, linux_version, negotiate, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import Operations, Payload
+from corral.fuse.window import STALLED_NS, Window
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # of the 5 ms that one turn of the loop may take
 TURN_REQUESTS: Final = 64  # after these, other work of the loop comes first
 FORGETS_A_TURN: Final = 1000  # the rest of a BATCH_FORGET is handled in later turns
-SUSPENDED_MAX: Final = 16384  # requests that wait; a further one is cancelled with EIO
+SUSPENDED_MAX: Final = 16384  # requests that wait, other than reads and writes; a further one is cancelled with EIO
 CLOSE_GRACE_S: Final = 30.0  # at the end, for requests that change something; then they are cancelled
 ABORT_GRACE_S: Final = 0.2  # after a withdrawal, for cancelled requests; then the caches are dropped all the same
 CACHE_DROP_S: Final = 1.0  # for dropping the kernel's caches; then the connection is aborted
 DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
 RECEIVED_S: Final = 0.1  # within which the kernel hands over the requests that it has queued
+HELD_BACK_S: Final = 10.0  # the same if it may have held requests back
 
 _UNANSWERED: Final = frozenset({p.FORGET, p.BATCH_FORGET, p.INTERRUPT})
+_TRANSFERS: Final = frozenset({p.READ, p.WRITE})
 # These are never refused for lack of room: the kernel does not repeat them, and the resources they release would leak.
 _RELEASING: Final = frozenset({p.RELEASE, p.RELEASEDIR, p.FLUSH})
 
@@ -100,10 +105,11 @@ class _Waiting:
     """A request whose handler is suspended. `signalled`: its caller has received a signal. `interrupted`: the handler
     was cancelled for that."""
 
-    __slots__ = ("interrupted", "mapping", "node", "opcode", "pid", "signalled", "since", "task", "unique")
+    __slots__ = ("interrupted", "mapping", "node", "opcode", "pid", "signalled", "since", "size", "task", "unique")
 
-    def __init__(self, unique: int, opcode: int, node: int, pid: int) -> None:
+    def __init__(self, unique: int, opcode: int, node: int, pid: int, size: int) -> None:
         self.unique = unique
+        self.size = size  # of a read or write
         self.opcode = opcode
         self.node = node
         self.pid = pid
@@ -126,7 +132,9 @@ class Session:
         may_reply: Callable[[], bool] | None = None,
         abort: Callable[[], object] | None = None,
         polling: Polling | None = None,
+        max_background: int | None = None,
     ) -> None:
+        """`max_background`: a descriptor of the kernel's control file of this name, which the session closes."""
         self.filesystem = filesystem
         self.notifier = notifier
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -145,6 +153,10 @@ class Session:
         self._table = self._operations.table
         self._serving = True
         self._reading = False
+        self._paused = False  # the window is full
+        self._max_background = max_background
+        self._window = Window(limits, self._set_background)
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._minor = 0
         self._failure: BaseException | None = None
         self._waiting: dict[int, _Waiting] = {}
@@ -265,7 +277,7 @@ class Session:
         until = now + TURN_NS
         suspended = self._suspended
         for _ in range(TURN_REQUESTS):
-            if not self._reading or not self._receive():
+            if not self._reading or self._paused or not self._receive():
                 break
             now = self._took(now)
             if now > until:
@@ -275,12 +287,45 @@ class Session:
 
     async def _all_received(self) -> None:
         """Returns when the kernel has queued no request, or after RECEIVED_S: it keeps their order, so even on a busy
-        mount those from before the call have come by then."""
+        mount those from before the call have come by then. The window has no bound in the meantime."""
         queue = select.poll()
         queue.register(self._device.fd, select.POLLIN)
-        end = time.monotonic() + RECEIVED_S
-        while self._reading and queue.poll(0) and time.monotonic() < end:  # noqa: ASYNC110  (the loop receives them)
-            await asyncio.sleep(0)
+        held_back = self._window.may_hold_back
+        self._window.lift()
+        try:
+            self._pace()
+            nudged = self.notifier.nudge() if held_back else None
+            if nudged is not None:
+                await asyncio.wait([nudged], timeout=STALLED_NS / SECOND)
+            end = time.monotonic() + (HELD_BACK_S if held_back else RECEIVED_S)
+            while self._reading and queue.poll(0) and time.monotonic() < end:  # noqa: ASYNC110  (the loop reads them)
+                await asyncio.sleep(0)
+        finally:
+            self._window.restore()
+            self._pace()
+
+    def _set_background(self, number: int) -> None:
+        if self._max_background is not None:
+            write_control(self._max_background, number)
+
+    def _pace(self) -> None:
+        """Reads requests only while the window is not full, and looks for stalls while any read or write waits."""
+        paused = self._window.is_full
+        if self._reading and paused != self._paused:
+            self._paused = paused
+            if paused:
+                self._loop.remove_reader(self._device.fd)
+            else:
+                self._loop.add_reader(self._device.fd, self._readable)
+        if self._stall_timer is None and self._window.transfers:
+            self._stall_timer = self._loop.call_later(STALLED_NS / SECOND, self._look_for_stall)
+
+    def _look_for_stall(self) -> None:
+        self._stall_timer = None
+        if self._window.may_hold_back and self.notifier.longest_wait_ns() >= STALLED_NS:
+            self._window.excuse_stalled(time.monotonic_ns())
+            self.notifier.nudge()
+        self._pace()
 
     def _receive(self) -> bool:
         try:
@@ -334,11 +379,13 @@ class Session:
             hitter = hitters.get(node)
             if hitter is not None:
                 hitter.write_bytes += len(body[-1])
+        size = body[2] if opcode in _TRANSFERS else 0
         if opcode == p.WRITE and device.crowded:
             # There is no mapping left in case this request has to wait, so it gets a copy.
-            self._drive(handler(node, head, (*body[:-1], bytes(body[-1]))), unique, opcode, node, pid, copied=True)
+            copy = (*body[:-1], bytes(body[-1]))
+            self._drive(handler(node, head, copy), unique, opcode, node, pid, size, copied=True)
         else:
-            self._drive(handler(node, head, body), unique, opcode, node, pid)
+            self._drive(handler(node, head, body), unique, opcode, node, pid, size)
 
     def _undecodable(self, opcode: int, unique: int, node: int) -> None:
         if p.LAYOUTS[opcode] is None:
@@ -356,6 +403,7 @@ class Session:
         opcode: int,
         node: int,
         pid: int,
+        size: int,
         *,
         copied: bool = False,
     ) -> None:
@@ -371,7 +419,7 @@ class Session:
             self._answer(unique, opcode, node, errno.EIO, b"")
             self._end(bug)
         else:
-            self._suspend(coroutine, first, _Waiting(unique, opcode, node, pid), copied)
+            self._suspend(coroutine, first, _Waiting(unique, opcode, node, pid, size), copied)
 
     def _suspend(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: _Waiting, copied: bool) -> None:
         self._suspended += 1
@@ -383,7 +431,10 @@ class Session:
         self._count_waiting(waiting.node, 1)
         self.notifier.setattrs.arrived(waiting.opcode, waiting.node, waiting.pid)
         waiting.task = self._loop.create_task(self._finish(coroutine, first, waiting))
-        if len(self._waiting) > SUSPENDED_MAX and waiting.opcode not in _RELEASING:
+        if waiting.opcode in _TRANSFERS:
+            self._window.enter(waiting.since, waiting.unique, waiting.size, write=waiting.opcode == p.WRITE)
+            self._pace()
+        elif len(self._waiting) - len(self._window.transfers) > SUSPENDED_MAX and waiting.opcode not in _RELEASING:
             self._refused += 1
             self._cancel(waiting)
 
@@ -401,6 +452,9 @@ class Session:
             error, bug = errno.EIO, failure
         del self._waiting[waiting.unique]
         self._count_waiting(waiting.node, -1)
+        if waiting.opcode in _TRANSFERS:
+            self._window.leave(waiting.unique)
+            self._pace()
         if waiting.signalled:
             self._signalled.remove(waiting.unique)
         if waiting.mapping is not None:
@@ -469,6 +523,7 @@ class Session:
         self.notifier.waits_for_writes = self._minor >= p.SINCE_WAITING_FOR_WRITES
         self.notifier.drops_overwritten = linux_version() >= (7, 2)
         self.notifier.attach(self._device.fd)
+        self._window.adjust()
         if not self.ready.done():
             self.ready.set_result(None)
 
@@ -590,6 +645,8 @@ class Session:
             return
         self._serving = False
         self._failure = failure
+        self._window.lift()  # every request is refused from here on
+        self._pace()
         if failure is not None and not isinstance(failure, ClusterError):
             # Do this first: the operation may be half done, and must not be committed in that state.
             self.filesystem.withdraw(f"a bug in corral: {failure!r}")
@@ -629,6 +686,9 @@ class Session:
         # A notifier thread in the kernel still uses the descriptor, until the connection has ended.
         if await self._loop.run_in_executor(None, self.notifier.join, 1.0):
             self._device.close()
+        control, self._max_background = self._max_background, None
+        if control is not None:
+            os.close(control)
         for future in (self.ready, self.closed):
             if not future.done():
                 if self._failure is None:

@@ -43,6 +43,7 @@ class Content:
         self.allocation: Final = allocation
         self.handles: Final = handles
         self._cache: Final = volume.data
+        self._room: Final = volume.data.room
         self._kernel: Final = volume.kernel
         self.reading: Final = Reading(volume, handles)
         self.freeing: Final = Freeing(volume, allocation)
@@ -64,11 +65,16 @@ class Content:
         # Appends of one program come in their order, and a changed page comes while this node still has the file. So
         # these wait with the glock, and nothing can overtake them.
         in_order = append or from_cache
-        if volume.must_throttle and not in_order:
-            await volume.throttle()
+        if not in_order:
+            if not self._room.admits(inode.number):
+                await self._room.wait(inode.number, len(data))
+            if volume.must_throttle:
+                await volume.throttle()
         if from_cache:
             self._refuse_late(inode)
-        if not self._try_hold_io(glock, EX):
+        if direct and not from_cache:
+            await volume.hold(inode, EX)  # it has locked no page, so a hand-over need not serve it
+        elif not self._try_hold_io(glock, EX):
             await volume.hold(inode, EX, IO)
         elif not inode.loaded:
             await volume.load_held(inode, EX)
@@ -221,11 +227,19 @@ class Content:
         return at - start
 
     async def before_change(self, inode: Inode) -> None:
-        """Before the content or the size changes. A read-ahead under way becomes invalid. A truncation that was
-        interrupted is completed first, so that the bytes it cuts off cannot come back."""
+        """Before the content or the size changes. Waits for room, because any number of writes may have found some and
+        then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
+        completed first, so that the bytes it cuts off cannot come back."""
+        if not self._room.has_room(inode.number):
+            await self._wait_room(inode)
         inode.content_version += 1
         if inode.flags & fmt.TRUNCATING:
             await self.freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
+
+    async def _wait_room(self, inode: Inode) -> None:
+        """The caller holds the glock, and adds at most about ZERO_STEP blocks."""
+        await self._room.wait(inode.number, ZERO_STEP * BLOCK, first=True)
+        self.volume.refuse()
 
     def _write_stuffed(self, inode: Inode, start: int, data: Buffer) -> None:
         payload = inode.payload
@@ -265,7 +279,8 @@ class Content:
             mapped, end = await volume.run_end(extents, block)
             if mapped:
                 end = min(end, end_block, block + ZERO_STEP)
-                await volume.throttle()
+                if not self._room.has_room(inode.number):
+                    await self._wait_room(inode)
                 cache.put(block * BLOCK, bytes((end - block) * BLOCK), dirty=True)
             block = end
 

@@ -4,11 +4,11 @@
 Valid and dirty blocks of a chunk are bits of an int, so a megabyte is a few slice copies and mask operations.
 
 Only one pass runs at a time. So a block is never in two writes at once, whose order on the device would be unknown. A
-pass takes everything that is dirty when it begins, sorts it by its place on the device, and writes neighbours together,
-across files.
+pass sorts its blocks by their places on the device, and writes neighbours together, across files.
 
-A commit takes its snapshot of the metadata and then waits for the data. A block that is cut off a file in between is
-written nevertheless, because the file still has it in that commit.
+A commit, an fsync or a hand-over adds the blocks that are dirty at that moment to the next pass, and all of them share
+that pass. So each waits for two passes at most, and room.py keeps these short. A block that is cut off its file
+afterwards is written nevertheless, because the file still has it in that commit.
 
 Invariant GFS-11: a dirty block of a file is allocated.
 """
@@ -21,6 +21,7 @@ from corral.base.world import Buffer, World
 from corral.gfs.device import Device
 from corral.gfs.format import BLOCK
 from corral.gfs.ordered import OrderedWrites
+from corral.gfs.room import PLACE, Room
 
 if TYPE_CHECKING:
     from corral.gfs.inode import Inode
@@ -28,8 +29,10 @@ if TYPE_CHECKING:
 CHUNK_BLOCKS: Final = 64
 CHUNK: Final = CHUNK_BLOCKS * BLOCK
 DIRTY_START: Final = 4 << 20  # dirty bytes at which a background pass begins
-DIRTY_MAX: Final = 48 << 20  # dirty bytes at which writers wait
 TAKE_MAX: Final = 256 << 10  # dirty bytes that a commit writes itself, in one job with its journal
+# A pass that waits copies up to so many blocks of a chunk. Otherwise a program that syncs after each write would leave
+# a whole buffer in it for each block.
+COPIED_MAX: Final = 16
 CLEAN_MAX: Final = 96 << 20  # bytes of all chunks before clean ones are dropped
 
 
@@ -109,7 +112,7 @@ class FileData:
 
     The cache may have 24,000 chunks of one file, so nothing that an fsync does looks at all of them."""
 
-    __slots__ = ("ahead", "awaited", "cache", "chunks", "dirty_blocks", "dirty_chunks", "inode", "next_read", "writing")
+    __slots__ = ("ahead", "cache", "chunks", "dirty_blocks", "dirty_chunks", "inode", "load", "next_read", "writing")
 
     def __init__(self, cache: "DataCache", inode: "Inode") -> None:
         self.cache = cache
@@ -118,7 +121,7 @@ class FileData:
         self.dirty_blocks = 0
         self.dirty_chunks: set[int] = set()  # the indices of the chunks with these blocks
         self.writing = 0  # the sum for its chunks
-        self.awaited = False  # a caller waits until the dirty blocks are on the device, and no pass has taken them yet
+        self.load = 0  # of the dirty blocks (room.py)
         self.ahead = -1  # block where the newest read-ahead began
         self.next_read = 0  # where a sequential reader would go on
 
@@ -203,11 +206,13 @@ class FileData:
 
     def _dirty(self, index: int, chunk: Chunk, mask: int) -> None:
         added = (mask & ~chunk.dirty).bit_count()
+        load = added if chunk.dirty & (mask | mask << 1 | mask >> 1) else added + PLACE
         chunk.dirty |= mask
         if added:
+            self.load += load
             self.dirty_blocks += added
             self.dirty_chunks.add(index)
-            self.cache.dirtied(self, added)
+            self.cache.dirtied(self, added, load)
 
     def get(self, offset: int, size: int) -> list[memoryview]:
         """Views of bytes that are all in memory. The caller must use them before any other task runs."""
@@ -230,8 +235,6 @@ class FileData:
             chunk = self.chunks[number]
             gone = mask_of(0, CHUNK_BLOCKS) if number > index else mask_of(at, CHUNK_BLOCKS - at)
             lost = (chunk.dirty & gone).bit_count()
-            if lost and self.awaited:
-                self.cache.write_yet(self, number, chunk.dirty & gone)
             chunk.dirty &= ~gone
             chunk.valid &= ~gone
             if not chunk.dirty:
@@ -241,6 +244,9 @@ class FileData:
                 self.cache.undirtied(self, lost)
             if not chunk.valid and not chunk.writing:
                 self.cache.drop(self, number)
+        if self.load and not self.dirty_blocks:
+            load, self.load = self.load, 0
+            self.cache.room.remove({self.inode.number: load})
 
     def drop_all(self) -> None:
         """The glock is about to be given up. Nothing is dirty."""
@@ -250,23 +256,55 @@ class FileData:
 
 
 @final
+class Pass:
+    """Blocks that are written back together."""
+
+    __slots__ = ("chunks", "flush", "loads", "runs", "waiting")
+
+    def __init__(self) -> None:
+        self.runs: list[tuple[int, Buffer]] = []  # places on the device with their content, the newest last
+        self.chunks: list[Chunk] = []  # stay in memory until the end, because the device has older content
+        self.loads: dict[int, int] = {}  # by the number of the inode
+        self.flush = False
+        self.waiting: list[Any] = []  # futures of the callers that wait for its end
+
+    def sorted_runs(self) -> list[tuple[int, Buffer]]:
+        """The runs in the order of their places. A block that was added twice is written once, with its newest
+        content."""
+        runs = sorted(self.runs, key=_place)
+        end = 0
+        for place, content in runs:
+            if place < end:
+                return self._newest_blocks()
+            end = place + len(content) // BLOCK
+        return runs
+
+    def _newest_blocks(self) -> list[tuple[int, Buffer]]:
+        blocks: dict[int, Buffer] = {}
+        for place, content in self.runs:
+            view = memoryview(content)
+            for at in range(0, len(view), BLOCK):
+                blocks[place + at // BLOCK] = view[at : at + BLOCK]
+        return sorted(blocks.items(), key=_place)
+
+
+@final
 class DataCache:
     """All file data of a mount."""
 
     __slots__ = (
         "_failed",
+        "_next",
         "_running",
         "_taken",
-        "_waiting",
         "broken",
         "bytes",
         "device",
         "dirty",
         "dirty_bytes",
         "lru",
-        "next_chunks",
-        "next_runs",
         "passes",
+        "room",
         "world",
     )
 
@@ -281,11 +319,10 @@ class DataCache:
         self.dirty: dict[int, FileData] = {}  # inode number -> data with dirty blocks
         self.lru: dict[tuple[int, int], FileData] = {}
         self.passes = 0
-        self.next_runs: list[tuple[int, Buffer]] = []  # for the next pass, in addition to the dirty blocks
-        self.next_chunks: list[Chunk] = []  # to which the buffers in `next_runs` belong
-        self._running = False  # a pass, or what a commit has taken
-        self._taken: list[Chunk] = []
-        self._waiting: list[Any] = []  # futures of the callers that wait for its end, one each, so that each can cancel
+        self.room = Room(world, self.start_pass)
+        self._running: Pass | None = None
+        self._taken: Pass | None = None  # the running one, if a commit writes it
+        self._next: Pass | None = None  # begins when the running one ends
 
     # --- bookkeeping -------------------------------------------------------------------------------------------------
 
@@ -294,7 +331,8 @@ class DataCache:
         self.lru.pop(key, None)
         self.lru[key] = data
 
-    def dirtied(self, data: FileData, blocks: int) -> None:
+    def dirtied(self, data: FileData, blocks: int, load: int) -> None:
+        self.room.add(data.inode.number, load)
         self.dirty_bytes += blocks * BLOCK
         self.dirty[data.inode.number] = data
 
@@ -326,146 +364,154 @@ class DataCache:
 
     @property
     def should_write(self) -> bool:
-        return self.dirty_bytes >= DIRTY_START and not self._running
+        return self._running is None and (self.dirty_bytes >= DIRTY_START or self.room.load >= self.room.limit // 2)
+
+    def start_pass(self) -> None:
+        """Begins to write back what is dirty, in the background."""
+        if self._running is None and self.dirty:
+            self._request(self._dirty_files())
 
     def take(self) -> list[tuple[int, Buffer]] | None:
         """For a commit, which writes these blocks itself and then calls `taken_ended`: everything that is dirty, if it
         is little and no pass is under way. Until that call no pass begins. None: call `write_all`."""
-        if self._running or self.next_runs or self.broken or self.dirty_bytes > TAKE_MAX:
+        if self._running is not None or self.broken or self.dirty_bytes > TAKE_MAX:
             return None
-        runs = self._collect_all([data for _, data in sorted(self.dirty.items())], self._taken)
-        self._running = bool(runs)
-        return runs
+        if not self.dirty:
+            return []
+        taken = self._taken = Pass()
+        for data in self._dirty_files():
+            self._collect(data, taken)
+        self._begin(taken)
+        return taken.sorted_runs()
 
     def taken_ended(self, error: OSError | None = None) -> None:
         """Does nothing if nothing is taken."""
-        if self._taken:
-            chunks, self._taken = self._taken, []
-            self._end(chunks, error)
+        taken, self._taken = self._taken, None
+        if taken is not None:
+            self._end(taken, error)
 
     async def write_all(self) -> None:
         """On return, everything that was dirty at the call is on the device, and so are writes that were under way.
         Raises OSError if a write has failed, now or earlier."""
-        for data in self.dirty.values():
-            data.awaited = True
-        await self._write(None)
+        if self.dirty:
+            self._request(self._dirty_files())
+        await self._wait_ended(self._next or self._running)
 
     async def write_clean(self, data: FileData) -> None:
         """On return, nothing of this file is dirty or under way. No program may write to it in the meantime, otherwise
         this can take for ever. Raises OSError if a write has failed, now or earlier."""
         while not data.is_clean:
-            data.awaited = True
-            await self._write(data)
+            await self._write_file(data, flush=False)
 
     async def write_and_flush(self, data: FileData) -> None:
         """On return, everything of this file that was dirty at the call is on the device, and what this call has
         written is durable. Another pass may have written the data already, so check `device.unflushed`. Raises OSError
         as above."""
         if not data.is_clean:
-            data.awaited = True
-            await self._write(data, flush=True)
+            await self._write_file(data, flush=True)
 
-    async def _write(self, only: FileData | None, *, flush: bool = False) -> None:
-        while self._running:
-            await self._pass_ended()
-        if self.next_runs or (only.dirty_blocks if only is not None else self.dirty):
-            self._begin(only, flush=flush)
-            await self._pass_ended()
+    async def _write_file(self, data: FileData, *, flush: bool) -> None:
+        if data.dirty_blocks:
+            self._request([data], flush=flush)
+        waiting = self._next
+        await self._wait_ended(waiting if waiting is not None and data.inode.number in waiting.loads else self._running)
+
+    async def _wait_ended(self, awaited: Pass | None) -> None:
+        if awaited is not None:
+            waiter = self.world.future()  # one for each caller, so that each can cancel
+            awaited.waiting.append(waiter)
+            await waiter
         if self.broken:
             raise OSError(EIO, self.broken)
 
-    async def _pass_ended(self) -> None:
-        waiter = self.world.future()
-        self._waiting.append(waiter)
-        await waiter
+    def _dirty_files(self) -> list[FileData]:
+        return [data for _, data in sorted(self.dirty.items())]
 
-    def start_pass(self) -> None:
-        """Begins to write back what is dirty, in the background."""
-        if not self._running and self.dirty:
-            self._begin(None)
+    def _request(self, files: list[FileData], *, flush: bool = False) -> None:
+        """Adds what is dirty now to the next pass, which begins at once if none is under way."""
+        if self._next is None:
+            self._next = Pass()
+        wanted = self._next
+        wanted.flush = wanted.flush or flush
+        for data in files:
+            self._collect(data, wanted)
+        if self._running is None:
+            self._start_next(wanted)
 
-    def _begin(self, only: FileData | None, *, flush: bool = False) -> None:
+    def _start_next(self, wanted: Pass) -> None:
         """The pass runs in a task of its own, so that a cancelled fsync does not let the next pass overtake its
         writes."""
-        self._running = True
-        self.world.spawn(self._run_pass(only, flush), "gfs: write back")
+        self._next = None
+        self.world.spawn(self._run(wanted), "gfs: write back")
+        self._begin(wanted)
 
-    async def _run_pass(self, only: FileData | None, flush: bool) -> None:
-        # Collected now, not when the pass was requested, because a file may have been truncated or removed since.
-        files = [only] if only is not None else [data for _, data in sorted(self.dirty.items())]
-        chunks: list[Chunk] = []
-        runs = self._collect_all(files, chunks)
+    def _begin(self, begun: Pass) -> None:
+        self._running = begun
+        self.passes += 1
+        self.room.remove(begun.loads)
+
+    async def _run(self, running: Pass) -> None:
         failed: OSError | None = None
         writes = OrderedWrites(self.device)
+        since = self.world.now()
         try:
-            await writes.add_runs(runs)
-            if flush and runs:
+            await writes.add_runs(running.sorted_runs())
+            if running.flush:
                 writes.flush()
             await writes.carry_out()
         except OSError as error:
             failed = error
+        self.room.passed(sum(running.loads.values()), self.world.now() - since)
         # Not in a `finally`: after an unexpected exception this mount ends, and no caller may continue as if its data
         # were written (GFS-6).
-        self._end(chunks, failed)
+        self._end(running, failed)
 
-    def _end(self, chunks: list[Chunk], error: OSError | None) -> None:
-        for chunk in chunks:
+    def _end(self, ended: Pass, error: OSError | None) -> None:
+        for chunk in ended.chunks:
             chunk.give_back()
         if error is not None:
             # The blocks still have their old content, perhaps of another file. So no commit may make them reachable
             # (GFS-6), and no lock may be given up that lets other nodes read them.
             self.broken = f"file data cannot be written: {error.strerror or error}"
             self._failed(self.broken)
-        self._running = False
-        waiting, self._waiting = self._waiting, []
-        for waiter in waiting:
+        self._running = None
+        for waiter in ended.waiting:
             if not waiter.done():
                 waiter.set_result(None)
+        if self._next is not None:
+            self._start_next(self._next)
+        elif self.room.waiting:
+            self.start_pass()
         self.shrink()
 
-    def _collect_all(self, files: list[FileData], chunks: list[Chunk]) -> list[tuple[int, Buffer]]:
-        """The dirty blocks of these files in the order of their places, and those that `write_yet` has added. Their
-        chunks are added to `chunks`."""
-        runs, self.next_runs = self.next_runs, []
-        chunks += self.next_chunks
-        self.next_chunks = []
-        for data in files:
-            self._collect(data, runs, chunks)
-        runs.sort(key=_place)
-        self.passes += bool(runs)
-        return runs
-
-    def _collect(self, data: FileData, runs: list[tuple[int, Buffer]], chunks: list[Chunk]) -> None:
-        """Adds the dirty blocks to the pass, each with its place on the device, and marks them as clean."""
-        data.awaited = False
-        if not data.dirty_blocks:
-            return
+    def _collect(self, data: FileData, into: Pass) -> None:
+        """Adds the dirty blocks of a file to a pass, each with its place on the device, and marks them as clean."""
+        number = data.inode.number
+        into.loads[number] = into.loads.get(number, 0) + data.load
+        data.load = 0
         indices, data.dirty_chunks = sorted(data.dirty_chunks), set()
         for index in indices:
             chunk = data.chunks[index]
-            _take(data, index, chunk.dirty, runs, chunks)
             blocks = chunk.dirty.bit_count()
+            _take(data, index, into, copy=self._running is not None and blocks <= COPIED_MAX)
             chunk.dirty = 0
             data.dirty_blocks -= blocks
             self.undirtied(data, blocks)
 
-    def write_yet(self, data: FileData, index: int, blocks: int) -> None:
-        """These blocks of a chunk are cut off their file. The next pass writes their present content."""
-        _take(data, index, blocks, self.next_runs, self.next_chunks)
 
-
-def _take(data: FileData, index: int, blocks: int, runs: list[tuple[int, Buffer]], chunks: list[Chunk]) -> None:
+def _take(data: FileData, index: int, into: Pass, *, copy: bool) -> None:
     extents = data.inode.extents
     assert extents is not None, "GFS-11"
     chunk = data.chunks[index]
     view = memoryview(chunk.lend())
     base = index * CHUNK_BLOCKS
-    for first, length in mask_runs(blocks):
+    for first, length in mask_runs(chunk.dirty):
         for logical, physical, count in extents.runs(base + first, length):
             assert physical, "GFS-11"
             at = (logical - base) * BLOCK - chunk.begin
-            runs.append((physical, view[at : at + count * BLOCK]))
-    chunks.append(chunk)
+            content = view[at : at + count * BLOCK]
+            into.runs.append((physical, bytes(content) if copy else content))
+    into.chunks.append(chunk)
 
 
 def _place(run: tuple[int, Buffer]) -> int:

@@ -17,7 +17,7 @@ from corral.api.gfs import Notifier
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs import format as fmt
-from corral.gfs.data import DIRTY_MAX, DataCache, FileData
+from corral.gfs.data import DataCache, FileData
 from corral.gfs.device import Device
 from corral.gfs.extent import END, Extent, ExtentTree
 from corral.gfs.format import BlockDamaged
@@ -353,22 +353,18 @@ class Volume:
     # --- pace --------------------------------------------------------------------------------------------------------
 
     async def throttle(self) -> None:
-        """Before an operation changes anything: waits for room in the running transaction and among the dirty data."""
+        """Before an operation changes anything: waits for room in the running transaction."""
         if self.refusal is not None:
             self.refuse()
         if self.options.read_only:
             raise OSError(EROFS, "this mount is read-only")
         if self.journal.full:
             await self.journal.commit()
-        if self.data.dirty_bytes > DIRTY_MAX:
-            await self.data.write_all()
 
     @property
     def must_throttle(self) -> bool:
         """Whether `throttle` has anything to do. A write asks first, because it seldom has."""
-        return (
-            self.data.dirty_bytes > DIRTY_MAX or self.journal.full or self.refusal is not None or self.options.read_only
-        )
+        return self.journal.full or self.refusal is not None or self.options.read_only
 
     async def sync_inode(self, inode: Inode, *, data_only: bool) -> None:
         """Makes an inode durable, without changes of its times alone if `data_only`. The device is always flushed,
@@ -404,6 +400,8 @@ class Volume:
             "journal_used": self.journal.used,
             "journal_blocks": self.journal.ring.blocks,
             "dirty_bytes": self.data.dirty_bytes,
+            "writes_waiting": self.data.room.waiting,
+            "writes_waited_ns": self.data.room.longest_wait(),
             "cached_bytes": self.data.bytes,
             "device": {
                 "reads": self.device.reads,

@@ -14,10 +14,11 @@ import pytest
 
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
-from corral.fuse import replies
+from corral.fuse import replies, session, window
 from corral.fuse.heldreplies import POLL_S
 from corral.fuse.interrupts import LOOKS, Signalled
 from corral.fuse.negotiation import Limits, UnsupportedKernel
+from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import FORGETS_A_TURN, Withdrawn
 from tests.integration.memfs import F_WRLCK, MemoryFilesystem
 from tests.unit.fuse.kernel import EVERY_FLAG, OUT, Kernel, init_body, request
@@ -248,6 +249,61 @@ async def test_waiting_writes_keep_their_data_and_others_overtake() -> None:
         data = filesystem.at("file").data
         wrong = [n for n in range(40) if data[3000 * n : 3000 * (n + 1)] != bytes([n]) * 3000]
         assert not wrong
+
+
+async def flooded(kernel: Kernel, filesystem: MemoryFilesystem) -> tuple[int, set[int]]:
+    """Sends 30 writes that wait, with room for 20. Returns the node and the requests when no more are read."""
+    node, handle = await create(kernel, b"file")
+    filesystem.gate("write")
+    writers = {kernel.send(p.WRITE, write_body(handle, 1000 * n, b"x" * 1000), node=node) for n in range(30)}
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert kernel.session.statistics().waiting == 21, "FUSE-10"
+    return node, writers
+
+
+@pytest.mark.interpreted
+@stepped
+async def test_no_request_is_read_while_too_much_data_waits() -> None:
+    filesystem = MemoryFilesystem()
+    with mock.patch.object(window, "PAYLOAD_MAX", 20_000):
+        async with Kernel(filesystem) as kernel:
+            _, writers = await flooded(kernel, filesystem)
+            filesystem.open_gate("write")
+            assert {(await kernel.answer())[:2] for _ in range(30)} == {(writer, 0) for writer in writers}
+
+
+@pytest.mark.interpreted
+@stepped
+async def test_a_stalled_notification_gets_the_request_behind_a_full_window() -> None:
+    filesystem = MemoryFilesystem()
+    with (
+        mock.patch.object(window, "PAYLOAD_MAX", 20_000),
+        mock.patch.object(window, "STALLED_NS", 1),
+        mock.patch.object(session, "STALLED_NS", SECOND // 100),
+    ):
+        async with Kernel(filesystem) as kernel:
+            await flooded(kernel, filesystem)
+            with mock.patch.object(KernelNotifier, "longest_wait_ns", return_value=SECOND):
+                assert await kernel.silent()
+            assert kernel.session.statistics().waiting == 30
+
+
+def test_the_kernel_may_send_as_many_requests_as_fit_into_the_window() -> None:
+    for size, fit in ((1 << 20, 64), (4096, 1024)):
+        allowed: list[int] = []
+        bounded = window.Window(Limits(), allowed.append)
+        bounded.adjust()
+        while len(bounded.transfers) < allowed[-1]:
+            bounded.enter(0, len(bounded.transfers), size, write=True)
+        assert fit - 16 * window.STEP < len(bounded.transfers) <= fit
+        assert not bounded.is_full
+        bounded.excuse_stalled(window.STALLED_NS)
+        assert allowed[-1] == len(bounded.transfers) + 64
+        for unique in list(bounded.transfers):
+            bounded.leave(unique)
+        assert abs(allowed[-1] - 64) < window.STEP
+        assert bounded.payload == 0
 
 
 @stepped

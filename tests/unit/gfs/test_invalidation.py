@@ -12,7 +12,6 @@ from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import O_APPEND, O_RDONLY, O_RDWR, O_WRONLY, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT, Changes
-from corral.gfs.data import DIRTY_MAX
 from corral.gfs.glock import EX, INODE, INVALIDATING, IOPEN, SH, UN
 from corral.gfs.kernelcaches import FOREVER_VALID, RECEIVED_MAX
 
@@ -322,10 +321,11 @@ def throttled(pair: Pair, write: Any) -> Any:
     device."""
     volume, taken = pair.one.volume, pair.world.future()
     volume.device.guard = lambda: None if taken.done() else taken
-    volume.data.dirty_bytes += DIRTY_MAX
+    load = 2 * volume.data.room.limit
+    volume.data.room.add(0, load)
+    taken.when_done(lambda: volume.data.room.remove({0: load}))
     pair.world.spawn(write, "write")
     pair.world.settle()
-    volume.data.dirty_bytes -= DIRTY_MAX
     return taken
 
 

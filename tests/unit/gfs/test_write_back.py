@@ -31,15 +31,12 @@ def test_a_write_into_a_block_being_written_leaves_the_buffer_alone() -> None:
     m.run(write(b"a" * 9000))
     data = m.volume.inodes.by_number[ino].data
     assert data is not None
-    runs: list[Any] = []
-    chunks: list[Any] = []
-    m.volume.data._collect(data, runs, chunks)
+    runs = m.volume.data.take()
     m.run(write(b"b" * 9000))
     m.run(write(b"c" * 9000))
     assert bytes(runs[0][1][:9000]) == b"a" * 9000
     assert m.run(m.fs.read(ino, handle, 0, 9000))[0] == b"c" * 9000
-    for chunk in chunks:
-        chunk.give_back()
+    m.volume.data.taken_ended()
     m.run(m.fs.release(ino, handle, None))
     m.unmount_clean()
 
