@@ -37,6 +37,7 @@ BUILT_IN_PROOF: Final[Mapping[str, int]] = {
     "dummy": POWERED,
     "pacemaker": POWERED,
 }
+PACEMAKER_PROOFS: Final = (POWERED, KEYED, WAITED)  # those that an operator may declare for the devices of Pacemaker
 # The most that a success of these programs of fence-agents proves. All others switch machines off.
 PROGRAM_PROOF: Final[Mapping[str, int]] = {
     "fence_scsi": KEYED,
@@ -50,7 +51,14 @@ PROGRAM_PROOF: Final[Mapping[str, int]] = {
     "fence_crosslink": NONE,  # a cable without an answer counts as a machine that is off
     "fence_compute": NONE,  # this and the next make OpenStack move instances, and switch nothing off
     "fence_evacuate": NONE,
+    "fence_kdump": KILLED,  # the victim reports that it runs its crash kernel; nothing is switched off
+    "fence_aws_vpc_net": NONE,
 }
+# Programs, and switches of programs, with which "off" means only that the network is cut. Shared disks of clouds do not
+# use that network.
+NETWORK_PROGRAMS: Final = ("fence_aws_vpc_net",)
+NETWORK_SWITCH: Final = "network_fencing"  # of fence_azure_arm
+FALSE: Final = frozenset(("", "0", "no", "false", "off"))  # values of a switch
 ANY_INCARNATION: Final = 0  # in a victim: every incarnation of that node from before this cluster started
 
 PARAMETER_MAX: Final = 4096  # bytes in one parameter value
@@ -149,10 +157,11 @@ class Agent(Protocol):
     def proof(self) -> int:
         """The proof that a return of `off` gives: POWERED, KILLED, KEYED, WAITED or MANUAL; NONE for a gate."""
 
-    def off(self, victim: NodeIncarnation) -> Awaitable[None]:
+    def off(self, victim: NodeIncarnation) -> Awaitable[int | None]:
         """When this returns, the victim cannot change shared state any more. It also returns when the victim was off
         before, because the member that switched it off may have failed before it could report. With the incarnation
-        ANY_INCARNATION the victim is every earlier incarnation of that node."""
+        ANY_INCARNATION the victim is every earlier incarnation of that node. An agent that learns only now that its
+        success proves less than `proof` returns that weaker proof."""
 
     def on(self, victim: NodeIncarnation) -> Awaitable[None]:
         """The node may run again. Called after `off` when the method has the action "reboot"."""
@@ -186,8 +195,8 @@ class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
 
     `agent`: "process", "pacemaker", "manual", "dummy", or a program of the FenceAgentAPI by name (looked up in the
     directories of PATH and in the system's own) or absolute path. `proof`: that of a success; "" means the agent's own
-    proof, which is "powered" for programs that PROGRAM_PROOF does not list. `limit`: how many victims the device can
-    work on at once, 0 for any number."""
+    proof, which is "powered" for programs that PROGRAM_PROOF does not list, and for "pacemaker" the proof of its
+    devices. `limit`: how many victims the device can work on at once, 0 for any number."""
 
     name: str
     agent: str
@@ -199,7 +208,7 @@ class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     @property
     def proof_number(self) -> int:
         """The configured proof, limited to what the agent can prove."""
-        most = BUILT_IN_PROOF.get(self.agent, PROGRAM_PROOF.get(self.agent.rpartition("/")[2], POWERED))
+        most = BUILT_IN_PROOF.get(self.agent, PROGRAM_PROOF.get(program_name(self.agent), POWERED))
         if not self.proof or most == NONE:
             return most
         declared = PROOF_NAMES.index(self.proof)
@@ -228,6 +237,10 @@ class Method(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
         return tuple(
             tuple(_use(use) for use in entry) if isinstance(entry, list) else (_use(entry),) for entry in self.devices
         )
+
+    @property
+    def uses(self) -> tuple[DeviceUse, ...]:
+        return tuple(use for group in self.groups for use in group)
 
 
 class NodeFencing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -268,7 +281,33 @@ class FenceConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 
     def proof_of(self, method: Method) -> int:
         """The weakest proof of its devices. Gates, which prove nothing, do not count."""
-        return max(self.device(use.device).proof_number for group in method.groups for use in group)
+        return max(self.proof_of_use(use) for use in method.uses)
+
+    def proof_of_use(self, use: DeviceUse) -> int:
+        return NONE if self.cuts_network(use) else self.device(use.device).proof_number
+
+    def parameters_of(self, use: DeviceUse) -> dict[str, str]:
+        return {**self.device(use.device).parameters, **use.parameters}
+
+    def cuts_network(self, use: DeviceUse) -> bool:
+        """Whether the agent answers "off" for a machine that runs and reaches its disks (FENCE-10)."""
+        program = program_name(self.device(use.device).agent)
+        return program in NETWORK_PROGRAMS or is_set(self.parameters_of(use), NETWORK_SWITCH)
+
+
+def program_name(agent: str) -> str:
+    """The name of an agent's program, without its directory and without the suffix that it has in a source tree."""
+    return agent.rpartition("/")[2].removesuffix(".py")
+
+
+def parameter_name(spelling: str) -> str:
+    """The programs of fence-agents accept dashes for underscores."""
+    return spelling.replace("-", "_")
+
+
+def is_set(parameters: Mapping[str, str], switch: str) -> bool:
+    """Whether a switch is on, in any spelling."""
+    return any(parameter_name(name) == switch and value.lower() not in FALSE for name, value in parameters.items())
 
 
 def _use(entry: str | DeviceUse) -> DeviceUse:
@@ -363,14 +402,9 @@ def _check_device(device: Device) -> None:
         agent,
     )
     _require(device.proof in ("", *PROOF_NAMES), f"{where}.proof", f"one of {', '.join(PROOF_NAMES)}", device.proof)
-    fixed = BUILT_IN_PROOF.get(agent)
-    if fixed is not None:
-        _require(
-            device.proof in ("", PROOF_NAMES[fixed]),
-            f"{where}.proof",
-            f"{PROOF_NAMES[fixed]} for {agent}",
-            device.proof,
-        )
+    if agent in BUILT_IN_PROOF:
+        proofs = [PROOF_NAMES[each] for each in (PACEMAKER_PROOFS if agent == "pacemaker" else [BUILT_IN_PROOF[agent]])]
+        _require(device.proof in ("", *proofs), f"{where}.proof", f"{' or '.join(proofs)} for {agent}", device.proof)
     _require(0 < device.timeout <= SECONDS_MAX, f"{where}.timeout", "more than 0, at most 3600 seconds", device.timeout)
     _require(0 <= device.limit <= 64, f"{where}.limit", "0 (any number) to 64", device.limit)
     _check_parameters(where, device.parameters)
@@ -399,15 +433,16 @@ def _check_node(config: FenceConfig, node: NodeId, devices: set[str]) -> None:
         _require(method.name not in names, key, "names that differ", f"{method.name!r} twice")
         names.add(method.name)
         _require(method.action in ("off", "reboot"), f"{key}.action", "off or reboot", method.action)
-        uses = [use for group in method.groups for use in group]
+        uses = method.uses
         _require(0 < len(uses) <= DEVICES_MAX, f"{key}.devices", "at least one device", len(uses))
         for use in uses:
             _require(use.device in devices, f"{key}.devices", f"one of {', '.join(sorted(devices))}", use.device)
             _check_parameters(f"{key}.{use.device}", use.parameters)
         keyed = [use.device for use in uses if config.device(use.device).proof == PROOF_NAMES[KEYED]]
         _require(not keyed or method.action == "off", f"{key}.action", "off for a device that only bars storage", keyed)
-        proof = config.proof_of(method)
-        _require(proof != NONE, f"{key}.devices", "at least one device that proves something", "only gates")
+        # A released version accepted a method that only cuts the network. So it loads, always fails, and is reported.
+        loads = config.proof_of(method) != NONE or any(config.cuts_network(use) for use in uses)
+        _require(loads, f"{key}.devices", "at least one device that proves something", "only gates")
         alone = len(uses) == 1 or all(config.device(use.device).agent != "manual" for use in uses)
         _require(alone, f"{key}.devices", "'manual' alone in its method", [use.device for use in uses])
 

@@ -9,6 +9,7 @@ import click
 from corral.cli import nodes
 from corral.cli.asking import ask
 from corral.cli.commands import Commands
+from corral.cli.fencesetup import warnings_of
 from corral.cli.output import json_option, print_json, print_lines, print_table, timestamp, yes
 
 
@@ -31,6 +32,7 @@ def status(socket: str, as_json: bool) -> None:
     for sentence in (answer["waits_for"], answer.get("storage", "")):  # an older corrald does not report the storage
         if sentence:
             print_lines(sentence)
+    print_lines(*warnings_of(answer))
     names = nodes.names_at(socket)
     victims = [
         (names.label(v["node"]), v["incarnation"], v["method"], yes(v["running"]), v["failures"], v["waits_for"])
@@ -56,7 +58,8 @@ def status(socket: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def check(socket: str, as_json: bool) -> None:
-    """List the fence methods of every node. First asks the agents' programs whether they accept the parameters."""
+    """List the fence methods of every node. First asks the agents' programs whether they accept the parameters, and
+    Pacemaker for its devices. Fails if fencing may fail, or if the members have different [fence] tables."""
     answer = asyncio.run(ask(socket, "fence.check"))
     if as_json:
         print_json(answer)

@@ -128,6 +128,7 @@ class Attachment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_number: int
     table: bytes  # group_table
     services: int = 0  # bits for the services of this corrald besides cman and fence: GROUP_SERVICE
+    fence_digest: bytes = b""  # of its [fence] table; empty in earlier versions
 
 
 STATE_CODEC: Codec[RecoveryState] = Codec((RecoveryState,))

@@ -31,6 +31,7 @@ from corral.node.names import find
 from corral.node.node import Ended, Node, Paths
 from corral.real import systemd
 from corral.real.certificate import load_certificate
+from corral.real.hostfiles import RealHostFiles
 from corral.real.process import machine_id, start_time
 from corral.real.run import Stopped, run
 from corral.real.world import RealWorld
@@ -125,6 +126,7 @@ async def serve(
 ) -> Ended:
     """Runs one incarnation after another, until one ends for good."""
     world.spawn(keep_alive(), "the watchdog of systemd")
+    files = RealHostFiles()
     while True:
         presence = provider_of(config, node_id, log.info)
         node = Node(
@@ -139,6 +141,7 @@ async def serve(
             ask_to_end=ask_to_end,
             loop_statistics=world.loop_figures,
             presence=presence,
+            files=files,
         )
         try:
             ended = await _run_incarnation(node, lock_service, paths.lock_socket)

@@ -447,6 +447,7 @@ class FenceEngine:
         if not attempt.live:
             return  # it has timed out, and a timeout is a failure, whatever the agent answers later
         if event.ok:
+            attempt.proof = max(attempt.proof, event.proof)  # FENCE-10
             self._attempt_succeeded(now, attempt, text, event.wall_seconds)
         else:
             self._attempt_failed(attempt, text or "the agent failed without an error message")

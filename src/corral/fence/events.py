@@ -6,7 +6,7 @@ coordinator: RoundDone, ExpelNode. For the agents: RunAttempt, CancelAttempt. Fo
 
 from typing import NamedTuple
 
-from corral.api.fence import DeviceUse
+from corral.api.fence import NONE, DeviceUse
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds
 from corral.base.view import Round
@@ -38,12 +38,14 @@ class Stop(NamedTuple):
 
 
 class AttemptDone(NamedTuple):
-    """The only answer to a RunAttempt, also to a cancelled one. Nothing of the attempt runs any more."""
+    """The only answer to a RunAttempt, also to a cancelled one. Nothing of the attempt runs any more. `proof`: the
+    weakest that an agent has reported with its success, which limits the configured proof; NONE if none has."""
 
     attempt: int
     ok: bool
     text: str = ""
     wall_seconds: int = 0
+    proof: int = NONE
 
 
 class ManualAck(NamedTuple):

@@ -240,6 +240,8 @@ class Caller:
             self.refuse("a group needs a printable name of 1 to 80 bytes, a level of 1 to 3 and 1 to 4096 slots")
         elif len(message.address) > 300 or len(message.ticket) > 64:
             self.refuse("the address or ticket of the join is too long")
+        elif len(message.disk) > 4096 or not 0 <= message.disk_number < 1 << 63:
+            self.refuse("the disk of the join needs a path of at most 4096 characters and a device number")
         elif message.group in local.groups:
             self.refuse(f"it requests to join {message.group}, but it is a member or has not left yet")
         else:

@@ -37,6 +37,9 @@ from corral.fence.events import (
 from corral.fence.victim import is_waiting
 from corral.fence.wire import CODEC
 from corral.node.eventlog import EventLog
+from corral.node.fencewatch import FenceWatch, digest_of
+from corral.providers.agents.guarded import GuardedDisks
+from corral.providers.agents.hostfiles import HostFiles, MountedDisk
 from corral.providers.agents.service import FenceAgents
 from corral.providers.agents.storage import StorageAccess
 from corral.wire.frame import PORT_FENCE
@@ -47,20 +50,28 @@ Transmit = Callable[[MemberId, int, bytes], None]
 @final
 class KnownMembers:
     """Since when this node knows the newest incarnation of each node as a member. A machine that was switched off after
-    that instant has not been running that incarnation since; one that was switched off before may run it."""
+    that instant has not been running that incarnation since; one that was switched off before may run it.
+
+    Pacemaker dates its fencings by the time of day (`wall_ns`). When that clock is set back, old fencings seem younger,
+    so a duration is shortened by as much."""
 
     def __init__(self) -> None:
         self._since: dict[NodeId, tuple[NodeIncarnation, Instant]] = {}
+        self._lead_max: Nanoseconds | None = None  # the largest lead of the time of day over `now`
 
-    def see(self, members: Collection[NodeIncarnation], now: Instant) -> None:
+    def see(self, members: Collection[NodeIncarnation], now: Instant, wall_ns: int) -> None:
+        self._lead_max = wall_ns - now if self._lead_max is None else max(self._lead_max, wall_ns - now)
         for member in members:
             if member.node not in self._since or self._since[member.node][0] != member:
                 self._since[member.node] = member, now
 
-    def duration(self, victim: NodeIncarnation, now: Instant) -> Nanoseconds:
+    def duration(self, victim: NodeIncarnation, now: Instant, wall_ns: int) -> Nanoseconds:
         """0 if that incarnation was never a member, or is not the newest."""
         member, since = self._since.get(victim.node, (None, now))
-        return now - since if member == victim else 0
+        if member != victim or self._lead_max is None:
+            return 0
+        set_back = max(0, self._lead_max - (wall_ns - now))
+        return max(0, now - since - set_back)
 
 
 @final
@@ -72,7 +83,7 @@ class Fencing:
     proof KILLED is not enough for that, because light clients outlive their node and rely on their locks until the
     lease ends. `fencing(nodes)`: agents are working on these nodes, here or on another member; none of them may join
     until that has ended. `expel(member)`: leave that member out of the next view, so that it can be fenced. `in_use`,
-    `storage_users` and `left_behind` are for StorageAccess."""
+    `storage_users` and `left_behind` are for StorageAccess. Without `files`, disks are not compared."""
 
     def __init__(
         self,
@@ -94,6 +105,7 @@ class Fencing:
         names: Mapping[NodeId, str],
         cluster_uuid: str,
         machine_id: str = "",
+        files: HostFiles | None = None,
     ) -> None:
         self._world = world
         self._me = me
@@ -105,6 +117,7 @@ class Fencing:
         self._expel = expel
         self._worked_on: frozenset[NodeId] = frozenset()  # as last reported to `fencing`
         self._last_refusal = ""
+        self._closed = False
         self._known: Final = KnownMembers()
         self.engine: Final = FenceEngine(me.node, config)
         self.dropped = 0
@@ -128,12 +141,17 @@ class Fencing:
             names=names,
             cluster_uuid=cluster_uuid,
             own_key=lambda device: self._storage.own_key(device),
-            known_ns=lambda victim: self._known.duration(victim, self._world.now()),
+            known_ns=lambda victim: self._known.duration(victim, world.now(), world.wall_ns()),
+            ended=self._report_fencing,
         )
+        registry = self._agents.registry
+        self.watch: Final = FenceWatch(world, me.node, digest_of(config, cluster_uuid), registry, files, event_log)
+        by_keys = me.node in config.leaves_running
+        self._disks = GuardedDisks(world, config, me.node, registry, files) if by_keys and files is not None else None
         self._storage = StorageAccess(
             config,
             me,
-            self._agents.registry.program_agent,
+            registry.program_agent,
             in_use=in_use,
             others=storage_users,
             left_behind=left_behind,
@@ -145,24 +163,38 @@ class Fencing:
     def start(self, event: Start) -> None:
         if event.quorate and not self._joined.is_set():
             self._joined.set()
-            self.admit(lambda: None, lambda reason: None)
+            self._ask_devices(lambda: None, lambda reason: None, None)
         view = self._view()
         if view is not None:
-            self._known.see(view.members, self._world.now())
+            self._known.see(view.members, self._world.now(), self._world.wall_ns())
         self._feed(event)
 
-    def admit(self, use: Callable[[], None], refuse: Callable[[str], None]) -> None:
-        """Calls `use`, which adds a user of the shared storage, when the fence devices let this node write there;
-        otherwise calls `refuse` with a sentence. The call is immediate if no device has to be asked."""
-        if not self._storage.guarded:
+    def admit(self, use: Callable[[], None], refuse: Callable[[str], None], disk: MountedDisk | None) -> None:
+        """Calls `use`, which adds a user of the shared storage, when the fence devices let this node write there and
+        can bar it from `disk`; otherwise calls `refuse` with a sentence. The call is immediate if no device has to be
+        asked. A program of an earlier version names no disk."""
+        if disk is None and self._disks is not None:
+            sentence = "a program of an earlier version opens a filesystem; it is not known whether keys guard its disk"
+            self._event_log.note("node", sentence)
+        self._ask_devices(use, refuse, disk)
+
+    def _ask_devices(self, use: Callable[[], None], refuse: Callable[[str], None], disk: MountedDisk | None) -> None:
+        if not self._storage.guarded and self._disks is None:
             use()
             return
-        task = self._world.spawn(self._admit(use, refuse), "fence: access to the storage")
+        task = self._world.spawn(self._admit(use, refuse, disk), "fence: access to the storage")
         self._admissions.add(task)
         task.add_done_callback(self._admissions.discard)
 
-    async def _admit(self, use: Callable[[], None], refuse: Callable[[str], None]) -> None:
+    async def _admit(self, use: Callable[[], None], refuse: Callable[[str], None], disk: MountedDisk | None) -> None:
         await self._joined.wait()
+        if disk is not None and self._disks is not None:
+            try:
+                await self._disks.check(disk)
+            except FenceError as error:
+                self._event_log.note("node", f"a mount is refused: {error}")
+                refuse(str(error))
+                return
         try:
             await self._storage.admit(use)
         except FenceError as error:
@@ -182,17 +214,20 @@ class Fencing:
         self._report_fencing()
 
     def _report_fencing(self) -> None:
-        worked_on = frozenset(node for node in self._config.nodes if self.engine.fencing(node))
-        if worked_on != self._worked_on:
+        requested = self._agents.registry.works_on  # FENCE-12
+        worked_on = frozenset(node for node in self._config.nodes if self.engine.fencing(node) or requested(node))
+        if worked_on != self._worked_on and not self._closed:
             self._worked_on = worked_on
             self._fencing(worked_on)
 
     async def close(self) -> None:
+        self._closed = True
         self._driver.stop()
         for task in self._admissions:
             task.cancel()
         if self._admissions:
             await asyncio.wait(self._admissions)
+        await self.watch.close()
         await self._agents.close()
 
     def deliver(self, peer: MemberId, _round_id: int, payloads: list[bytes]) -> None:
@@ -205,9 +240,11 @@ class Fencing:
         return self.engine.status(self._world.now())
 
     async def check(self) -> list[dict[str, Any]]:
-        """Every method for every node, after asking the agents' programs for their requirements. Raises
-        ClusterError."""
-        await self._agents.registry.check()
+        """Every method for every node, after asking the agents' programs for their requirements and Pacemaker for its
+        devices. Raises ClusterError with all problems."""
+        found = (await self.watch.check()).proofs
+        if self.watch.problems:
+            raise ConfigurationError("; ".join(self.watch.problems))
         try:
             await self._storage.admit(lambda: None)
         except FenceError as error:
@@ -217,8 +254,10 @@ class Fencing:
                 "node": node,
                 "method": method.name,
                 "action": method.action,
-                "devices": [use.device for group in method.groups for use in group],
-                "proof": PROOF_NAMES[self._config.proof_of(method)],
+                "devices": [use.device for use in method.uses],
+                "proof": PROOF_NAMES[
+                    max(found.get((node, use.device), self._config.proof_of_use(use)) for use in method.uses)
+                ],
             }
             for node in sorted(self._config.nodes)
             for method in self._config.nodes[node].methods

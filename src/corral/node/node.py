@@ -71,6 +71,7 @@ from corral.node.names import NodeNames
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
+from corral.providers.agents.hostfiles import HostFiles
 from corral.providers.ipc_wire import Attached, ViewNow
 from corral.providers.native_comm import Limits, NativeComm, Rejected
 from corral.providers.native_event import EventService
@@ -121,7 +122,7 @@ class Node:
     `ask_to_end(process)` asks a participant to end in good order. Without it, a node that leaves kills its mounts, and
     the data that programs wrote in the last seconds without fsync is lost. `loop_statistics` returns the delays of the
     event loop that runs this node, which only its world can measure. `presence`: the membership of another cluster,
-    which replaces heartbeats."""
+    which replaces heartbeats. `files` lets fencing watch the programs of its agents and compare disks."""
 
     def __init__(
         self,
@@ -137,6 +138,7 @@ class Node:
         ask_to_end: Callable[[ProcessId], None] | None = None,
         loop_statistics: Callable[[], dict[str, int]] | None = None,
         presence: PresenceProvider | None = None,
+        files: HostFiles | None = None,
     ) -> None:
         self.world: Final = world
         self.config: Final = config
@@ -166,6 +168,7 @@ class Node:
         self._lapsed = False
         self.loop_statistics: Final = loop_statistics or dict
         self._presence = presence
+        self._files = files
         self._machine_id = machine_id
         self._uid = uid
         self._guests = guests
@@ -211,6 +214,7 @@ class Node:
         self._make_group_services()
         self.agreement.start()
         self._recovery_driver.start()
+        self.fencing.watch.start()
         await self._open_sockets()
         self.event_log.note(
             "node", f"node {self.node} of cluster {self.config.name} is up, incarnation {self.me.incarnation}"
@@ -293,6 +297,7 @@ class Node:
             names={other.id: other.name for other in self.config.nodes},
             cluster_uuid=self.config.uuid,
             machine_id=self._machine_id,
+            files=self._files,
         )
         self.comm.listen(PORT_FENCE, fencing.deliver)
         return fencing
@@ -530,6 +535,7 @@ class Node:
         )
         self.publisher = corralds[0].node if corralds else None
         self.event_log.note("view", str(event.view))
+        self.fencing.watch.members({member.node: each.fence_digest for member, each in attachments.items()})
         self._recovery_driver.feed(
             NewView(
                 event.view,
@@ -562,7 +568,8 @@ class Node:
 
     def _recovery_event(self, event: object) -> None:
         if isinstance(event, Stopped):
-            attachment = msgspec.structs.replace(event.attachment, services=GROUP_SERVICE)
+            digest = self.fencing.watch.digest
+            attachment = msgspec.structs.replace(event.attachment, services=GROUP_SERVICE, fence_digest=digest)
             self.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(attachment)))
         elif isinstance(event, StopAll):
             groups = [(group.name, group.level) for group in self.recovery.groups.values()]

@@ -92,6 +92,7 @@ class Answers:
             "coordinator": 0 if view is None else view.id.coordinator,
             "lease": node.lease_until() > node.world.now(),
             "waits_for": self._waits_for(),
+            "fence_setup": self._fence_setup(),
             "nodes": [
                 {
                     "id": entry.id,
@@ -154,6 +155,7 @@ class Answers:
             "done": status.done,
             "waits_for": status.waits_for,
             "storage": self._node.fencing.storage_error,
+            "fence_setup": self._fence_setup(),
             "victims": [
                 {
                     "node": victim.victim.node,
@@ -168,6 +170,16 @@ class Answers:
                 for victim in status.victims
             ],
             "history": [_fenced(fact) for fact in status.history],
+        }
+
+    def _fence_setup(self) -> Any:
+        """Whether fencing would work. `tables` compares the [fence] table of each member with that of this node."""
+        node = self._node
+        watch = node.fencing.watch
+        return {
+            "checked": watch.checked,
+            "problems": [node.names.explain(problem) for problem in watch.problems],
+            "tables": [{"node": n, "table": watch.table_of(n)} for n in (node.view.nodes if node.view else ())],
         }
 
     def _fence_ack(self, arguments: Arguments) -> Any:

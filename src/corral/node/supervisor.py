@@ -32,6 +32,7 @@ from corral.cman.recovery_events import (
     RecoveryEvent,
     StartGroup,
 )
+from corral.providers.agents.hostfiles import MountedDisk
 from corral.providers.ipc_wire import (
     FROM_CORRALD,
     MOUNT,
@@ -58,8 +59,8 @@ class Log(Protocol):
     def __call__(self, sentence: str) -> None: ...
 
 
-Admit = Callable[[Callable[[], None], Callable[[str], None]], None]
-"""admit(use, refuse) calls one of the two, at once or later (Fencing.admit)."""
+Admit = Callable[[Callable[[], None], Callable[[str], None], MountedDisk | None], None]
+"""admit(use, refuse, disk) calls one of the first two, at once or later (Fencing.admit)."""
 
 
 @final
@@ -150,7 +151,7 @@ class Supervisor:
         recovery: Callable[[RecoveryEvent], None],
         log: Log,
         hung: Callable[[str], None],
-        admit: Admit = lambda use, refuse: use(),
+        admit: Admit = lambda use, refuse, disk: use(),
     ) -> None:
         """`hung(sentence)`: a killed participant that must be recovered is not gone after `recover_ns`. `admit` is
         asked before a participant joins a group that uses the shared storage."""
@@ -199,6 +200,7 @@ class Supervisor:
         self._admit(
             lambda: self._use_storage(local, message),
             lambda reason: self._refuse_storage(local, message, reason),
+            MountedDisk(message.disk, message.disk_number) if message.disk else None,
         )
 
     @property

@@ -36,11 +36,15 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """`disk`: the path of a filesystem's disk. `disk_number`: the number of that block device; 0 for an image file."""
+
     group: str
     level: int
     slots: int
     address: str
     ticket: bytes
+    disk: str = ""
+    disk_number: int = 0
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

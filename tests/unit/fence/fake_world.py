@@ -52,6 +52,12 @@ class FakeWorld:
     def wall_seconds(self) -> int:
         return 1_700_000_000
 
+    def wall_ns(self) -> int:
+        return self.wall_seconds() * SECOND + self.now()
+
+    def call_at(self, when: int, fn: Callable[[], None]) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_at((when + 1) / SECOND, fn)
+
     def spawn(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         return asyncio.get_running_loop().create_task(coroutine, name=name)
 

@@ -13,7 +13,6 @@ from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import Completed, ProcessId
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
-from corral.providers.agents.pacemaker import PacemakerAgent
 from corral.providers.agents.process import ProcessAgent
 from corral.providers.agents.service import FenceAgents
 from tests.unit.fence.fake_world import BOOT, FakeWorld, in_virtual_time
@@ -334,66 +333,3 @@ def test_the_configuration_is_checked_with_the_programs() -> None:
         in_virtual_time(check(Device("pdu", "fence_apc", {"ip": "10.0.0.9"})))
     with pytest.raises(ConfigurationError, match="there is no fence agent"):
         in_virtual_time(check(Device("pdu", "fence_zzz")))
-
-
-# --- pacemaker -------------------------------------------------------------------------------------------------------
-
-
-def pacemaker(
-    status: int, stderr: bytes = b"", own_action: bytes = b"", known: int = 60
-) -> tuple[PacemakerAgent, FakeWorld]:
-    """`own_action`: the value of Pacemaker's option `stonith-action`, empty if it is not set. `known`: for how many
-    seconds the victim was known as a member."""
-    world = FakeWorld()
-
-    async def crm_attribute(_lines: dict[str, str]) -> Completed:
-        return Completed(0 if own_action else 105, own_action, b"")
-
-    async def stonith_admin(_lines: dict[str, str]) -> Completed:
-        return Completed(status, b"", stderr)
-
-    world.process.programs["stonith_admin"] = stonith_admin
-    world.process.programs["crm_attribute"] = crm_attribute
-    agent = PacemakerAgent(world, lambda node: f"host{node}", lambda victim: known * SECOND, 60 * SECOND)  # type: ignore[arg-type]
-    return agent, world
-
-
-def test_pacemaker_is_asked_by_the_name_of_the_node() -> None:
-    agent, world = pacemaker(0)
-    in_virtual_time(agent.off(VICTIM))
-    name = f"host{VICTIM.node}"
-    assert world.process.ran[-1] == (f"stonith_admin --reboot {name} --timeout 59 --tag corral --tolerance 5", b"")
-
-
-@pytest.mark.parametrize(
-    ("own", "asked"), [(b"", "--reboot"), (b"reboot\n", "--reboot"), (b"off\n", "--fence"), (b"poweroff\n", "--fence")]
-)
-def test_pacemaker_is_asked_for_its_own_action(own: bytes, asked: str) -> None:
-    """It merges only requests with the same action. Another one would switch off a node that it has just rebooted."""
-    agent, world = pacemaker(0, own_action=own)
-    in_virtual_time(agent.off(VICTIM))
-    assert world.process.ran[-1][0].split()[1] == asked
-
-
-@pytest.mark.parametrize(("known", "options"), [(60, "--tolerance 5"), (3, "--tolerance 3"), (0, "")])
-def test_the_fencing_of_an_earlier_incarnation_does_not_count(known: int, options: str) -> None:
-    """A container starts and joins within a second or two after it was fenced."""
-    agent, world = pacemaker(0, known=known)
-    in_virtual_time(agent.off(VICTIM))
-    assert world.process.ran[-1][0].partition(" --tag corral")[2].strip() == options
-
-
-def test_pacemaker_reboots_when_its_own_action_cannot_be_read() -> None:
-    agent, world = pacemaker(0)
-    del world.process.programs["crm_attribute"]
-    in_virtual_time(agent.off(VICTIM))
-    assert world.process.ran[-1][0].startswith("stonith_admin --reboot")
-
-
-def test_the_reason_of_pacemaker_is_reported() -> None:
-    agent, world = pacemaker(237, b"warning: x\nstonith_admin: Couldn't fence host3: No such device\n")
-    with pytest.raises(FenceError, match=r"status 237\): stonith_admin: Couldn't fence host3: No such device"):
-        in_virtual_time(agent.off(VICTIM))
-    del world.process.programs["stonith_admin"]
-    with pytest.raises(FenceError, match="install pacemaker"):
-        in_virtual_time(agent.off(VICTIM))

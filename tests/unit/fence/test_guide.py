@@ -12,6 +12,7 @@ from corral.base.errors import ConfigurationError
 from corral.base.world import Completed
 from corral.providers.agents.service import FenceAgents
 from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
+from tests.unit.fence.pacemaker import Pacemaker, device
 
 METADATA = Path(__file__).parent / "metadata"
 GUIDE = (Path(__file__).parents[3] / "docs" / "guide" / "fencing.md").read_text()
@@ -31,6 +32,7 @@ def check(config: FenceConfig, documents: Mapping[str, bytes] = STORED) -> None:
             return Completed(0, document, b"")
 
         world.process.programs[f"/usr/sbin/{agent}"] = program
+    Pacemaker(world, device("ipmi", "fence_ipmilan"))
     agents = FenceAgents(world, config, lambda answer: None, cluster_uuid="0123456789")  # type: ignore[arg-type]
     in_virtual_time(agents.registry.check())
 

@@ -225,7 +225,8 @@ def test_a_key_that_another_cluster_removed_is_reported_and_registered_by_the_ne
     assert one.key(1) in array.keys
 
 
-def test_one_of_several_disks_is_not_enough() -> None:
+@pytest.mark.parametrize("devices", ["/dev/a, /dev/b", "/dev/a /dev/b", ' "/dev/a,\t/dev/b," '])
+def test_one_of_several_disks_is_not_enough(devices: str) -> None:
     class Pair(Host):
         async def fence_scsi(self, lines: dict[str, str]) -> Completed:
             if lines["action"] == "status" and lines["devices"] == "/dev/b":
@@ -233,7 +234,7 @@ def test_one_of_several_disks_is_not_enough() -> None:
             return await super().fence_scsi(lines)
 
     one = Pair(1, Array())
-    one.config.devices[0].parameters["devices"] = "/dev/a, /dev/b"
+    one.config.devices[0].parameters["devices"] = devices
     assert one.admit() == ""
     assert "/dev/b (device disk) has lost the key" in one.admit()
 

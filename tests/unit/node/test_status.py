@@ -13,6 +13,8 @@ from corral.node.names import NodeNames
 from corral.node.node import Node
 from corral.node.status import Answers
 
+WATCH = SimpleNamespace(checked=True, problems=[], table_of=lambda node: "same")
+
 
 def status(members, quorate=False, fence="", names=("node1", "node2", "node3")):
     entries = [SimpleNamespace(id=node, name=name, address="-") for node, name in enumerate(names, 1)]
@@ -33,7 +35,7 @@ def status(members, quorate=False, fence="", names=("node1", "node2", "node3")):
             membership=SimpleNamespace(state_of=lambda node: "UP"),
         ),
         claim=None,
-        fencing=SimpleNamespace(status=lambda: SimpleNamespace(waits_for=fence)),
+        fencing=SimpleNamespace(status=lambda: SimpleNamespace(waits_for=fence), watch=WATCH),
         lease_until=lambda: 1,
         world=SimpleNamespace(now=lambda: 0),
         names=NodeNames((entry.id, entry.name) for entry in entries),

@@ -21,6 +21,7 @@ BOOLEANS: Final = frozenset(("0", "1", "yes", "no", "true", "false", "on", "off"
 TRUE: Final = frozenset(("1", "yes", "true", "on"))
 NAMING_VICTIM: Final = ("plug", "port")  # set to the node's name when the configuration has neither
 KEY: Final = "key"  # a node's registration key, for agents with `registers`
+MISSING_AS_OFF: Final = "missing_as_off"  # a switch: a plug that does not exist counts as off
 FOREIGN_CLUSTER: Final = "corosync_cmap_path"  # fence_scsi: the program from which it gets the cluster's name
 
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from corral.api.fence import KILLED
 from corral.base.errors import FenceError
-from corral.base.ids import NodeIncarnation
+from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import Processes, ProcessId
 
 Identities = Callable[[NodeIncarnation], list[ProcessId] | None]
@@ -60,10 +60,14 @@ class ProcessAgent:
     async def status(self, victim: NodeIncarnation) -> bool | None:
         return not all(self._process.is_gone(process) for process in self._reachable(victim))
 
+    def check(self, node: NodeId) -> None:
+        """Raises FenceError when the configuration names another machine."""
+        if self._machine and self._machine != self._machine_id:
+            raise FenceError(f"node {node} runs on machine {self._machine}; agent process reaches only this one")
+
     def _reachable(self, victim: NodeIncarnation) -> list[ProcessId]:
         """The victim's processes under this kernel, sorted. Raises FenceError when there may be others elsewhere."""
-        if self._machine and self._machine != self._machine_id:
-            raise FenceError(f"node {victim.node} runs on machine {self._machine}; agent process reaches only this one")
+        self.check(victim.node)
         listed = self._identities(victim)
         if listed is None:
             raise FenceError(

@@ -13,6 +13,9 @@ without a key, even if the storage accepts writes without one. So their `off` co
 the victim's key was there before and is gone after it. Or the victim has no key, and this node's own key shows that the
 reservation that this node verified when it registered is still in force (storage.py).
 
+With the switch `missing_as_off`, an agent answers "off" for a plug that does not exist, also for a mistyped one. So the
+plug must exist before `off`, unless the operator has declared the proof (FENCE-10).
+
 Agents that wait for a watchdog (fence_sbd) answer "already off" at once when an earlier fencer has sent its message and
 died before the wait ended. So the message is withdrawn and sent again.
 """
@@ -21,12 +24,26 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
-from corral.api.fence import KEYED, NONE, POWERED, PROOF_NAMES, WAITED, Device
+from corral.api.fence import (
+    FALSE,
+    KEYED,
+    KILLED,
+    NETWORK_SWITCH,
+    NONE,
+    POWERED,
+    PROGRAM_PROOF,
+    PROOF_NAMES,
+    WAITED,
+    Device,
+    is_set,
+    parameter_name,
+    program_name,
+)
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import Completed, World
-from corral.providers.agents.metadata import KEY, NAMING_VICTIM, Metadata, parse_metadata
+from corral.providers.agents.metadata import KEY, MISSING_AS_OFF, NAMING_VICTIM, Metadata, parse_metadata
 
 DIRECTORIES: Final = ("/usr/sbin", "/usr/local/sbin", "/sbin", "/usr/bin", "/usr/local/bin")
 METADATA_TIMEOUT: Final[Nanoseconds] = 10 * SECOND
@@ -36,14 +53,28 @@ LOG_PREFIX: Final = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ [A-Z]+: ") 
 USAGE_HINT: Final = "Please use '-h' for usage"  # the last line of fence-agents after every refusal
 SECRET_WORDS: Final = ("pass", "secret", "token", "key", "kg", "pin", "community")
 
+# The agents test whether these switches are present, so one that is off must be left out.
+PRESENT_IS_ON: Final = (NETWORK_SWITCH, MISSING_AS_OFF)
+PLUG_AS_ADDRESS: Final = "port_as_ip"
+
 STATUS_ON: Final = 0
 STATUS_OFF: Final = 2
 
 # Its program only prints metadata, because Pacemaker itself does the waiting.
 INSIDE_PACEMAKER: Final = "fence_watchdog"
 
+UNDECLARED_MISSING: Final = (
+    f"with {MISSING_AS_OFF} a mistyped plug would count as off, so corral does not accept a missing one: "
+    'test the plugs, then set proof = "powered" for this device'
+)
+
 OwnKey = Callable[[str], Awaitable[None]]
 """Returns when this node has its own key on that device. Raises FenceError."""
+
+
+def split_devices(text: str) -> list[str]:
+    """The disks of a parameter `devices`, as fence_scsi and fence_mpath read it."""
+    return re.findall(r"[^,\s]+", text.strip().strip('"'))
 
 
 class Naming(NamedTuple):
@@ -67,7 +98,8 @@ class Program:
         self.name: Final = name
         self._world = world
         # The bare name comes last, because the system then looks for it in the directories of PATH.
-        self._paths = [name] if name.startswith("/") else [*(f"{place}/{name}" for place in DIRECTORIES), name]
+        self.paths: Final = [name] if name.startswith("/") else [*(f"{place}/{name}" for place in DIRECTORIES), name]
+        self._paths = self.paths  # only the one that has worked, until `refresh`
         self._metadata: Metadata | None = None
 
     async def run(self, lines: Mapping[str, str], timeout_ns: Nanoseconds) -> Completed:
@@ -82,7 +114,8 @@ class Program:
             except TimeoutError:
                 raise
             except OSError as error:
-                raise FenceError(f"fence agent {path} cannot be started: {error.strerror or error}") from None
+                reason = f"{error.strerror or error}; it must be an executable file"
+                raise FenceError(f"fence agent {path} cannot be started: {reason}") from None
             self._paths = [path]
             return completed
         places = f" (looked for in {', '.join(DIRECTORIES)} and PATH)"
@@ -91,11 +124,15 @@ class Program:
 
     async def metadata(self, timeout_ns: Nanoseconds = METADATA_TIMEOUT) -> Metadata:
         """Reads the metadata, again until it succeeds once. Raises ConfigurationError, FenceError or TimeoutError."""
-        if self._metadata is None:
-            completed = await self.run({"action": "metadata"}, timeout_ns)
-            if completed.status != 0:
-                raise ConfigurationError(f"agent {self.name}: action metadata ended with status {completed.status}")
-            self._metadata = parse_metadata(completed.stdout, self.name)
+        return self._metadata or await self.refresh(timeout_ns)
+
+    async def refresh(self, timeout_ns: Nanoseconds = METADATA_TIMEOUT) -> Metadata:
+        """Looks for the program again and reads its metadata. After an error, `metadata` returns the earlier one."""
+        self._paths = self.paths
+        completed = await self.run({"action": "metadata"}, timeout_ns)
+        if completed.status != 0:
+            raise ConfigurationError(f"agent {self.name}: action metadata ended with status {completed.status}")
+        self._metadata = parse_metadata(completed.stdout, self.name)
         return self._metadata
 
 
@@ -114,28 +151,35 @@ class ProgramAgent:
         self._world = world
         self._program = program
         self._device = device
-        self._parameters = parameters
+        self._parameters = {
+            name: value
+            for name, value in parameters.items()
+            if parameter_name(name) not in PRESENT_IS_ON or value.lower() not in FALSE
+        }
         self._naming = naming
         self._own_key = own_key
 
     @property
     def proof(self) -> int:
-        return self._device.proof_number
+        return NONE if is_set(self._parameters, NETWORK_SWITCH) else self._device.proof_number
 
-    async def off(self, victim: NodeIncarnation) -> None:
+    async def off(self, victim: NodeIncarnation) -> int | None:
         metadata = await self._known_metadata()
         self._check_proof(metadata)
         deadline = self._deadline()
+        if self._trusts_missing_plug:
+            await self._confirm_plug(victim, metadata, deadline)
         registers = metadata is not None and metadata.registers and self.proof != NONE
         if registers and not await self.is_on(victim, metadata, deadline):
             await self._confirm_barred(victim, metadata, deadline)
-            return
+            return None
         waits = self.proof == WAITED and metadata is not None and metadata.actions >= {"on", "status"}
         if waits and not await self.is_on(victim, metadata, deadline):
             await self._succeed("on", victim, metadata, deadline)
         await self._succeed("off", victim, metadata, deadline)
         if metadata is not None and "status" in metadata.actions and self.proof != NONE:
             await self._confirm_off(victim, metadata, deadline)
+        return KILLED if self.proof != NONE and _most_proven(metadata) == KILLED else None
 
     async def on(self, victim: NodeIncarnation) -> None:
         metadata = await self._known_metadata()
@@ -171,19 +215,19 @@ class ProgramAgent:
     def storage_devices(self) -> list[str]:
         """The single devices of the parameter `devices`; [""] for an agent without it. `status` of several devices is
         "on" when one of them has the key."""
-        return [name.strip() for name in self._parameters.get("devices", "").split(",")]
+        return split_devices(self._parameters.get("devices", "")) or [""]
 
     async def key_of(self, node: NodeId) -> str:
         """The key under which the storage knows that node, for an agent that registers keys."""
         lines = self._lines("status", NodeIncarnation(node, 0), await self._program.metadata())
-        return lines.get(KEY) or next(lines[name] for name in NAMING_VICTIM if name in lines)
+        return next((lines[name] for name in (KEY, *NAMING_VICTIM) if lines.get(name)), self._naming.name(node))
 
     async def target(self, node: NodeId) -> frozenset[tuple[str, str]]:
-        """The parameters that select the machine. The name that corral adds is one of them only for an agent that can
-        switch several machines (action `list`)."""
+        """The parameters that select the machine. The name that corral adds is not one of them for an agent that
+        switches the one machine at its address, and has `plug` only as another name for that address."""
         metadata = await self._program.metadata()
         lines = self._lines("off", NodeIncarnation(node, 0), metadata)
-        if "list" not in metadata.actions:
+        if PLUG_AS_ADDRESS in metadata.parameters and not is_set(self._parameters, PLUG_AS_ADDRESS):
             lines = {name: text for name, text in lines.items() if name in self._parameters or name == "nodename"}
         if "nodename" not in metadata.parameters:
             del lines["nodename"]
@@ -192,7 +236,7 @@ class ProgramAgent:
     async def check(self, node: NodeId, action: str) -> None:
         """Checks the configuration of this use against the program's metadata. Raises ConfigurationError."""
         where = f"[fence] node {node}, device {self._device.name}"
-        if self._program.name.rpartition("/")[2] == INSIDE_PACEMAKER:
+        if program_name(self._program.name) == INSIDE_PACEMAKER:
             raise ConfigurationError(f"{where}: agent {INSIDE_PACEMAKER} works inside Pacemaker only; use fence_sbd")
         try:
             metadata = await self._program.metadata()
@@ -205,6 +249,8 @@ class ProgramAgent:
             self._check_proof(metadata, declared=True)
         except FenceError as error:
             raise ConfigurationError(f"{where}: {error}") from None
+        if self._trusts_missing_plug:
+            raise ConfigurationError(f"{where}: {UNDECLARED_MISSING}")
 
     async def metadata(self) -> Metadata:
         """Raises FenceError when the program has no metadata."""
@@ -215,17 +261,36 @@ class ProgramAgent:
         except TimeoutError:
             raise FenceError(f"{self._program.name} did not send its metadata in 10 s") from None
 
+    @property
+    def _trusts_missing_plug(self) -> bool:
+        return self.proof == POWERED and not self._device.proof and is_set(self._parameters, MISSING_AS_OFF)
+
+    async def _confirm_plug(self, victim: NodeIncarnation, metadata: Metadata | None, deadline: int) -> None:
+        strict = {name: value for name, value in self._parameters.items() if parameter_name(name) != MISSING_AS_OFF}
+        try:
+            await ProgramAgent(self._world, self._program, self._device, strict, self._naming).is_on(
+                victim, metadata, deadline
+            )
+        except FenceError as error:
+            raise FenceError(f"{error}; {UNDECLARED_MISSING}") from None
+
     def _check_proof(self, metadata: Metadata | None, *, declared: bool = False) -> None:
         """Raises FenceError when a success of the agent cannot prove the configured `proof`."""
         name = self._program.name
         if self.proof == KEYED and (metadata is None or "status" not in metadata.actions):
             raise FenceError(f"{name} has no action status, so nothing can show that the storage refuses a node")
-        if metadata is None or not metadata.unfences:
+        if metadata is None:
             return
-        if self.proof == POWERED or (declared and self._device.proof == PROOF_NAMES[POWERED]):
+        if metadata.unfences and (self.proof == POWERED or (declared and self._device.proof == PROOF_NAMES[POWERED])):
             raise FenceError(
                 f"{name} leaves the machine running and only cuts it off, which does not prove 'powered': "
                 'set proof = "keyed" for this device'
+            )
+        most = _most_proven(metadata)
+        if (self.proof == POWERED and most in (KEYED, WAITED)) or (self.proof != NONE and most == NONE):
+            raise FenceError(
+                f"{name} runs {metadata.name}, which does not prove '{PROOF_NAMES[self.proof]}': "
+                f'set proof = "{PROOF_NAMES[most]}" for this device'
             )
 
     def _deadline(self) -> int:
@@ -314,6 +379,11 @@ class ProgramAgent:
         last = next((line for line in reversed(lines) if line and USAGE_HINT not in line), "")
         line = "".join(character if character.isprintable() else "?" for character in last)[-REASON_MAX:]
         return f": {line}" if line else ""
+
+
+def _most_proven(metadata: Metadata | None) -> int:
+    """By the name in the metadata, because a wrapper hides the name of its program from the configuration."""
+    return POWERED if metadata is None else PROGRAM_PROOF.get(program_name(metadata.name), POWERED)
 
 
 def _ending(completed: Completed) -> str:

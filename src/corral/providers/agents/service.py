@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from corral.api.fence import DeviceUse, FenceConfig
+from corral.api.fence import NONE, DeviceUse, FenceConfig, Method
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds, Seconds, to_seconds
@@ -17,7 +17,7 @@ from corral.base.world import World
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
 from corral.fence.wire import TEXT_MAX
 from corral.providers.agents.process import Identities
-from corral.providers.agents.registry import Registry
+from corral.providers.agents.registry import Registry, why_no_proof
 from corral.providers.agents.runner import Naming, OwnKey
 
 STOP_WITHIN: Final[Seconds] = 2.0  # within the engine's grace: after this time an agent counts as unstoppable
@@ -27,7 +27,7 @@ class FenceAgents:
     """`feed` receives the answers. `names` maps nodes to their names on devices (default "nodeN"). `wanted(victim)` is
     called just before each device works: False means that the victim has rejoined in the meantime. `own_key(device)`
     returns when this node has its own key on that device. `known_ns(victim)`: for how long it is known as a
-    member."""
+    member. `ended` is for the Registry."""
 
     def __init__(
         self,
@@ -42,6 +42,7 @@ class FenceAgents:
         cluster_uuid: str = "",
         own_key: OwnKey | None = None,
         known_ns: Callable[[NodeIncarnation], Nanoseconds] = lambda victim: 0,
+        ended: Callable[[], None] = lambda: None,
     ) -> None:
         self._world = world
         self._config = config
@@ -55,6 +56,7 @@ class FenceAgents:
             naming=Naming(names or {}, cluster_uuid),
             own_key=own_key,
             known_ns=known_ns,
+            ended=ended,
         )
         self._attempts: dict[int, tuple[asyncio.Future[None], asyncio.Task[Any]]] = {}
 
@@ -74,6 +76,7 @@ class FenceAgents:
             _resolve(stop)
         if attempts:
             await asyncio.wait([task for _stop, task in attempts])
+        await self.registry.close()
 
     async def _answer(self, event: RunAttempt, stop: "asyncio.Future[None]") -> None:
         # A future stops it, not a cancelled task, because a task that is cancelled before its first step would never
@@ -92,21 +95,27 @@ class FenceAgents:
             if not await _end(work):
                 text += ", and the agent could not be stopped"
         del self._attempts[event.attempt]
-        self._feed(AttemptDone(event.attempt, ok, text[:TEXT_MAX], self._world.wall_seconds()))
+        proof = work.result() if ok else NONE
+        self._feed(AttemptDone(event.attempt, ok, text[:TEXT_MAX], self._world.wall_seconds(), proof))
 
-    async def _work(self, event: RunAttempt) -> None:
+    async def _work(self, event: RunAttempt) -> int:
+        """Returns the weakest proof that an agent has reported, or NONE."""
+        if reason := why_no_proof(self._config, Method(event.method, [list(group) for group in event.groups])):
+            raise FenceError(reason)
+        proofs = [NONE]
         for group in event.groups:
             if len(group) == 1:
-                await self._device(event, group[0])
+                proofs.append(await self._device(event, group[0]))
                 continue
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    for use in group:
-                        tasks.create_task(self._device(event, use))
+                    devices = [tasks.create_task(self._device(event, use)) for use in group]
             except ExceptionGroup as failures:
                 raise failures.exceptions[0] from None
+            proofs += [device.result() for device in devices]
+        return max(proofs)
 
-    async def _device(self, event: RunAttempt, use: DeviceUse) -> None:
+    async def _device(self, event: RunAttempt, use: DeviceUse) -> int:
         if event.action == "off" and self._wanted is not None and not self._wanted(event.victim):
             raise FenceError(f"node {event.victim.node} has joined again: not fenced any more")
         device = self._config.device(use.device)
@@ -114,12 +123,12 @@ class FenceAgents:
         action = agent.off if event.action == "off" else agent.on
         try:
             async with asyncio.timeout(device.timeout):
-                await action(event.victim)
+                return await action(event.victim) or NONE
         except TimeoutError:
             raise FenceError(f"device {device.name} did not answer within {device.timeout:g} s") from None
 
 
-def _outcome(work: "asyncio.Future[None]") -> tuple[bool, str]:
+def _outcome(work: "asyncio.Future[int]") -> tuple[bool, str]:
     error = work.exception()
     if error is None:
         return True, ""
@@ -128,7 +137,7 @@ def _outcome(work: "asyncio.Future[None]") -> tuple[bool, str]:
     raise error  # our own bug: the node stops, and is fenced
 
 
-async def _end(work: "asyncio.Future[None]") -> bool:
+async def _end(work: "asyncio.Future[int]") -> bool:
     work.cancel()
     await asyncio.wait((work,), timeout=STOP_WITHIN)
     if work.done() and not work.cancelled():

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import final
 
-from corral.api.fence import KEYED, WAITED, DeviceUse, FenceConfig
+from corral.api.fence import BUILT_IN_PROOF, KEYED, WAITED, DeviceUse, FenceConfig
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
@@ -27,11 +27,12 @@ from corral.providers.agents.runner import ProgramAgent
 
 def uses_of(config: FenceConfig, node: NodeId) -> dict[str, DeviceUse]:
     """The devices that can fence this node only if it is prepared, with one use of each. An agent that needs `on` and
-    is not declared `keyed` never fences a node (ProgramAgent), so no other device matters here."""
+    is not declared `keyed` never fences a node (ProgramAgent), so no other device matters here. Pacemaker prepares
+    the nodes for its own devices."""
     fencing = config.nodes.get(node)
     methods = fencing.methods if fencing is not None else []
-    uses = [use for method in methods for group in method.groups for use in group]
-    return {use.device: use for use in uses if config.device(use.device).proof_number in (KEYED, WAITED)}
+    uses = [use for method in methods for use in method.uses if config.device(use.device).agent not in BUILT_IN_PROOF]
+    return {use.device: use for use in uses if config.proof_of_use(use) in (KEYED, WAITED)}
 
 
 @final
