@@ -14,6 +14,7 @@ from corral.base.ids import NodeId
 from corral.base.time import from_seconds, to_seconds
 from corral.cli import nodes, nodestatus
 from corral.cli.commands import Commands
+from corral.cli.fencesetup import warnings_of
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
 from corral.cli.output import count, json_option, print_json, print_lines, print_table, tell, yes
@@ -176,6 +177,8 @@ def status(context: click.Context, directory: Path, as_json: bool) -> None:
         for number, entry in entries.items():
             if entry["remedy"]:
                 print_lines(f"node {number}: {entry['remedy']}")
+        for number, entry in entries.items():
+            print_lines(*(f"node {number}: {warning}" for warning in warnings_of(entry)))
         for deadlock in sorted({text for entry in entries.values() for text in entry.get("deadlocks", ())}):
             print_lines(deadlock)
     if not any(entry.get("active") for entry in entries.values()):

@@ -11,6 +11,7 @@ from typing import Any
 from corral.base.errors import ClusterError
 from corral.cli import nodes, servers
 from corral.cli.asking import ask
+from corral.cli.fencesetup import warnings_of
 from corral.cli.layout import Layout, NodeFiles
 from corral.cli.output import print_json, print_lines, print_table, yes
 from corral.cli.remedies import remedy_of
@@ -88,6 +89,7 @@ def _print(answer: dict[str, Any]) -> None:
         print_lines(f"{mounted['device']} on {mounted['path']}: {state}")
     if answer["waits_for"]:
         print_lines(f"waiting for {answer['waits_for']}")
+    print_lines(*warnings_of(answer))
     for deadlock in answer["deadlocks"]:
         print_lines(deadlock)
     if answer["remedy"]:

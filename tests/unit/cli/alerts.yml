@@ -177,6 +177,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'corral_fence_problems{job="corral",instance="a"}', values: 0x10 2x30}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: CorralFencingMayFail}
+      - eval_time: 28m
+        alertname: CorralFencingMayFail
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a, job: corral}
+            exp_annotations:
+              summary: "a may be unable to fence a failed node"
+              description: "`corral status` on this node names the agent, or the node with another [fence] table."
+
+  - interval: 1m
+    input_series:
       - {series: 'corral_storage_refused{job="corral",instance="a"}', values: 0x10 1x30}
     alert_rule_test:
       - {eval_time: 9m, alertname: CorralStorageRefused}

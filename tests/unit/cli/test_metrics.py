@@ -57,10 +57,11 @@ def answers(names=("orders",), mounts=({"path": "/srv/data", "served": True},)):
         "recovery": {"dlm": {"count": 2, "seconds": 0.5}}, "loop": LOOP, "evictions": 0, "callers_refused": 0,
         "dropped": {"heartbeat": 0, "fence": 6, "recovery": 0, "lift": 0, "undecodable": 0, "group": 0},
     }  # fmt: skip
+    setup = {"checked": True, "problems": ["no agent", "another table"], "tables": [{"node": 3, "table": "unknown"}]}
     corrald = {
         "cman.status": status,
         "statistics": statistics,
-        "fence.status": {"victims": [{"node": 2}], "storage": ""},
+        "fence.status": {"victims": [{"node": 2}], "storage": "", "fence_setup": setup},
         "figures": [participant("lock service", locks(names)), participant("mount /srv/data", FIGURES)],
     }
     return Answers(corrald, list(mounts))
@@ -92,6 +93,7 @@ def test_answers_become_metrics():
     assert value(found, "corral_members") == 1
     assert value(found, "corral_link_up", peer="beta") == 0
     assert value(found, "corral_fence_victims") == 1
+    assert (value(found, "corral_fence_problems"), value(found, "corral_fence_tables_unknown")) == (2, 1)
     assert value(found, "corral_recovery_seconds_sum", service="dlm") == 0.5
     assert value(found, "corral_locks_waiting", lockspace="orders", request="requesting") == 1
     assert value(found, "corral_locks_failed_total", lockspace="orders", reason="timeout") == 4

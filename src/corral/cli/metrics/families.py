@@ -172,6 +172,13 @@ def _fencing(found: Families, answer: Any) -> None:
         found.gauge("corral_fence_victims", "Failed nodes that are not fenced yet.", len(answer["victims"]))
         text = "1 if the fence devices do not let this node use the shared storage."
         found.gauge("corral_storage_refused", text, int(bool(answer.get("storage"))))
+    setup = at(answer, "fence_setup")
+    if setup is not None:
+        text = "Causes for which fencing may fail, such as a missing agent; `corral status` names them."
+        is_known = setup["checked"] or setup["problems"]
+        found.gauge("corral_fence_problems", text, len(setup["problems"]) if is_known else None)
+        text = "Members of an earlier version, whose [fence] table cannot be compared with that of this node."
+        found.gauge("corral_fence_tables_unknown", text, sum(each["table"] == "unknown" for each in setup["tables"]))
 
 
 def _participants(found: Families, participants: list[dict[str, Any]]) -> int:

@@ -43,6 +43,14 @@ groups:
           summary: "{{ $value }} failed nodes of cluster {{ $labels.cluster }} are not fenced yet, so services wait"
           description: "`corral status` on any member describes the next step."
 
+      - alert: CorralFencingMayFail
+        expr: corral_fence_problems > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} may be unable to fence a failed node"
+          description: "`corral status` on this node names the agent, or the node with another [fence] table."
+
       - alert: CorralFencingFails
         expr: increase(corral_fence_failures_total[15m]) > 0
         labels: {severity: ticket}

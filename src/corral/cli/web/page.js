@@ -115,6 +115,7 @@ function showState() {
   if (cluster.waits_for)
     add(cluster.active ? "warn" : "bad", ["This node waits for ", name(cluster.waits_for)], cluster.remedy);
   if (cluster.storage) add("bad", name(cluster.storage));
+  for (const warning of cluster.fence_warnings ?? []) add("warn", name(warning));
   for (const circle of circlesIn(locks))
     add("bad", [enumerate(circle), ` wait for each other: a deadlock`], "end one of these programs");
   const away = cluster.nodes.filter((node) => !node.member).map((node) => [name(node.name)]);

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
 
 from corral.base.text import encodable
+from corral.cli.fencesetup import warnings_of
 from corral.cli.remedies import remedy_of
 from corral.providers.ipc_wire import MOUNT
 
@@ -37,6 +38,7 @@ def cluster(answers: Answers) -> Part:
         "waits_for": status["waits_for"],
         "remedy": remedy_of(status["waits_for"]),
         "storage": fence.get("storage", ""),
+        "fence_warnings": warnings_of(status),
         "nodes": [
             {
                 "id": node["id"],
