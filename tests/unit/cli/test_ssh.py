@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import subprocess
 import zipfile
 from importlib import metadata
 from pathlib import Path
@@ -218,6 +219,21 @@ def test_a_bare_machine_gets_every_step() -> None:
     whole = [("install", both), ("unpack", both), ("start", both), ("make", [1]), ("mount", both)]
     assert planned(BARE, BARE) == whole
     assert planned(BARE, BARE, login(venv=False)) == [("install", [1]), *whole]
+
+
+def test_a_mount_whose_process_has_ended_is_made_again() -> None:
+    assert planned(COMPLETE, msgspec.structs.replace(COMPLETE, dead=True)) == [("mount", [2])]
+
+
+def test_the_advice_for_an_earlier_cluster_keeps_its_directories(tmp_path: Path) -> None:
+    """They may have the image of a disk. The advice may be needed more than once."""
+    advice = checks.RETIRE.partition(";")[2].replace(" /", f" {tmp_path}/")
+    for image in ("first.img", "second.img"):
+        for directory in ("etc/corral", "var/lib/corral"):
+            (tmp_path / directory).mkdir(parents=True)
+        (tmp_path / "var/lib/corral" / image).touch()
+        subprocess.run(["bash", "-ec", advice], check=True)
+    assert sorted(path.name for path in tmp_path.rglob("*.img")) == ["first.img", "second.img"]
 
 
 def test_what_is_complete_is_left_alone() -> None:

@@ -135,6 +135,7 @@ class Facts(msgspec.Struct, frozen=True):
     fstab: Short  # the device for the mountpoint
     hides: Short  # a name in the directory of the mountpoint, where nothing is mounted yet
     disk: Disk | None
+    dead: bool = False  # the process of the mount has ended, so programs get errors there
 
     def belongs_to(self, cluster: str) -> bool:
         return self.cluster == cluster and self.state
@@ -156,9 +157,10 @@ def decode(name: str, output: str, kind: type[S]) -> S:
         raise ClusterError(f"{name}: its answer cannot be read ({error}); run the same command again") from None
 
 
-REMOVE: Final = (
-    "systemctl disable --now corrald; rm -rf /etc/corral /var/lib/corral "
-    "/etc/systemd/system/corral*.service{,.d/node.conf} /etc/sysusers.d/corral.conf"
+# The two directories are only renamed, because they may have the image of a disk, or the only copy of a fence table.
+RETIRE: Final = (
+    "systemctl disable --now corrald; for d in /etc/corral /var/lib/corral; do mv -T --backup=t $d $d.old; done; "
+    "rm -f /etc/systemd/system/corral*.service{,.d/node.conf} /etc/sysusers.d/corral.conf"
 )
 
 
@@ -167,9 +169,9 @@ def machine_problems(name: str, facts: Facts, cluster: str, prefix: str, device:
     if not facts.fuse and mountpoint:
         yield f"{name}: there is no /dev/fuse; load the module: modprobe fuse"
     if facts.cluster and facts.cluster != cluster:
-        yield f"{name}: it belongs to another cluster of corral. If that one is no longer needed, remove it: {REMOVE}"
+        yield f"{name}: it belongs to another cluster of corral. If that one is no longer needed: {RETIRE}"
     elif facts.state and not facts.cluster:
-        yield f"{name}: it has the state of an earlier cluster of corral. If that one is no longer needed: {REMOVE}"
+        yield f"{name}: it has the state of an earlier cluster of corral. If that one is no longer needed: {RETIRE}"
     if not facts.installed and prefix == unit.PACKAGE:
         yield f"{name}: the package corral is not installed; install it, or omit --prefix {prefix}"
     if mountpoint and facts.mounted not in ("", "fuse.corral"):

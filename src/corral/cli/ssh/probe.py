@@ -11,6 +11,7 @@
 import asyncio
 import base64
 import contextlib
+import errno
 import json
 import mmap
 import os
@@ -19,6 +20,7 @@ import socket
 import stat
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -50,6 +52,7 @@ def examine(prefix: str, device: str, mountpoint: str) -> dict[str, Any]:
         "state": os.path.exists(STATE),
         "running": _is_running(),
         "mounted": _mounted(mountpoint) if mountpoint else "",
+        "dead": bool(mountpoint) and _mounted(mountpoint) == "fuse.corral" and _is_dead(mountpoint),
         "fstab": _fstab(mountpoint) if mountpoint else "",
         "hides": _hidden(mountpoint) if mountpoint else "",
         "disk": _disk(device) if device else None,
@@ -102,6 +105,23 @@ def _mounted(mountpoint: str) -> str:
             if before.split()[4] == mountpoint:
                 found = after.split()[0]
     return found
+
+
+def _is_dead(mountpoint: str) -> bool:
+    """Whether the process of that mount has ended. The kernel would answer stat from its cache. A mount that does not
+    answer in time waits for its cluster."""
+    errors: list[int | None] = []
+
+    def ask() -> None:
+        try:
+            os.statvfs(mountpoint)
+        except OSError as error:
+            errors.append(error.errno)
+
+    thread = threading.Thread(target=ask, daemon=True)
+    thread.start()
+    thread.join(2)
+    return errno.ENOTCONN in errors or errno.ECONNABORTED in errors
 
 
 def _fstab(mountpoint: str) -> str:

@@ -191,6 +191,8 @@ def _filesystem(target: Target, prefix: str, facts: Mapping[NodeId, Facts]) -> I
         script = "" if fact.fstab else filled(FSTAB, LINE=line)
         if not fact.mounted:
             script += f"mkdir -p {mountpoint}\nmount {mountpoint}\n"
+        elif fact.dead:
+            script += f"mount {mountpoint}\n"  # this replaces the dead mount
         if script:
             commands[node] = Command(script)
     yield Step(f"mount it on {target.mountpoint}, now and at each start of corrald", commands, 300)
