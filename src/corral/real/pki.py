@@ -43,8 +43,8 @@ def create_authority(directory: str | Path, cluster: str) -> None:
     for name in ("ca.key", "ca.crt"):
         if (home / name).exists():
             raise ConfigurationError(
-                f"{home / name} exists already: this directory has a certificate authority; use it, or remove both "
-                "ca.crt and ca.key (every node then needs a new certificate)"
+                f"{home / name} exists already: this directory has a certificate authority; use it, or move "
+                "ca.crt and ca.key elsewhere (every node then needs a new certificate)"
             )
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(cluster, "corral cluster CA")
@@ -73,7 +73,7 @@ def create_node(directory: str | Path, node: NodeId, *, replace: bool = False) -
     if not replace:
         for path in (home / f"node-{node}.key", home / f"node-{node}.crt"):
             if path.exists():
-                raise ConfigurationError(f"{path} exists already: use it, or remove it to make a new one")
+                raise ConfigurationError(f"{path} exists already: use it, or move it elsewhere to make a new one")
     cluster = _cluster_of(authority, home / "ca.crt")
     key = ec.generate_private_key(ec.SECP256R1())
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -169,7 +169,7 @@ def load(directory: str | Path, node: NodeId) -> NodeCertificate:
     authority = _load_certificate(ca_path, "the certificate of the cluster's CA")
     certificate = _load_certificate(certificate_path, f"the certificate of node {node}")
     key = _load_key(key_path, f"the key of node {node}")
-    again = f"make a new one with the CA of this cluster (remove {certificate_path.name} and {key_path.name} first)"
+    again = f"make a new one with the CA of this cluster (first move {certificate_path.name} and {key_path.name} away)"
     if key.public_key() != certificate.public_key():
         raise ConfigurationError(f"{key_path} is not the key of {certificate_path}: {again}")
     try:

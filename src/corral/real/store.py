@@ -126,7 +126,7 @@ def _later_frame(content: bytes, offset: int, sequence: int) -> bool:
 
 _ADVICE: Final = (
     "the disk or another program changed it; check the disk, then let this node join again without its state "
-    "(remove its state directory)"
+    "(rename its state directory)"
 )
 
 

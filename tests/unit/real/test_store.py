@@ -84,7 +84,7 @@ def test_records_that_look_like_frames_are_records() -> None:
 
 @pytest.mark.parametrize("content", [b"", b"CORRALS1", b"\x00" * 100, b"CORRALS2" + bytes(8)])
 def test_an_error_names_a_file_that_is_no_store(content: bytes) -> None:
-    with pytest.raises(StoreDamaged, match=r"s does not begin like a store \(offset 0\): .*remove its state directory"):
+    with pytest.raises(StoreDamaged, match=r"s does not begin like a store \(offset 0\): .*rename its state directory"):
         parse(content, "s")
 
 
