@@ -58,12 +58,12 @@ def alone(path: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def spawn(argv: Sequence[str], *, log: Path, pid_file: Path) -> ProcessId:
+def spawn(argv: Sequence[str], *, log: Path, pid_file: Path, stdin: int = subprocess.DEVNULL) -> ProcessId:
     """Starts a process in its own session and appends its output to `log`."""
     with log.open("ab") as output:
         child = subprocess.Popen(
             list(argv),
-            stdin=subprocess.DEVNULL,
+            stdin=stdin,
             stdout=output,
             stderr=output,
             start_new_session=True,
