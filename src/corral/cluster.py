@@ -12,6 +12,8 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Generator
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, final
 from weakref import WeakSet
@@ -34,6 +36,7 @@ from corral.providers.native_event import EventService
 from corral.providers.native_group import GroupService, alone
 from corral.providers.page import PAGE_SIZE
 from corral.providers.tracing import TracedBackend, traced
+from corral.real.fork import FORKED
 from corral.real.world import RealWorld
 
 DEFAULT_SOCKET: Final = "/run/corral/corrald.sock"
@@ -66,13 +69,17 @@ class Cluster:
         self._client: CorraldClient
         self._page: memoryview
         self._spaces: dict[str, LockSpace] = {}
-        self._groups = Groups(self._connect_groups)
-        self._channels = Channels(self._connect_events)
-        _clusters.add(self)
+        self._groups: Groups
+        self._channels: Channels
+        self._forked = False
 
     async def _open(self) -> None:
         self._world = _guest_world()
         self._client = CorraldClient(self._world, self._socket)
+        self._groups = Groups(partial(_connect, self._world, self._client, "group"))
+        self._channels = Channels(partial(_connect, self._world, self._client, "event"))
+        self._forked = False
+        _clusters.add(self)
         try:
             await self._client.open()
             self._page = self._shared_page(self._client.identity.page)
@@ -116,8 +123,7 @@ class Cluster:
         space = None if exclusive else self._open_already(name, value_size)
         if space is not None:
             return space
-        if self._client.gone.done():
-            raise NotMember(f"{self._client.gone.result()}; connect again")
+        _check_connected(self._client)
         socket = self._client.identity.lock_socket
         backend = SocketBackend(self._world, socket, name, value_size, self._page, exclusive)
         await backend.open()
@@ -150,41 +156,51 @@ class Cluster:
         """An event channel, to publish events and to subscribe by topic. It exists as soon as an event is published."""
         return await self._channels.channel(name)
 
-    async def _connect_groups(self, handler: ConnectionHandler) -> Connection:
-        return await self._connect("group", self._client.identity.group_socket, handler)
-
-    async def _connect_events(self, handler: ConnectionHandler) -> Connection:
-        return await self._connect("event", self._client.identity.event_socket, handler)
-
-    async def _connect(self, service: str, socket: str, handler: ConnectionHandler) -> Connection:
-        if self._client.gone.done():
-            raise NotMember(f"{self._client.gone.result()}; connect again")
-        if not socket:
-            raise ClusterError(f"the corrald of this node is older and has no {service} service; upgrade it")
-        try:
-            return await self._world.local.connect(socket, handler)
-        except OSError as error:
-            raise ClusterError(f"no {service} service answers at {socket} ({error.strerror or error})") from None
-
     async def close(self) -> None:
-        """Releases every lock, leaves every group and closes the connections."""
-        self._channels.close()
-        await self._groups.close()
-        for space in self._spaces.values():
-            if not space.backend.lost.done():
-                await space.close()
-        self._spaces.clear()
-        self._client.close()
-        await self._world.close()
+        """Releases every lock, leaves every group and closes the connections. If it is cancelled, it closes them
+        without waiting for the groups. A second call does nothing, and neither does a call in the child of a fork."""
+        if self._forked:
+            return
+        try:
+            self._channels.close()
+            await self._groups.close()
+        finally:
+            await _close_all(self._spaces)
+            self._client.close()
+            self._page = memoryview(b"")  # the mapping and its descriptor end with their last reference
+            await self._world.close()
 
     def _disown(self) -> None:
-        self._groups.disown()
+        self._forked = True
+        self._client.disown(FORKED)
+        with suppress(RuntimeError):  # the event loop is closed, so no task waits for a message
+            self._groups.disown()
+        with suppress(RuntimeError):
+            self._channels.broken(FORKED)
         for space in self._spaces.values():
             backend = space.backend
             if isinstance(backend, TracedBackend):
                 backend = backend.inner
             assert isinstance(backend, SocketBackend)
-            backend.disown()
+            backend.disown(FORKED)
+
+
+def _check_connected(client: CorraldClient) -> None:
+    if client.gone.done():
+        reason = client.gone.result()
+        raise NotMember(reason if reason == FORKED else f"{reason}; connect again")
+
+
+async def _connect(world: RealWorld, client: CorraldClient, service: str, handler: ConnectionHandler) -> Connection:
+    """Connects to the "group" or the "event" service of this corrald."""
+    _check_connected(client)
+    socket = client.identity.group_socket if service == "group" else client.identity.event_socket
+    if not socket:
+        raise ClusterError(f"the corrald of this node is older and has no {service} service; upgrade it")
+    try:
+        return await world.local.connect(socket, handler)
+    except OSError as error:
+        raise ClusterError(f"no {service} service answers at {socket} ({error.strerror or error})") from None
 
 
 _clusters: Final[WeakSet[Cluster]] = WeakSet()
@@ -216,7 +232,8 @@ class Connecting:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await asyncio.shield(self._cluster.close())
+        if not self._cluster._forked:
+            await asyncio.shield(self._cluster.close())
 
 
 def connect(path: str | os.PathLike[str] | None = None) -> Connecting:
@@ -239,7 +256,8 @@ class LocalCluster:
     def __init__(self) -> None:
         self._world: RealWorld
         self._locks: LocalLocks
-        self._spaces: list[LockSpace] = []
+        self._spaces: dict[str, LockSpace] = {}
+        self._closed = False
         self._group_service: GroupService
         self._event_service: EventService
         self._groups = Groups(self._connect_groups)
@@ -247,6 +265,7 @@ class LocalCluster:
 
     async def __aenter__(self) -> "LocalCluster":
         self._world = _guest_world()
+        self._closed = False
         self._locks = LocalLocks(self._world)
         self._group_service = service = alone(self._world)
         self._event_service = EventService(self._world, service.engine.me, service.connect, log.warning)
@@ -259,10 +278,13 @@ class LocalCluster:
 
     async def lockspace(self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False) -> LockSpace:
         _check_lockspace(name, value_size)
-        space = await self._locks.lockspace(name, value_size=value_size, exclusive=exclusive)
-        if space not in self._spaces:
-            self._spaces.append(space)
+        self._check_open()
+        space = self._spaces[name] = await self._locks.lockspace(name, value_size=value_size, exclusive=exclusive)
         return space
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise NotMember("this local cluster was closed; call corral.local() again")
 
     async def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
@@ -275,20 +297,30 @@ class LocalCluster:
         return await self._channels.channel(name)
 
     async def _connect_groups(self, handler: ConnectionHandler) -> Connection:
+        self._check_open()
         return await self._group_service.connect(handler)
 
     async def _connect_events(self, handler: ConnectionHandler) -> Connection:
+        self._check_open()
         return await self._event_service.connect(handler)
 
     async def close(self) -> None:
-        self._channels.close()
-        await self._groups.close()
-        for space in self._spaces:
-            if not space.backend.lost.done():
-                await space.close()
-        self._spaces.clear()
-        self._event_service.close()
-        await self._world.close()
+        """As `Cluster.close`."""
+        self._closed = True
+        try:
+            self._channels.close()
+            await self._groups.close()
+        finally:
+            await _close_all(self._spaces)
+            self._event_service.close()
+            await self._world.close()
+
+
+async def _close_all(spaces: dict[str, LockSpace]) -> None:
+    while spaces:
+        _, space = spaces.popitem()
+        if not space.backend.lost.done():
+            await space.close()
 
 
 def _check_lockspace(name: object, value_size: object) -> None:

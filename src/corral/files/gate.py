@@ -19,6 +19,13 @@ class Gate:
         self._poll = poll_ns / SECOND
         self._inside: set[asyncio.Task[object]] = set()
         self._lost = ""
+        self.disowned = False
+
+    def disown(self, reason: str) -> None:
+        """Runs in the child of a fork: every later call fails with EIO."""
+        self._lost = reason
+        self._inside.clear()
+        self.disowned = True
 
     def lose(self, reason: str) -> None:
         """The guarantee is lost for good.

@@ -138,6 +138,10 @@ class Handle:
         self._locked = 0
         await self._flock(F_UNLCK, wait=True)
 
+    @property
+    def has_flock(self) -> bool:
+        return self._locked > 0
+
     def undo_flock(self) -> None:
         """For a call of `flock` that has succeeded, but whose caller was interrupted. A lock that another call has got
         too stays."""
@@ -171,7 +175,9 @@ class Handle:
 
     async def close(self) -> None:
         """Returns when no call is under way any more and the flock is free. A second call does nothing."""
-        if self._closing is None:
+        if self._files._gate.disowned:
+            self.closed = True  # the flock belongs to the parent process
+        elif self._closing is None:
             self.closed = True
             for task in self._locking:
                 task.cancel()

@@ -9,11 +9,12 @@ certainly writes nothing more.
 import asyncio
 import logging
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import contextmanager
 from errno import EIO
 from types import TracebackType
-from typing import Any, final
+from typing import Any, Final, final
+from weakref import WeakSet
 
 from corral.api.gfs import Caller
 from corral.base.errors import ClusterError
@@ -27,6 +28,7 @@ from corral.providers.endpoint import native_endpoint
 from corral.providers.native_gfs import NativeMount
 from corral.providers.participant import Participant
 from corral.real.certificate import load_certificate
+from corral.real.fork import FORKED
 from corral.real.world import RealWorld
 
 log = logging.getLogger("corral.files")
@@ -47,6 +49,8 @@ class Opening:
         self._filesystem: GfsFilesystem
         self._gate: Gate | None = None
         self._closing: asyncio.Task[None] | None = None
+        self._guard: AsyncGenerator[None, None] | None = None
+        self._forked = False
 
     def __await__(self) -> Generator[Any, Any, Files]:
         return self.__aenter__().__await__()
@@ -55,13 +59,20 @@ class Opening:
         async with connect(self._socket) as cluster:
             paths: dict[str, Any] = await cluster.ask("paths")
         credentials = load_certificate(paths["certificates"], paths["node"])
-        self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True)  # it keeps no state
+        # It keeps no state. Its tasks outlast those of the program, so that it can be closed after them.
+        self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True, lasting=True)
         self._participant = Participant(
             self._world, self._socket, paths["participants"], native_endpoint, purpose=f"files of {self._device}"
         )
+        _openings.add(self)
         try:
             await self._participant.open()
-            self._disk = await self._world.disk(self._device, shared=not paths.get("one_host", True))
+            # A cancelled opening would continue in its thread, and leave a disk that the world does not close.
+            opening = asyncio.create_task(self._world.disk(self._device, shared=not paths.get("one_host", True)))
+            try:
+                self._disk = await asyncio.shield(opening)
+            finally:
+                await asyncio.gather(opening, return_exceptions=True)
             self._native = NativeMount(
                 self._world,
                 self._participant,
@@ -80,7 +91,23 @@ class Opening:
         self._gate = Gate(self._participant.may_act, self._participant.identity.detect_ns // 20)
         if self._filesystem.withdrawn is not None:
             self._gate.lose(self._filesystem.withdrawn)
+        self._guard = self._close_with_loop()
+        await anext(self._guard)
         return Files(self._filesystem, Caller(os.geteuid(), os.getegid(), os.getpid()), self._gate, self.close)
+
+    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+        """Closes a filesystem that the program has left open: `asyncio.run` closes all generators at its end."""
+        try:
+            yield
+        except GeneratorExit:
+            if self._closing is None:
+                await self.close()
+
+    def _disown(self) -> None:
+        self._forked = True
+        self._participant.end_lease()
+        if self._gate is not None:
+            self._gate.disown(FORKED)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -92,7 +119,9 @@ class Opening:
         """Returns when everything is durable, also if an earlier call has begun to close it. Raises EIO if the
         filesystem has withdrawn before that with changes that were not durable. A call that is cancelled waits for
         that too, because the end of the event loop would end the writes; a second cancellation ends the wait, for a
-        device that hangs."""
+        device that hangs. In the child of a fork it does nothing."""
+        if self._forked:
+            return
         if self._closing is None:
             self._closing = asyncio.create_task(self._close())
         try:
@@ -105,6 +134,8 @@ class Opening:
     async def _close(self) -> None:
         """Makes everything durable, leaves a clean journal, and leaves the groups."""
         try:
+            if self._guard is not None and not self._guard.ag_running:  # type: ignore[attr-defined]
+                await anext(self._guard, None)
             assert self._native is not None
             await self._native.close()
             if self._gate is not None:
@@ -119,6 +150,13 @@ class Opening:
         if self._disk is not None:
             self._disk.close()
         await self._world.close()
+        self._participant.end_lease()
+        if self._native is not None and self._native.filesystem is not None:
+            # The parts of a filesystem refer to each other, so its cache would stay until a full collection.
+            cache = self._native.filesystem.volume.data
+            for (_, index), data in list(cache.lru.items()):
+                if index in data.chunks:
+                    cache.drop(data, index)
 
     def _withdrawn(self, reason: str) -> None:
         log.error("the filesystem has withdrawn: %s", reason)
@@ -131,6 +169,18 @@ class Opening:
         log.critical("a bug in corral, in %s: %s", where, error, exc_info=error)
         if self._native is not None and self._native.filesystem is not None:
             self._native.filesystem.withdraw(f"a bug in corral, in {where}: {error}")
+
+
+_openings: Final[WeakSet[Opening]] = WeakSet()
+
+
+def _forked() -> None:
+    """Runs in the child process, which must not write to the journal of its parent."""
+    for opening in _openings:
+        opening._disown()
+
+
+os.register_at_fork(after_in_child=_forked)
 
 
 @contextmanager

@@ -62,10 +62,11 @@ class CorralFileSystem(AbstractFileSystem):
         self.device: Final = os.fspath(found)
         self.socket: Final = None if socket is None else os.fspath(socket)
         self.auto_mkdir: Final = auto_mkdir
+        self._volumes = _volumes  # through this reference, the end of the program finds the owners of this object
 
     @property
     def _volume(self) -> Volume:
-        return _volumes.get(self.device, self.socket)
+        return self._volumes.get(self.device, self.socket)
 
     @property
     def _files(self) -> Files:
@@ -74,7 +75,7 @@ class CorralFileSystem(AbstractFileSystem):
     def close(self) -> None:
         """Makes everything durable and leaves the cluster, for all objects of this process that use this device. The
         next use opens the filesystem again."""
-        _volumes.close(self.device, self.socket)
+        self._volumes.close(self.device, self.socket)
 
     # --- paths and attributes ----------------------------------------------------------------------------------------
 

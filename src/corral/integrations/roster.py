@@ -20,6 +20,7 @@ import msgspec
 from corral.api.group import GroupChange, GroupMember, GroupMessage
 from corral.base.errors import ClusterError, NoQuorum, NotMember, TimedOut
 from corral.base.time import Seconds
+from corral.real.workers import OwnThread
 from corral.sync import Cluster
 
 
@@ -129,7 +130,8 @@ class Roster:
         self._turn = threading.RLock()  # a signal handler may use the coordinator too
         self._group = cluster.group(name, snapshot=self._snapshot, restore=self._restore)
         self._me = program_of(self._group.me)
-        threading.Thread(target=self._follow, name=f"corral {name}", daemon=True).start()
+        self._follower = OwnThread(target=self._follow, name=f"corral {name}", daemon=True)
+        self._follower.start()
 
     def read(self) -> Groups:
         return self.change(Kind.READ).groups
@@ -138,6 +140,7 @@ class Roster:
         """Raises NoQuorum, NotMember, and TimedOut, after which the change may still come into effect."""
         change = Change(next(self._numbers), kind, group, member, capabilities)
         answer: Future[Answer] = Future()
+        self._group._loop.check_caller()  # a thread that does not run any more may have the turn
         with self._turn:
             if self.ended:
                 raise NotMember(self.ended)
@@ -152,6 +155,11 @@ class Roster:
             raise TimedOut(f"{self._group.name}: the cluster did not answer in {self._timeout} seconds") from None
         finally:
             self._waiting.pop(change.number, None)
+
+    def wait_ended(self) -> None:
+        """Waits for the end of its thread, after the connection was closed."""
+        if self._follower is not threading.current_thread():
+            self._follower.join()
 
     def leave(self) -> None:
         self._group.leave()

@@ -11,10 +11,11 @@ No heartbeat is needed: the cluster notices when a program ends or its node fail
 (`break_`), because its holder would continue to believe in it.
 """
 
+import asyncio
 import logging
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, final
@@ -25,11 +26,12 @@ from tooz import coordination, locking, utils
 from tooz.coordination import Characteristics, CoordAsyncResult
 
 from corral.api.dlm import EX, PR
-from corral.base.errors import ClusterError, TimedOut, WouldBlock
+from corral.base.errors import ClusterError, LockLost, TimedOut, WouldBlock
 from corral.integrations.roster import Groups, Kind, Member, Outcome, Roster
 from corral.recipes.blocking import Election, Leadership
 from corral.recipes.election import HEADER, IDENTITY_MAX
 from corral.sync import Cluster, Held, Space, connect
+from corral.sync.finalizers import deferred
 
 if TYPE_CHECKING:
     from oslo_utils.netutils import SplitResult
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 OPTIONS: Final = {"timeout": "30", "namespace": "tooz"}
 VALUE_SIZE: Final = HEADER + IDENTITY_MAX  # a value block with the member that leads
 AT_ONCE_SECONDS: Final = 1.0  # for `acquire` without waiting: the end of a short recovery, but not that of a long one
+LEASE_LOOK_SECONDS: Final = 0.1  # between two checks of the lease while a release waits
 READABLE: Final = re.compile(rb"[\w.:-]{1,36}", re.ASCII)
 
 log = logging.getLogger("corral.tooz")
@@ -66,6 +69,31 @@ def _translated() -> Iterator[None]:
         raise coordination.OperationTimedOut(str(error)) from error
     except ClusterError as error:
         raise coordination.ToozConnectionError(str(error)) from error
+
+
+def _give_up(space: Space, release: Coroutine[Any, Any, None]) -> bool:
+    """Ends a lock or a leadership. Returns False if it was lost, or if the lease has lapsed. Without a lease the
+    release continues without its caller, because it ends only when there is a quorum again."""
+
+    async def while_valid() -> None:
+        task = asyncio.create_task(release)
+        task.add_done_callback(lambda done: None if done.cancelled() else done.exception())
+        await asyncio.sleep(0)
+        while not task.done() and space.asynchronous.valid:
+            await asyncio.wait([task], timeout=LEASE_LOOK_SECONDS)
+        if not task.done():
+            raise LockLost("the lease has lapsed")
+        task.result()
+
+    valid = space.asynchronous.valid
+    if space._loop.gone:
+        release.close()
+        return valid  # the end of the process releases it
+    try:
+        space._loop.release(while_valid())
+    except ClusterError:
+        return False
+    return valid
 
 
 @final
@@ -113,11 +141,12 @@ class CorralLock(locking.Lock):
     def is_still_owner(self) -> bool:
         return self.acquired
 
-    def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
-        """`blocking`: a number is a timeout too. Without waiting it returns False when the cluster does not answer."""
-        seconds = timeout if isinstance(blocking, bool) else blocking
-        wait = blocking is not False and (seconds is None or seconds > 0)
+    def acquire(self, blocking: bool | float | str = True, shared: bool = False, timeout: float | None = None) -> bool:
+        """`blocking`: a number, also as text, is a timeout too. Without waiting it returns False when the cluster does
+        not answer."""
         with _translated():
+            seconds = timeout if isinstance(blocking, bool) else float(blocking)
+            wait = blocking is not False and (seconds is None or seconds > 0)
             try:
                 mode = PR if shared else EX
                 held = self._space.lock(self._resource, mode, wait=wait, timeout=seconds if wait else AT_ONCE_SECONDS)
@@ -127,19 +156,19 @@ class CorralLock(locking.Lock):
         return True
 
     def release(self) -> bool:
-        """False when it was not acquired, or was lost."""
+        """False when it was not acquired, was lost, or the lease has lapsed."""
         try:
-            self._held.pop().unlock()
-        except (IndexError, ClusterError):
+            held = self._held.pop()
+        except IndexError:
             return False
-        return True
+        return _give_up(self._space, held._held.unlock())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Raises ToozError when the lock was lost in the body."""
         held = bool(self._held)
-        if not self.release() and held:
+        if not self.release() and held and not self._space._loop.forked:
             raise tooz.ToozError(
                 f"lock {self.name!r} was lost while it was held, because this node was cut off from the cluster; "
                 "another program may have changed what it protects"
@@ -171,6 +200,8 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._options = {**OPTIONS, **utils.collapse(options)}
         self._connection: Connection | None = None
         self._leading: dict[bytes, Leadership] = {}
+        self._announced: set[bytes] = set()  # the groups of which the program believes that it leads them
+        self.requires_beating = False  # `heartbeat` only checks
 
     # --- life --------------------------------------------------------------------------------------------------------
 
@@ -211,6 +242,12 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
             raise tooz.ToozError(f"timeout is a number of seconds above zero, not {self._options['timeout']!r}")
         return timeout
 
+    def stop(self) -> None:
+        if self.is_started and deferred.needed():
+            deferred.add(self.stop)
+        else:
+            super().stop()
+
     def _stop(self) -> None:
         for group in list(self._leading):
             self.stand_down_group_leader(group)
@@ -219,6 +256,13 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
             connection.cluster.close()
         except ClusterError as error:
             log.warning("the connection had ended before: %s", error)
+        if connection.cluster._loop.ended:
+            connection.roster.wait_ended()
+
+    def heartbeat(self) -> None:
+        """Raises ToozConnectionError while this coordinator is cut off. No program has to call it."""
+        if self.is_started:
+            self._check()
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
@@ -288,35 +332,39 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         return results
 
     def _check(self) -> None:
-        """A coordinator that was cut off has no locks, groups and leaderships any more."""
+        """Raises ToozConnectionError when others may have the locks and leaderships of this coordinator, and may no
+        longer count it as a member. tooz has no callback for that."""
         connection = self._connected
         state = connection.space.state
         reason = state.reason if state.state == "lost" else connection.roster.ended
         if reason:
             raise coordination.ToozConnectionError(f"{reason}; stop and start this coordinator")
+        if state.state == "lapsed":
+            self._announced.clear()  # the program stops leading now, so it needs a new callback if the lease returns
+            raise coordination.ToozConnectionError(
+                f"{state.reason}, so other programs may take over the locks and leaderships of this coordinator; "
+                "stop the work that needs them, and call again later"
+            )
 
     def run_elect_coordinator(self) -> None:
+        self._check()
         timeout = float(self._options["timeout"])
         for group_id, hooks in list(self._hooks_elected_leader.items()):
             group = utils.to_binary(group_id, "utf-8")
-            if group in self._leading:
-                continue
-            with _translated():
-                try:
+            if group not in self._leading:
+                with _translated(), suppress(WouldBlock):
                     self._leading[group] = self._election(group).try_stand(timeout=timeout)
-                except WouldBlock:
-                    continue
-            hooks.run(coordination.LeaderElected(group_id, self._member_id))
+            self._check()  # the candidacy, or the callback of another group, may have taken long
+            if group in self._leading and group not in self._announced:
+                self._announced.add(group)
+                hooks.run(coordination.LeaderElected(group_id, self._member_id))
 
     def stand_down_group_leader(self, group_id: bytes) -> bool:
-        leadership = self._leading.pop(utils.to_binary(group_id, "utf-8"), None)
-        if leadership is None:
-            return False
-        try:
-            leadership.resign()
-        except ClusterError:
-            return False  # it was lost before
-        return True
+        """False when it did not lead, the leadership was lost, or the lease has lapsed."""
+        group = utils.to_binary(group_id, "utf-8")
+        self._announced.discard(group)
+        leadership = self._leading.pop(group, None)
+        return leadership is not None and _give_up(self._connected.space, leadership._leadership.resign())
 
     def get_leader(self, group_id: bytes) -> "CoordAsyncResult[bytes | None]":  # type: ignore[override]  # tooz: or None
         def leader() -> bytes | None:

@@ -5,18 +5,23 @@ filesystem once, however many objects use it.
 """
 
 import asyncio
-import atexit
 import io
 import os
+import sys
 import threading
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Final, final
 from weakref import WeakSet
 
+from corral.base.errors import ClusterError
 from corral.cluster import socket_path
 from corral.files.modes import flags_of
 from corral.files.paths import naming
 from corral.sync import File, Files, open_filesystem
+from corral.sync.finalizers import deferred
+from corral.sync.loop import EXITS
+from corral.sync.owners import Owners, finish
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -59,7 +64,9 @@ class RawFile(io.RawIOBase):
 
     def write(self, buffer: object) -> int:
         data = bytes(memoryview(buffer))  # type: ignore[arg-type]  # a copy, because an interrupted call continues
-        if self._appends:
+        if self._appends and deferred.needed():
+            written = self._file.append(data)
+        elif self._appends:
             with naming(self.name):
                 written = self._file._loop.call(self._append(data))
             self._position, self._appending = -1, None
@@ -82,6 +89,8 @@ class RawFile(io.RawIOBase):
         return await asyncio.shield(task)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        if whence == os.SEEK_CUR and self._position < 0 and deferred.needed():
+            return 0  # a buffer asks before it writes, and a finalizer cannot wait for the size of the file
         if whence == os.SEEK_CUR:
             offset += self.tell()
         elif whence == os.SEEK_END:
@@ -119,12 +128,17 @@ class RawFile(io.RawIOBase):
         if self.closed:
             return
         super().close()
+        if self._file.closed:
+            return  # with its filesystem, or it belongs to the parent process
         try:
             if self._file.writable():
                 with naming(self.name):
                     self._file.fsync()
         finally:
             self._file.close()
+
+    def __del__(self) -> None:
+        """Leaves the closing to the buffered file. In a cycle, Python may finalize this object before that one."""
 
 
 @final
@@ -148,8 +162,6 @@ class Volume:
     def __init__(self, files: Files) -> None:
         self.files: Final = files
         self._writing: WeakSet[io.BufferedWriter | io.BufferedRandom] = WeakSet()
-        self._process = os.getpid()
-        atexit.register(self.close)  # runs before `files` closes itself
 
     def open(self, path: str, mode: str, buffer: int = BUFFER) -> Buffered:
         """`mode`: one of Python's own `open` for bytes, such as "rb"."""
@@ -163,15 +175,14 @@ class Volume:
         return file
 
     def close(self) -> None:
-        """Writes what is left in buffers, makes everything durable, and leaves the cluster."""
-        atexit.unregister(self.close)
-        if self._process != os.getpid():
-            return  # after a fork it belongs to the parent
+        """Closes the open files with their text or compressing wrappers, makes everything durable, and leaves the
+        cluster."""
         with ExitStack() as stack:  # raises the last error after all steps
             stack.callback(self.files.close)
-            for file in list(self._writing):
-                if not file.closed:
-                    stack.callback(_flush, file)
+            if writing := [file for file in self._writing if not file.closed]:
+                stack.callback(finish, [*Owners(writing, io.IOBase).of(writing), *writing])
+            for file in writing:
+                stack.callback(_flush, file)
 
 
 def _flush(file: io.BufferedWriter | io.BufferedRandom) -> None:
@@ -196,13 +207,23 @@ class Volumes:
 
     def get(self, device: str, socket: str | None) -> Volume:
         """Opens the filesystem at the first call. Raises ClusterError."""
+        if sys.is_finalizing():  # a thread that does not run any more may have the turn
+            raise ClusterError(EXITS)
         key = _key(device, socket)
+        if (volume := self._open.get(key)) is not None:
+            return volume
         with self._turn:
             if key not in self._open:
                 self._open[key] = Volume(open_filesystem(*key))
             return self._open[key]
 
     def close(self, device: str, socket: str | None) -> None:
+        if sys.is_finalizing():
+            return
+        if deferred.needed():
+            deferred.add(partial(self.close, device, socket))
+            return
+        deferred.wait()
         with self._turn:
             volume = self._open.pop(_key(device, socket), None)
             if volume is not None:

@@ -9,6 +9,7 @@ turn of the event loop are sent together at its end, in one message or in one st
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
@@ -137,7 +138,10 @@ class SocketBackend:
         """Raises ClusterError when the lock service does not answer or refuses."""
         try:
             self._connection = await self._world.local.connect(self._socket, self)
-        except OSError as error:
+        except BaseException as error:
+            self._lose("the lockspace was not opened")
+            if not isinstance(error, OSError):
+                raise
             raise ClusterError(
                 f"the lock service does not answer at {self._socket} ({error.strerror or error}); "
                 "is corrald of this node running?"
@@ -159,9 +163,11 @@ class SocketBackend:
             self._world.at_turn_end(self._flush)
         return self._handles.enter(requests, completed, blocking, outgoing)
 
-    def disown(self) -> None:
+    def disown(self, reason: str) -> None:
         """Runs in the child of a fork: the parent still holds the locks."""
-        self.lease_until = _no_lease
+        self._connection = None
+        with suppress(RuntimeError):  # the event loop is closed, so no task waits for the loss
+            self._lose(reason)
 
     async def close(self) -> None:
         if self._connection is not None and not self.lost.done():
@@ -258,8 +264,10 @@ class SocketBackend:
 
     def _lose(self, reason: str) -> None:
         if not self.lost.done():
-            self.lost.set_result(reason)
             self.lease_until = _no_lease
+            self.notify = _no_listener  # it learns of the loss from `lost`
+            self._page = memoryview(b"")  # the mapping and its descriptor end with their last reference
+            self.lost.set_result(reason)
 
     def _end(self, reason: str) -> None:
         self._lose(reason)

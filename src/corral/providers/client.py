@@ -3,6 +3,7 @@
 import asyncio
 import shlex
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -81,8 +82,13 @@ class CorraldClient:
         await self._first_view
 
     def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
+        self._end("the connection to corrald was closed")
+
+    def disown(self, reason: str) -> None:
+        """Runs in the child of a fork: the connection belongs to the parent."""
+        self._connection = None
+        with suppress(RuntimeError):  # the event loop is closed, so no task waits for the end
+            self._end(reason)
 
     @property
     def view(self) -> View | None:
@@ -185,7 +191,8 @@ class CorraldClient:
         for queue in self._watchers:
             if not queue.full():
                 queue.put_nowait(None)
-        self.close()
+        if self._connection is not None:
+            self._connection.close()
 
 
 def _start(socket: str) -> str:

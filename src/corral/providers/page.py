@@ -120,8 +120,9 @@ class PageReader:
         return word if word & MARK == self._mark else 0
 
     def end(self) -> None:
-        """From now on the owner may not act, no matter what the line has."""
+        """From now on the owner may not act, no matter what the line has. This reader no longer keeps the mapping."""
         self._mark = -1
+        self._words = memoryview(bytearray(PAGE_SIZE)).cast("Q")
 
     def tick(self, *, blocked: bool) -> None:
         """Reports that this participant's event loop still runs. `blocked`: a start may take long

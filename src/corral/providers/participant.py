@@ -172,8 +172,8 @@ class Participant:
         self.identity = await self._attached
         if self.lost.done():
             raise ClusterError(self.lost.result())
-        memory = self._world.page(self.identity.page, PAGE_SIZE, create=False)
-        self._page = PageReader(memory, self.identity.page_slot, self.identity.me.serial)
+        slot, serial = self.identity.page_slot, self.identity.me.serial
+        self._page = PageReader(self._world.page(self.identity.page, PAGE_SIZE, create=False), slot, serial)
         self.lease_until = self._page.lease_until
         self.comm = self._make_endpoint(self._world, self.identity, self._ticket)
         self.comm.watch(self._session)
@@ -194,6 +194,11 @@ class Participant:
             self.comm.close()
         if hasattr(self, "_registration"):
             self._registration.release()
+
+    def end_lease(self) -> None:
+        """From now on this process may not act, and no longer maps the shared page."""
+        if hasattr(self, "_page"):
+            self._page.end()
 
     def _tick(self) -> None:
         if not self._closing and not self.lost.done():
@@ -391,8 +396,7 @@ class Participant:
         if self.lost.done():
             return
         self.lost.set_result(reason)
-        if hasattr(self, "_page"):
-            self._page.end()  # from now on there is no lease
+        self.end_lease()
         self._stop_groups(())
         if not self._attached.done():
             self._attached.set_exception(ClusterError(reason))

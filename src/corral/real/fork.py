@@ -7,8 +7,10 @@ closes them later would otherwise close another file.
 """
 
 import os
-from typing import Protocol
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
+
+FORKED: Final = "it belongs to the process that this one was forked from: open it again here"
 
 
 class Owner(Protocol):

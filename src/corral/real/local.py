@@ -43,6 +43,7 @@ class RealLocal:
         self._fatal = fatal
         self.open_streams: Final = Streams()
         self._listeners: set[LocalListener] = set()
+        self._closed = False
 
     async def listen(self, path: str, accept: Callable[[Connection], ConnectionHandler]) -> Listener:
         sock = await self._bind(path)
@@ -60,10 +61,12 @@ class RealLocal:
         """Raises FileNotFoundError or ConnectionRefusedError if no process listens,
         PermissionError, or another OSError."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        self.open_streams.connecting.add(sock)
         stream = Stream(self._turn, self._fatal, self.open_streams)
         try:
             async with asyncio.timeout(GREETING_SECONDS):
                 while True:
+                    self._check_open()
                     try:
                         with _reachable(path) as address:
                             sock.connect(address)
@@ -71,8 +74,10 @@ class RealLocal:
                     except BlockingIOError:  # its backlog is full
                         await asyncio.sleep(0.01)
                 await self._loop.create_unix_connection(lambda: stream, sock=sock)
+                self._check_open()
                 if await stream.greeting() != GREETING:
                     raise ConnectionAbortedError(errno.ECONNABORTED, f"{path} does not speak corral's protocol")
+                self._check_open()
         except TimeoutError:
             stream.refuse("timed out")
             sock.close()
@@ -87,9 +92,15 @@ class RealLocal:
             stream.refuse("not connected")
             sock.close()
             raise
+        finally:
+            self.open_streams.connecting.discard(sock)
         stream.credentials = _credentials_of(stream)
         stream.open(handler)
         return stream
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ConnectionAbortedError(errno.ECONNABORTED, "closed by this side")
 
     async def _bind(self, path: str) -> socket.socket:
         directory = os.path.dirname(path) or "."
@@ -125,6 +136,7 @@ class RealLocal:
     # --- end --------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
+        self._closed = True
         for listener in list(self._listeners):
             listener.close()
         self.open_streams.close()

@@ -171,9 +171,12 @@ class RealProcesses:
         while True:
             # Try again instead of waiting:
             # a job that blocks in flock would occupy its thread while a corrald holds the lock.
-            registration: participants.RealRegistration | None = await self._workers.submit(
-                participants.register_participant, path, self._me
-            )
+            job = self._workers.submit(participants.register_participant, path, self._me)
+            try:
+                registration: participants.RealRegistration | None = await asyncio.shield(job)
+            except asyncio.CancelledError:
+                job.add_done_callback(_release_unused)
+                raise
             if registration is not None:
                 return _Registration(registration, self._disks)
             await asyncio.sleep(LOCK_RETRY_SECONDS)
@@ -183,3 +186,8 @@ class RealProcesses:
         if listed is None:
             return None
         return [process for process in listed if not self.is_gone(process)]
+
+
+def _release_unused(job: "asyncio.Future[participants.RealRegistration | None]") -> None:
+    if job.exception() is None and (registration := job.result()) is not None:
+        registration.release()

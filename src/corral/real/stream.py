@@ -54,6 +54,7 @@ class Stream(asyncio.BufferedProtocol):
         "_held",
         "_length",
         "_limit",
+        "_lingering",
         "_live",
         "_loop",
         "_out",
@@ -104,6 +105,7 @@ class Stream(asyncio.BufferedProtocol):
         self._closed = False
         self._reason = ""
         self._reported = False
+        self._lingering: asyncio.TimerHandle | None = None
 
     # --- the contract -----------------------------------------------------------------------------------------------
 
@@ -207,6 +209,9 @@ class Stream(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._live.discard(self)
+        if self._lingering is not None:
+            self._lingering.cancel()
+            self._lingering = None
         if not self._reason:
             self._reason = _sentence(error) if error is not None else "closed by the peer"
         self._closed = True
@@ -340,7 +345,7 @@ class Stream(asyncio.BufferedProtocol):
                 transport.abort()
             else:
                 transport.close()
-                self._loop.call_later(LINGER_SECONDS, self._stop_lingering)
+                self._lingering = self._loop.call_later(LINGER_SECONDS, self._stop_lingering)
         self._loop.call_soon(self._report)
 
     def _stop_lingering(self) -> None:
@@ -354,6 +359,7 @@ class Stream(asyncio.BufferedProtocol):
             return
         self._reported = True
         handler, reason = self._handler, self._reason
+        self._handler = None  # the two objects would keep each other alive
         try:
             handler.broken(reason)
         except Exception as error:

@@ -1,5 +1,6 @@
 """The living streams of one kind, for the end of the process and for its forked children."""
 
+from socket import socket
 from typing import cast, final
 
 from corral.real.fork import owned_by
@@ -12,10 +13,12 @@ class Streams(set[Stream]):
 
     def __init__(self) -> None:
         super().__init__()
+        self.connecting: set[socket] = set()  # of streams that may not have added themselves yet
         owned_by(self)
 
     def own_descriptors(self) -> list[int]:
-        descriptors = [cast(int, stream.extra("socket").fileno()) for stream in self]
+        sockets = [*self.connecting, *(stream.extra("socket") for stream in self)]
+        descriptors = [cast(int, sock.fileno()) for sock in sockets]
         return [descriptor for descriptor in descriptors if descriptor >= 0]
 
     def close(self) -> None:

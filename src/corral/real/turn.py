@@ -35,6 +35,10 @@ class Turn:
             self.loop.call_soon(self._end)
         calls.append(fn)
 
+    def close(self) -> None:
+        """Frees the buffer, after the last stream has ended."""
+        self.read.release()
+
     def _end(self) -> None:
         calls = self._calls
         done = 0

@@ -21,6 +21,11 @@ Ended: TypeAlias = Callable[[BaseException | None, bool], None]
 
 
 @final
+class OwnThread(threading.Thread):
+    """A thread that corral has started, for which other threads may wait."""
+
+
+@final
 class _Job:
     __slots__ = ("arguments", "ended", "error", "fn", "future", "result")
 
@@ -114,7 +119,7 @@ class Workers:
     def _start_thread(self, job: _Job) -> bool:
         """If the system or the end of the program allows no further thread, those that run do the work."""
         name = f"{self._name}-{len(self._threads)}"
-        thread = threading.Thread(target=self._work, args=(_Worker(job),), name=name, daemon=True)
+        thread = OwnThread(target=self._work, args=(_Worker(job),), name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError as error:

@@ -90,8 +90,31 @@ class RealTimer:
 
 
 @final
+class _LastingTask(asyncio.Task[Any]):
+    """A task that the end of `asyncio.run` waits for. That function cancels all tasks while the loop stands still."""
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        return self.get_loop().is_running() and super().cancel(msg)
+
+
+@final
+class _Bugs:
+    """Reports the first bug. The parts of a world refer to this object, so that they form no cycle with the world."""
+
+    def __init__(self, on_fatal: Callable[[BaseException, str], None]) -> None:
+        self._on_fatal = on_fatal
+        self.found = False
+
+    def report(self, error: BaseException, where: str) -> None:
+        if not self.found:
+            self.found = True
+            self._on_fatal(error, where)
+
+
+@final
 class RealWorld:
-    """Must be created while the loop runs. `guest`: the loop belongs to an application. `certificate` (of
+    """Must be created while the loop runs. `guest`: the loop belongs to an application. `lasting`: the end of
+    `asyncio.run` does not cancel the tasks of `spawn`, so each must end by itself. `certificate` (of
     `load_certificate`) is needed for network connections only."""
 
     def __init__(
@@ -101,11 +124,12 @@ class RealWorld:
         *,
         fatal: Callable[[BaseException, str], None] = end_process,
         guest: bool = False,
+        lasting: bool = False,
     ) -> None:
         self.pulse: Pulse | None = None  # set by run.run
         self._loop = asyncio.get_running_loop()
-        self._on_fatal = fatal
-        self._dead = False
+        self._bugs = _Bugs(fatal)
+        self._new_task = partial(_LastingTask, loop=self._loop) if lasting else self._loop.create_task
         self._state_directory = state_directory
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stores: dict[str, RealStore] = {}
@@ -118,8 +142,8 @@ class RealWorld:
         self._rng = Random(os.urandom(16))
         self.at_turn_end: Final = self._turn.at_end
         self.future: Final[Callable[[], asyncio.Future[Any]]] = self._loop.create_future
-        self._network = RealNetwork(self._turn, certificate, boottime, self.fatal)
-        self._local = RealLocal(self._turn, self.fatal)
+        self._network = RealNetwork(self._turn, certificate, boottime, self._bugs.report)
+        self._local = RealLocal(self._turn, self._bugs.report)
         self._process = RealProcesses(self._loop, self._process_workers, self._disks)
         if not guest:  # an application handles the exceptions of its loop itself
             self._loop.set_exception_handler(self._escaped)
@@ -154,7 +178,7 @@ class RealWorld:
         return RealTimer(self._loop, when, fn, self.fatal)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
-        task = self._loop.create_task(coroutine, name=name)
+        task = self._new_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
         return task
@@ -191,12 +215,10 @@ class RealWorld:
     def has_failed(self) -> bool:
         """A bug was detected, so data in memory may be wrong:
         code that shuts down in order must not write it any more."""
-        return self._dead
+        return self._bugs.found
 
     def fatal(self, error: BaseException, where: str) -> None:
-        if not self._dead:
-            self._dead = True
-            self._on_fatal(error, where)
+        self._bugs.report(error, where)
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
@@ -226,6 +248,8 @@ class RealWorld:
         self._network.close()
         self._local.close()
         await self._streams_ended()
+        if not self._network.open_streams and not self._local.open_streams:
+            self._turn.close()
         self._disks.close()
         reminder = self._loop.call_later(CLOSE_SECONDS, self._log_transfers)
         for workers in (self._store_workers, self._disk_workers, self._process_workers):
@@ -234,6 +258,13 @@ class RealWorld:
         reminder.cancel()
         for store in self._stores.values():
             store.close()
+
+    async def sent(self) -> None:
+        """Returns when the local connections have passed their queued data to the kernel, or after `CLOSE_SECONDS`."""
+        for _ in range(round(CLOSE_SECONDS / 0.005)):
+            await asyncio.sleep(0.005)
+            if not any(stream.pending for stream in self._local.open_streams):
+                return
 
     def _log_transfers(self) -> None:
         if names := self._disks.names():

@@ -83,7 +83,7 @@ class Permit:
         return self._permit.valid
 
     def release(self) -> None:
-        self._space.call(self._permit.release(), goes_on=True)
+        self._space._loop.release(self._permit.release())
 
 
 @final
@@ -107,7 +107,7 @@ class Semaphore:
         try:
             yield permit
         finally:
-            if not permit._permit.released:
+            if not permit._permit.released and not self._space._loop.forked:
                 permit.release()
 
 
@@ -122,7 +122,7 @@ class _Member(Generic[R]):
         self._space.call(self._recipe.open(timeout=timeout), lambda _: self._recipe.close())
 
     def close(self) -> None:
-        self._space.call(self._recipe.close(), goes_on=True)
+        self._space._loop.close_part(self._recipe.close())
 
     def __enter__(self) -> Self:
         self.open()
@@ -175,7 +175,7 @@ class Leadership:
         return self._leadership.valid
 
     def resign(self) -> None:
-        self._space.call(self._leadership.resign(), goes_on=True)
+        self._space._loop.release(self._leadership.resign())
 
 
 @final
@@ -191,7 +191,7 @@ class Election:
         try:
             yield leadership
         finally:
-            if not leadership._leadership.resigned:
+            if not leadership._leadership.resigned and not self._space._loop.forked:
                 leadership.resign()
 
     def stand(self, *, timeout: Seconds | None = None) -> Leadership:
@@ -249,10 +249,10 @@ class Element:
         return self._element.valid
 
     def done(self, *, timeout: Seconds | None = None) -> None:
-        self._space.call(self._element.done(timeout=timeout), goes_on=True)
+        self._space._loop.complete(self._element.done(timeout=timeout))
 
     def give_back(self) -> None:
-        self._space.call(self._element.give_back(), goes_on=True)
+        self._space._loop.release(self._element.give_back())
 
     def __enter__(self) -> Self:
         return self
@@ -260,7 +260,9 @@ class Element:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._space.call(self._element.__aexit__(kind, error, trace), goes_on=True)
+        loop = self._space._loop
+        if not loop.forked:
+            (loop.complete if error is None else loop.release)(self._element.__aexit__(kind, error, trace))
 
 
 @final

@@ -116,7 +116,7 @@ class Election:
             said = await deadline.wait(query(self._space, f"{self.name}/l"), what)
             if said is not None and said.value_valid:
                 token = int.from_bytes(said.value[:8], "little")
-                if token == holders[0].token:
+                if token == holders[0].token and self._space.state.state != "lapsed":  # otherwise it may be outdated
                     return Leader(token, bytes(said.value[9 : 9 + said.value[8]]))
             await deadline.wait(asyncio.sleep(LOOK_AGAIN_SECONDS), what)
 

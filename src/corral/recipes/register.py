@@ -180,6 +180,8 @@ class Register(Openable):
     async def close(self) -> None:
         """Stops being a member. If a change was under way, other members finish it, or it was never acknowledged."""
         keeper, self._keeper = self._keeper, None
+        if keeper is not None and keeper.get_loop() is not asyncio.get_running_loop():
+            return  # its tasks do not run here, as in the child of a fork
         for task in [*self._working]:
             task.cancel()
         if keeper is not None:

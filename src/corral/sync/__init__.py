@@ -17,12 +17,16 @@ with RuntimeError.
 A body in a plain thread cannot be cancelled from outside.
 So a lost lock raises LockLost at the end of the body, while `held.valid` reports the loss at once.
 
-loop.py      the thread of the event loop, and calls into it
-locks.py     `Cluster`, `Space`, `Held`: `connect`, `local`
-kept.py      locks that threads keep and take again
-groups.py    `Group`
-events.py    `Channel`, `Subscription`
-files.py     `Files`, `File`: `open_filesystem`
+loop.py        the thread of the event loop, and calls into it
+eventloop.py   that event loop
+finalizers.py  calls from finalizers in corral's own threads
+ending.py      the end of a program that has left something open
+owners.py      the wrappers and owners of open files, which are finished before their filesystem
+locks.py       `Cluster`, `Space`, `Held`: `connect`, `local`
+kept.py        locks that threads keep and take again
+groups.py      `Group`
+events.py      `Channel`, `Subscription`
+files.py       `Files`, `File`: `open_filesystem`
 """
 
 from corral.sync.events import Channel, Subscription

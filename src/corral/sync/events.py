@@ -55,7 +55,7 @@ class Subscription:
             yield self.receive()
 
     def close(self) -> None:
-        self._loop.call(self._subscription.aclose(), goes_on=True)
+        self._loop.close_part(self._subscription.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -63,8 +63,7 @@ class Subscription:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self._loop.forked:
-            self.close()
+        self.close()
 
 
 async def _receive(subscription: AsyncSubscription, timeout: Seconds | None) -> Event | Lost:

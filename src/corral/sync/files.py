@@ -1,10 +1,10 @@
 """The shared filesystem without asyncio: the functions of `corral.files`, blocking, from any thread."""
 
-import atexit
 import os
 import threading
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from operator import index
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, final, overload
@@ -18,6 +18,7 @@ from corral.files.modes import PERMISSIONS
 from corral.files.opening import reported_beside
 from corral.files.paths import Listed, Path
 from corral.files.streams import Stream, count, finished, stream, write_lines
+from corral.sync.finalizers import deferred
 from corral.sync.loop import Closing, LoopThread
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class File(Closing, Generic[AnyText]):
     def _run(self, work: Coroutine[Any, Any, T], access: int | None) -> T:
         try:
             self._handle.check(access)
+            self._loop.check_caller()  # a thread that does not run any more may have the turn
             with self._turn:
                 if self._busy:  # this thread's own call, which cannot continue before a signal handler has returned
                     raise RuntimeError(f"{self.name}: a signal handler cannot use a file within another call for it")
@@ -78,6 +80,13 @@ class File(Closing, Generic[AnyText]):
                     self._busy = False
         finally:
             work.close()  # only needed if the call was refused before it began
+
+    def _later(self, write: Callable[..., int], data: str | Buffer, *arguments: int) -> int:
+        """Defers the write of a finalizer."""
+        self._handle.check(os.O_WRONLY)
+        copy = data if isinstance(data, str) else bytes(memoryview(data))
+        deferred.add(partial(write, copy, *arguments))
+        return len(copy)
 
     # -- sequential access
 
@@ -100,10 +109,16 @@ class File(Closing, Generic[AnyText]):
         return line
 
     def write(self, data: AnyText) -> int:
+        if deferred.needed():
+            return self._later(self.write, data)
         return self._run(self._stream.write(data), os.O_WRONLY)
 
     def writelines(self, lines: Iterable[AnyText]) -> None:
-        self._run(write_lines(self._stream, lines), os.O_WRONLY)
+        if deferred.needed():
+            for line in lines:
+                self.write(line)
+        else:
+            self._run(write_lines(self._stream, lines), os.O_WRONLY)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         return self._run(self._stream.seek(index(offset), whence), None)
@@ -120,9 +135,13 @@ class File(Closing, Generic[AnyText]):
         return self._loop.call(self._handle.pread(size, offset))
 
     def pwrite(self, data: Buffer, offset: int) -> int:
+        if deferred.needed():
+            return self._later(self.pwrite, data, offset)
         return self._loop.call(self._handle.pwrite(data, offset))
 
     def append(self, data: Buffer) -> int:
+        if deferred.needed():
+            return self._later(self.append, data)
         return self._loop.call(self._handle.append(data))
 
     # -- the whole file
@@ -136,7 +155,7 @@ class File(Closing, Generic[AnyText]):
         return self._loop.call(self._handle.stat())
 
     def fsync(self) -> None:
-        self._loop.call(self._handle.fsync())
+        self._loop.complete(self._handle.fsync())
 
     def flock(self, *, exclusive: bool = True, wait: bool = True) -> None:
         locked = False
@@ -159,14 +178,23 @@ class File(Closing, Generic[AnyText]):
             raise
 
     def unlock(self) -> None:
-        self._loop.call(self._handle.unlock(), goes_on=True)
+        self._loop.release(self._handle.unlock())
 
     def close(self) -> None:
-        self._loop.call(self._handle.close(), goes_on=True)
+        self._loop.close_part(self._handle.close())
+
+    def __del__(self) -> None:
+        """Closes a file that the program has dropped, unless that would end its lock."""
+        if self.closed:
+            return
+        if self._handle.has_flock:
+            self._loop.keep()
+        else:
+            deferred.add_last(self.close)
 
     @property
     def closed(self) -> bool:
-        return self._handle.closed
+        return self._handle.closed or self._loop.gone
 
     def readable(self) -> bool:
         return self._handle.allows(os.O_RDONLY)
@@ -180,14 +208,32 @@ class File(Closing, Generic[AnyText]):
 
 
 @final
+class _Filesystem:
+    """Implements `Served`."""
+
+    has_files = True
+
+    def __init__(self, opening: asynchronous.Opening) -> None:
+        self._opening = opening
+
+    async def close(self) -> None:
+        await self._opening.close()
+
+    async def flush(self) -> None:
+        """Does nothing, because the end of the program closes a filesystem."""
+
+    async def has_locks(self) -> bool:
+        return False  # a dropped file with a lock has called `keep`
+
+
+@final
 class Files(Closing):
     """Like `corral.files.Files`. Close it, or use it in a `with`: until then this process is part of the cluster."""
 
     def __init__(self, loop: LoopThread, opening: asynchronous.Opening, files: asynchronous.Files) -> None:
         self._loop = loop
-        self._opening = opening
         self._files = files
-        atexit.register(self._at_exit)
+        loop.serve(_Filesystem(opening))
 
     @overload
     def open(
@@ -220,9 +266,8 @@ class Files(Closing):
         """Like `open` of `corral.files.Files`."""
 
         async def opened() -> asynchronous.File[Any]:
-            return await opening
+            return await self._files.open(path, flags, mode, encoding=encoding, errors=errors, newline=newline)  # type: ignore
 
-        opening = self._files.open(path, flags, mode, encoding=encoding, errors=errors, newline=newline)  # type: ignore
         loop = self._loop
         return File(loop, loop.call(opened(), lambda file: loop.begin(file.close())))
 
@@ -277,11 +322,6 @@ class Files(Closing):
     def statfs(self) -> FilesystemUsage:
         return self._loop.call(self._files.statfs())
 
-    def _at_exit(self) -> None:
-        """Runs at the end of a program that has not closed it, because data that was not synced would be lost."""
-        if not self._loop.forked:
-            self.close()
-
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -292,15 +332,7 @@ class Files(Closing):
         """Makes everything durable, leaves a clean journal, and leaves the cluster. Raises EIO if the last changes may
         be lost. An interrupted call first completes this, and then raises; a second interrupt ends the wait, and data
         that is not durable yet can be lost."""
-        self._loop.check_caller()
-        atexit.unregister(self._at_exit)
-        try:
-            self._loop.close(self._opening.close)
-        except BaseException as error:
-            if not self._loop.ended:
-                with reported_beside(error):
-                    self._loop.close(self._opening.close)
-            raise
+        self._loop.close_fully()
 
 
 def open_filesystem(device: str | os.PathLike[str], socket: str | os.PathLike[str] | None = None) -> Files:

@@ -85,8 +85,7 @@ class KeptLocks:
                 self.release(self._idle.popitem(last=False)[1])
 
     def release(self, kept: Kept | None) -> None:
-        """In the child of a fork the lock belongs to the parent."""
-        if kept is not None and not self._loop.forked:
+        if kept is not None:
             self._loop.post(kept.held.unlock_nowait)
 
     # --- in the thread of the event loop -----------------------------------------------------------------------------

@@ -63,7 +63,7 @@ class Held:
 
     @property
     def valid(self) -> bool:
-        return not self._left and self._held.valid
+        return not self._left and self._held.valid and not self._loop.forked
 
     @property
     def token(self) -> int:
@@ -77,7 +77,11 @@ class Held:
 
     def unlock(self, *, value: bytes | str | None = None) -> None:
         self._stop_keeping()
-        self._loop.call(self._held.unlock(value=value), goes_on=True)
+        unlocking = self._held.unlock(value=value)
+        if value is None:
+            self._loop.release(unlocking)
+        else:
+            self._loop.complete(unlocking)
 
     def _stop_keeping(self) -> None:
         if self._left:
@@ -137,6 +141,7 @@ class Space:
     ) -> T:
         """Runs the coroutine in the thread of this cluster object, and waits for it. An interrupted wait cancels it,
         and calls `undo` with the result if it had already returned. With `goes_on` it continues instead."""
+        self._loop.keep()  # the coroutine may submit requests for locks of which the lockspace has no record
         undo_result = None if undo is None else lambda result: self._loop.begin(undo(result))
         return self._loop.call(coroutine, undo_result, goes_on=goes_on)
 
@@ -200,7 +205,7 @@ class Space:
             while (event := self._loop.call(_next(it))) is not None:
                 yield event
         finally:
-            self._loop.call(it.aclose())
+            self._loop.close_part(it.aclose())
 
     async def _watching(self) -> Any:
         return self._space.watch()
@@ -214,11 +219,38 @@ class Space:
         await self._space.release(force)
 
     def close(self) -> None:
-        self._loop.call(self._close(), goes_on=True)
+        self._loop.close_part(self._close())
 
     async def _close(self) -> None:
         self._kept.release_all_idle()
         await self._space.close()
+
+
+@final
+class _Connection:
+    """Implements `Served`."""
+
+    has_files = False
+
+    def __init__(self, cluster: "clusters.Cluster | clusters.LocalCluster") -> None:
+        self._cluster = cluster
+        # All objects for one lockspace share its kept locks. Only the thread of the event loop uses this table.
+        self.kept: WeakValueDictionary[LockSpace, KeptLocks] = WeakValueDictionary()
+
+    async def close(self) -> None:
+        self._release_idle()
+        await self._cluster.close()
+
+    async def flush(self) -> None:
+        self._release_idle()
+        await self._cluster._world.sent()
+
+    async def has_locks(self) -> bool:
+        return any(space._held for space in self._cluster._spaces.values())
+
+    def _release_idle(self) -> None:
+        for kept in list(self.kept.values()):
+            kept.release_all_idle()
 
 
 @final
@@ -228,8 +260,9 @@ class Cluster(Closing):
     def __init__(self, loop: LoopThread, cluster: "clusters.Cluster | clusters.LocalCluster") -> None:
         self._loop = loop
         self._cluster = cluster
-        # All objects for one lockspace share its kept locks. Only the thread of the event loop uses this table.
-        self._kept: WeakValueDictionary[LockSpace, KeptLocks] = WeakValueDictionary()
+        connection = _Connection(cluster)
+        self._kept = connection.kept
+        loop.serve(connection)
 
     @property
     def view(self) -> View | None:
@@ -266,6 +299,7 @@ class Cluster(Closing):
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
     ) -> Group:
         """Like `corral.Cluster.group`. `snapshot` and `restore` are called from another thread."""
+        self._loop.keep()  # other members rely on this one, even if the program drops its object
         joined = self._cluster.group(name, receive=receive, snapshot=snapshot, restore=restore)
         return Group(self._loop, self._loop.call(joined, lambda group: self._loop.begin(group.leave())))
 
@@ -275,12 +309,7 @@ class Cluster(Closing):
 
     def close(self) -> None:
         """Releases every lock and leaves every group. A second call does nothing."""
-        self._loop.close(self._close)
-
-    async def _close(self) -> None:
-        for kept in list(self._kept.values()):
-            kept.release_all_idle()
-        await self._cluster.close()
+        self._loop.close()
 
 
 def _open(connecting: Any) -> Cluster:

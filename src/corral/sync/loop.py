@@ -1,4 +1,16 @@
-"""The thread that runs all coroutines of one object, and the calls into it from other threads."""
+"""The thread that runs all coroutines of one object, and the calls into it from other threads.
+
+Every blocking call passes here, so this module decides what happens when that thread cannot serve the caller:
+
+============================================  ==============  ==============  ============
+situation                                     close           release         other calls
+============================================  ==============  ==============  ============
+after `close`, or in the child of a fork      does nothing    ClusterError    ClusterError
+Python has stopped all threads, at its exit   does nothing    does nothing    ClusterError
+in a finalizer in one of corral's threads     is deferred     is deferred     RuntimeError
+in a callback                                 RuntimeError    RuntimeError    RuntimeError
+============================================  ==============  ==============  ============
+"""
 
 import asyncio
 import os
@@ -7,15 +19,23 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar, final
-
-import uvloop
+from typing import Any, ClassVar, Final, Protocol, Self, TypeVar, final
 
 from corral.base.errors import ClusterError
+from corral.files.opening import reported_beside
+from corral.real.fork import FORKED
+from corral.real.workers import OwnThread
+from corral.sync.ending import ending
+from corral.sync.eventloop import EventLoop
+from corral.sync.finalizers import deferred
 
 T = TypeVar("T")
+Work = Coroutine[Any, Any, object]
 SIGNAL_SECONDS: Final = 1.0  # within which every signal is handled
+CLOSED: Final = "it is closed"
+EXITS: Final = "the program is ending, and Python has stopped corral's thread: make this call earlier, or from atexit"
 # Libraries that replace threads by tasks of one thread: the module and its question whether threads are replaced.
 REPLACERS: Final = (
     ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
@@ -40,28 +60,99 @@ def _wait(ended: threading.Lock) -> None:
         pass
 
 
+def _run(
+    loop: asyncio.AbstractEventLoop, _alive: list[object], waiting: list[threading.Lock], ended: threading.Event
+) -> None:
+    """The thread has no reference to its `LoopThread`, so that a program can drop that. It keeps the served object
+    alive, whose tasks the cycle collector would otherwise end before it is closed."""
+    loop.run_forever()
+    loop.close()
+    ended.set()
+    for lock in waiting:
+        lock.release()
+
+
+class Served(Protocol):
+    """The connection or filesystem that a thread runs. These methods run in that thread."""
+
+    has_files: bool
+
+    async def close(self) -> None: ...
+    async def flush(self) -> None:
+        """Sends what is queued, and keeps the locks."""
+
+    async def has_locks(self) -> bool: ...
+
+
 @final
 class LoopThread:
+    """When the program has dropped all objects that use it, it closes itself, unless that would end a lock."""
+
+    _kept: ClassVar[set["LoopThread"]] = set()  # they stay open until `close`
+    _served: Served | None = None
+    has_files = False
+
     def __init__(self) -> None:
         check_threads()
-        self._loop = uvloop.new_event_loop()
+        if sys.is_finalizing():
+            raise ClusterError(EXITS)
+        self._loop = EventLoop()
         self._tasks: set[asyncio.Task[Any]] = set()
         # A signal handler or a finalizer may call `close` or `call` while its own thread holds this lock.
         self._closing = threading.RLock()
         self._closed = False  # no call can begin any more
         self._ending: asyncio.Task[None] | None = None
         self._waiting: list[threading.Lock] = []  # of the threads in `close`
-        self.ended = False
+        self._ended = threading.Event()
         self._pid = os.getpid()
-        self._thread = threading.Thread(target=self._run, name="corral", daemon=True)
-        self._thread.start()
+        self._alive: list[object] = []
+        arguments = self._loop, self._alive, self._waiting, self._ended
+        self._thread = OwnThread(target=_run, args=arguments, name="corral", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            self._loop.close()
+            raise ClusterError(f"corral's thread cannot be started: {error}") from None
 
-    def _run(self) -> None:
-        self._loop.run_forever()
-        self._loop.close()
-        self.ended = True
-        for waiting in self._waiting:
-            waiting.release()
+    def serve(self, served: Served) -> None:
+        """From now on `close` closes it, and so does the end of the program if it has files."""
+        self._served = served
+        self._alive.append(served)
+        self.has_files = served.has_files
+        ending.add(self)
+
+    def keep(self) -> None:
+        """Keeps it open until `close`, even if the program drops all its objects."""
+        if not self.gone:
+            self._kept.add(self)
+
+    def end_of_program(self) -> None:
+        if self.ended:
+            return  # `close` has reported its errors
+        if self.has_files:
+            self.close_fully()
+        elif self._served is not None and not self._closed:
+            self.call(self._served.flush())
+
+    def __del__(self) -> None:
+        if self._served is not None and not self.gone:
+            ending.add(self)  # again, because a collection clears the weak references to a dropped object
+            deferred.add_last(partial(self._dropped, self._served))
+
+    def _dropped(self, served: Served) -> None:
+        if self in self._kept or (not self._closed and self.call(served.has_locks())):
+            self.keep()
+        else:
+            self.close()
+
+    @property
+    def ended(self) -> bool:
+        return self._ended.is_set()
+
+    @property
+    def gone(self) -> bool:
+        """Whether no call can begin any more."""
+        return self._closed or self.forked or sys.is_finalizing()
 
     @property
     def forked(self) -> bool:
@@ -69,12 +160,55 @@ class LoopThread:
         return os.getpid() != self._pid
 
     def check_caller(self) -> None:
-        """Raises ClusterError in the child of a fork, and RuntimeError in the thread of the event loop, where a call
-        would wait for itself."""
+        """Raises ClusterError where the thread does not run, and RuntimeError where a call would wait for itself."""
         if self.forked:
-            raise ClusterError("it belongs to the process that this one was forked from: open it again here")
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("a callback may not make blocking calls: make them from another thread")
+            raise ClusterError(FORKED)
+        if sys.is_finalizing():
+            raise ClusterError(EXITS)
+        thread = threading.current_thread()
+        if isinstance(thread, OwnThread):
+            if deferred.needed():
+                raise RuntimeError("a finalizer that runs in a thread of corral can only write, release and close")
+            if thread is self._thread:
+                raise RuntimeError("a callback may not make blocking calls: make them from another thread")
+
+    def complete(self, coroutine: Work) -> None:
+        """Makes a call without a result, which continues after an interrupt, and which a finalizer defers."""
+        if deferred.needed():
+            self._defer(self.complete, coroutine)
+        else:
+            self.call(coroutine, goes_on=True)
+
+    def release(self, coroutine: Work) -> None:
+        """Like `complete`, for a lock, which the end of the process releases too."""
+        if sys.is_finalizing():
+            coroutine.close()
+        else:
+            self.complete(coroutine)
+
+    def close_part(self, coroutine: Work) -> None:
+        """Like `complete`, for a lockspace, group or file, which `close` closes too."""
+        if self.gone:
+            coroutine.close()
+        elif deferred.needed():
+            self._defer(self.close_part, coroutine)
+        else:
+            try:
+                self.call(coroutine, goes_on=True)
+            except ClusterError:
+                if not self._closed:
+                    raise
+
+    def _defer(self, call: Callable[[Work], None], coroutine: Work) -> None:
+        """A call for a connection is only begun, because it would delay all deferred calls while there is no quorum."""
+
+        def begin() -> None:
+            try:
+                self.post(partial(self.begin, coroutine))
+            except ClusterError:
+                call(coroutine)  # it raises the error, or ignores it
+
+        deferred.add(partial(call, coroutine) if self.has_files else begin)
 
     def call(
         self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], None] | None = None, *, goes_on: bool = False
@@ -132,14 +266,19 @@ class LoopThread:
             self._schedule(give_up)
             raise
         coroutine.close()
-        raise ClusterError("it is closed")
+        raise ClusterError(CLOSED)
 
     def post(self, function: Callable[[], object]) -> None:
         """Runs a function in that thread after all earlier calls, without waiting for it. Raises ClusterError after
-        `close`."""
+        `close`. It is for releases, so it does nothing in the child of a fork, or when the process ends."""
+        if self.forked or sys.is_finalizing():
+            return
+        if deferred.needed():
+            deferred.add(partial(self.post, function))
+            return
         with self._closing:
             if self._closed or not self._schedule(function):
-                raise ClusterError("it is closed")
+                raise ClusterError(CLOSED)
 
     def _schedule(self, function: Callable[[], object]) -> bool:
         """Returns False when the thread has ended: a signal handler may close it between any two steps of a call."""
@@ -161,31 +300,51 @@ class LoopThread:
 
         task.add_done_callback(finish)
 
-    def close(self, last: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
-        """Runs `last`, and then ends the thread; running calls of other threads raise ClusterError. If the wait is
-        interrupted, all this continues. A later call waits for the same end. Each raises the error of `last`."""
+    def close(self) -> None:
+        """Closes what it serves, and ends the thread; running calls of other threads raise ClusterError. If the wait is
+        interrupted, all this continues. A later call waits for the same end. Each raises the error of the closing."""
+        if self.forked or sys.is_finalizing():
+            return
+        if deferred.needed():
+            deferred.add(self.close)
+            return
         self.check_caller()
+        deferred.wait()
         waiting = threading.Lock()  # `Thread.join` takes a thread for ended after an interrupt
         waiting.acquire()
         self._waiting.append(waiting)
         with self._closing:
             self._closed = True
-            self._schedule(lambda: self._end(last))
+            self._schedule(self._end)
         if not self.ended:
             _wait(waiting)
         self._thread.join()
+        ending.discard(self)
         assert self._ending is not None
         self._ending.result()
 
-    def _end(self, last: Callable[[], Coroutine[Any, Any, None]] | None) -> None:
-        if self._ending is None:
-            self._ending = self._loop.create_task(self._end_tasks(last))
-
-    async def _end_tasks(self, last: Callable[[], Coroutine[Any, Any, None]] | None) -> None:
+    def close_fully(self) -> None:
+        """Like `close`, but an interrupted call first waits for the end. Only a second interrupt ends the wait."""
         try:
-            if last is not None:
-                await last()
+            self.close()
+        except BaseException as error:
+            if not self.ended:
+                with reported_beside(error):
+                    self.close()
+            raise
+
+    def _end(self) -> None:
+        if self._ending is None:
+            self._ending = self._loop.create_task(self._end_tasks())
+
+    async def _end_tasks(self) -> None:
+        try:
+            if self._served is not None:
+                await self._served.close()
         finally:
+            self._served = None
+            self._alive.clear()
+            self._kept.discard(self)
             while self._tasks:
                 await asyncio.sleep(0)  # a task of `begin` that is cancelled before its first step would undo nothing
                 tasks = list(self._tasks)
@@ -197,9 +356,7 @@ class LoopThread:
 
 
 class Closing(ABC):
-    """`with` for objects that are closed at its end, by the process that opened them."""
-
-    _loop: LoopThread
+    """`with` for objects that are closed at its end."""
 
     @abstractmethod
     def close(self) -> None: ...
@@ -210,5 +367,4 @@ class Closing(ABC):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self._loop.forked:
-            self.close()
+        self.close()
