@@ -9,10 +9,11 @@ from typing import Annotated, Final, Protocol
 
 import msgspec
 
+from corral.base import limits
 from corral.base.time import Seconds
 
-CHANNEL_MAX: Final = 64  # bytes in the name of a channel
-TOPIC_MAX: Final = 256  # bytes in a topic or a pattern
+CHANNEL_MAX: Final = limits.CHANNEL_MAX  # bytes in the name of a channel
+TOPIC_MAX: Final = limits.TOPIC_MAX  # bytes in a topic or a pattern
 DATA_MAX: Final = 1_000_000  # bytes in one event, which is one message of a group with its topic
 RETAIN_MAX: Final = 7 * 24 * 3600  # seconds
 PRIORITIES: Final = 4  # 0 is delivered first

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from corral.base import limits
 from corral.base.ids import NAME_MAX, NodeId, NodeIncarnation
 from corral.base.settings import convert, wrong
 from corral.base.time import Nanoseconds, Seconds
@@ -61,7 +62,7 @@ NETWORK_SWITCH: Final = "network_fencing"  # of fence_azure_arm
 FALSE: Final = frozenset(("", "0", "no", "false", "off"))  # values of a switch
 ANY_INCARNATION: Final = 0  # in a victim: every incarnation of that node from before this cluster started
 
-PARAMETER_MAX: Final = 4096  # bytes in one parameter value
+PARAMETER_MAX: Final = limits.PARAMETER_MAX  # bytes in one parameter value
 DEVICES_MAX: Final = 256
 METHODS_MAX: Final = 9
 SECONDS_MAX: Final = 3600.0
@@ -394,6 +395,7 @@ def _check_device(device: Device) -> None:
     where = f"devices.{device.name}"
     _require(0 < len(device.name.encode()) <= NAME_MAX, "devices", f"names of 1 to {NAME_MAX} bytes", device.name)
     agent = device.agent
+    _require(len(agent.encode()) <= PARAMETER_MAX, f"{where}.agent", f"at most {PARAMETER_MAX} bytes", agent)
     plain = bool(agent) and agent.isprintable() and " " not in agent
     _require(
         plain and ("/" not in agent or agent.startswith("/")),

@@ -17,6 +17,8 @@ SERVICE_GROUP_MAX: Final = 80  # a prefix such as `dlm:` and a name
 ADDRESS_MAX: Final = 300  # at which a participant listens
 QUESTION_MAX: Final = 256  # a question to corrald, and the name of each of its arguments
 ARGUMENT_MAX: Final = 4096  # a text among the arguments of a question
+ARGUMENTS_MAX: Final = 1 << 16  # all arguments of a question, encoded
+PARAMETER_MAX: Final = 4096  # the value of a parameter of a fence agent, and the path of an agent
 TOOZ_GROUP_MAX: Final = 4096
 PATH_MAX: Final = 1 << 16  # in corral.files; above that of Linux, because a tree may be deeper
 

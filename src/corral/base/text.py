@@ -34,9 +34,9 @@ def escape(character: str) -> str:
     return character.encode("unicode_escape").decode("ascii")
 
 
-def encodable(path: str) -> str:
-    """A path for a format that quotes text itself but needs UTF-8, as metrics do. Other bytes become U+FFFD."""
-    return path.encode(errors="surrogateescape").decode(errors="replace")
+def encodable(text: str) -> str:
+    """A path or an argument for a format that needs UTF-8, as messages do. Other bytes become U+FFFD."""
+    return text.encode(errors="surrogateescape").decode(errors="replace")
 
 
 def shortened(text: str, most: int) -> str:

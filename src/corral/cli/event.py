@@ -1,15 +1,16 @@
 """`corral event` and `corral watch`: publish and subscribe to events, and show the events of the cluster."""
 
 import asyncio
-import json
 import os
 import sys
 from datetime import datetime
 from typing import Any
 
 import click
+import msgspec
 
-from corral.api.event import CLUSTER_CHANNEL, NORMAL, PRIORITIES, RETAIN_MAX, Event, Lost
+from corral.api.event import CLUSTER_CHANNEL, DATA_MAX, NORMAL, PRIORITIES, RETAIN_MAX, Event, Lost
+from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
 from corral.cli.localcluster import ask
 from corral.cli.output import (
@@ -54,7 +55,9 @@ def publish_command(
     socket: str, channel: str, topic: str, data: str | None, retain: float, priority: int, as_json: bool
 ) -> None:
     """Publish DATA on CHANNEL under TOPIC. Prints the event's id. Without DATA it publishes standard input."""
-    body = sys.stdin.buffer.read() if data is None else os.fsencode(data)
+    body = sys.stdin.buffer.read(DATA_MAX + 1) if data is None else os.fsencode(data)
+    if len(body) > DATA_MAX:
+        raise OutOfRange(f"an event has at most {DATA_MAX} bytes, and this one has more")
 
     async def publish() -> int:
         async with connect(socket) as cluster:
@@ -146,6 +149,22 @@ def watch(socket: str, everything: bool, as_json: bool) -> None:
     follow(_watch(socket, everything, as_json))
 
 
+class Entry(msgspec.Struct):
+    """The data of an event that corrald publishes."""
+
+    node: int
+    name: str
+    text: str
+
+
+def _entry(event: Event) -> Entry:
+    """Any program can publish on the cluster's channel too. Its data is shown as text."""
+    try:
+        return msgspec.json.decode(event.data, type=Entry)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return Entry(event.node, f"process {event.pid}", event.data.decode(errors="backslashreplace"))
+
+
 async def _watch(socket: str, everything: bool, as_json: bool) -> None:
     async with connect(socket) as cluster:
         channel = await cluster.channel(CLUSTER_CHANNEL)
@@ -159,7 +178,7 @@ async def _watch(socket: str, everything: bool, as_json: bool) -> None:
                 "kind": item.topic,
                 "at": item.at,
                 "time": timestamp(item.at),
-                **json.loads(item.data),
+                **msgspec.structs.asdict(_entry(item)),
             }
             if as_json:
                 print_json_line(document)

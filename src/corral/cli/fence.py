@@ -6,11 +6,13 @@ import time
 
 import click
 
+from corral.base.limits import REASON_MAX
+from corral.base.text import encodable
 from corral.cli import nodes
 from corral.cli.asking import ask
 from corral.cli.commands import Commands
 from corral.cli.fencesetup import warnings_of
-from corral.cli.output import json_option, print_json, print_lines, print_table, timestamp, yes
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell, timestamp, yes
 
 
 @click.group(cls=Commands)
@@ -76,7 +78,7 @@ def check(socket: str, as_json: bool) -> None:
 def ack(socket: str, node: str, reason: str) -> None:
     """Confirm that NODE is off. corral does not check this. A node that still runs will corrupt the shared data."""
     operator = f"{getpass.getuser()}: {reason}" if reason else getpass.getuser()
-    asyncio.run(ask(socket, "fence.ack", node=nodes.ask_for(socket, node), operator=operator[:200]))
+    asyncio.run(ask(socket, "fence.ack", node=nodes.ask_for(socket, node), operator=_fitted(operator)))
     print_lines(f"node {node} counts as fenced")
 
 
@@ -91,7 +93,14 @@ def fence_node(socket: str, node: str, reason: str) -> None:
             socket,
             "fence.node",
             node=nodes.ask_for(socket, node),
-            reason=f"{getpass.getuser()}: {reason or 'on request'}"[:200],
+            reason=_fitted(f"{getpass.getuser()}: {reason or 'on request'}"),
         )
     )
     print_lines(f"node {node} will be fenced; `corral fence status` shows the progress")
+
+
+def _fitted(reason: str) -> str:
+    """A long reason is cut, because it must not prevent the fence."""
+    if len(reason) > REASON_MAX:
+        tell(f"the reason is cut after {REASON_MAX} characters")
+    return encodable(reason[:REASON_MAX])

@@ -14,6 +14,7 @@ import corral
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.cli.commands import Commands
 from corral.cli.output import escaped_usage_errors, print_error, tell
+from corral.real.systemd import escape_last_resorts
 
 ENGINES = "compiled engines" if corral.compiled() else "engines in pure Python"
 # These modules are imported when they are used. So a command starts quickly, and Ctrl-C does not meet a half-imported
@@ -101,6 +102,7 @@ class Sentences(Commands):
 def main(context: click.Context, socket: str) -> None:
     """Cluster services for Linux: membership, fencing, locks and a shared-disk filesystem."""
     context.obj = socket
+    escape_last_resorts()
 
 
 if __name__ == "__main__":

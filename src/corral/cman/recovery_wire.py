@@ -1,9 +1,12 @@
 """Messages and records for the recovery of service groups (docs/format/cluster.md). They travel over port RECOVERY.
 Tags and fields are append-only."""
 
+from typing import Annotated
+
 import msgspec
 
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
+from corral.base.limits import ADDRESS_MAX, SERVICE_GROUP_MAX
 from corral.base.view import Round
 from corral.base.world import ProcessId
 from corral.cman.groups import Group
@@ -44,11 +47,11 @@ class Join(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     Each member must know its process before it starts, because each may have to kill it later."""
 
     view: ViewId
-    group: str
+    group: Annotated[str, msgspec.Meta(max_length=SERVICE_GROUP_MAX)]
     level: int
     slots: int
     member: MemberId
-    address: str
+    address: Annotated[str, msgspec.Meta(max_length=ADDRESS_MAX)]
     ticket: bytes
     process: ProcessId
 

@@ -21,6 +21,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final, NoReturn
 
+from corral.base.arguments import encoded_length
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import printable
 from corral.base.world import ProcessId
@@ -245,6 +246,8 @@ def main(argv: list[str] | None = None) -> None:
         config = load(arguments.config)
         number = find(arguments.node, ((entry.id, entry.name) for entry in config.nodes))
         certificates = arguments.certificates or arguments.config.parent / "pki"
+        for path in (arguments.state, arguments.socket or "", certificates):  # programs receive them in messages
+            encoded_length(str(path), "a path of corrald")
         certificate = load_certificate(certificates, number)
         arguments.state.mkdir(mode=0o700, parents=True, exist_ok=True)
     except ClusterError as error:

@@ -11,6 +11,8 @@ from typing import Any, Final, Protocol, final
 
 from corral.base.errors import ClusterError, PeerError
 from corral.base.ids import MemberId
+from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, PURPOSE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
+from corral.base.text import excerpt, quoted, shortened
 from corral.base.time import SECOND, Instant
 from corral.base.world import Connection, World
 from corral.node.inquiries import Inquiries
@@ -38,6 +40,7 @@ from corral.providers.ipc_wire import (
     Waits,
     Watch,
 )
+from corral.providers.questions import check_question
 
 CALLERS_MAX: Final = 512
 FULL: Final = f"corrald serves at most {CALLERS_MAX} programs; end one first"
@@ -46,7 +49,6 @@ HASTY_MAX: Final = 256  # further ones that are refused before the caller is: an
 UNREAD_MAX: Final = 16 << 20  # bytes a caller may leave unread
 NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
-NOTICE_MAX: Final = 1000  # characters
 # Only operators may ask these. All other questions read, so a bug in their answers is no reason to end a process.
 CHANGING: Final = frozenset({"fence.ack", "fence.node", "leave"})
 TOPICS: Final = frozenset({"lock", "deadlock"})  # of notices
@@ -139,7 +141,7 @@ class Caller:
 
     def refuse(self, reason: str) -> None:
         self._control.refused += 1
-        self.send(Refusal(reason))
+        self.send(Refusal(shortened(reason, SENTENCE_MAX)))
         self._close()
 
     def _close(self) -> None:
@@ -211,7 +213,7 @@ class Caller:
         elif message.role == PARTICIPANT:
             self._admit(message)
         else:
-            self.refuse(f"unknown role {message.role!r}; use {PARTICIPANT} or {CLIENT}")
+            self.refuse(f"unknown role {quoted(message.role)}; use {PARTICIPANT} or {CLIENT}")
 
     def _admit(self, message: Attach) -> None:
         credentials = self.connection.credentials
@@ -222,7 +224,7 @@ class Caller:
         if process is None:
             self.refuse("the calling process has ended")
             return
-        purpose = "".join(c for c in message.purpose if c.isprintable())[:64]
+        purpose = excerpt(message.purpose, PURPOSE_MAX)
         admitted = self._control.supervisor.admit(self.connection, process, purpose)
         if isinstance(admitted, str):
             self.refuse(admitted)
@@ -235,11 +237,14 @@ class Caller:
         self.send(self._control.view)
 
     def _register(self, local: Local, message: Register) -> None:
-        legal = 0 < len(message.group.encode()) <= 80 and message.group.isprintable()
+        legal = 0 < len(message.group.encode()) <= SERVICE_GROUP_MAX and message.group.isprintable()
         if not legal or not 1 <= message.level <= 3 or not 1 <= message.slots <= 4096:
-            self.refuse("a group needs a printable name of 1 to 80 bytes, a level of 1 to 3 and 1 to 4096 slots")
-        elif len(message.address) > 300 or len(message.ticket) > 64:
-            self.refuse("the address or ticket of the join is too long")
+            self.refuse(
+                f"a group needs a printable name of 1 to {SERVICE_GROUP_MAX} bytes, a level of 1 to 3 and "
+                "1 to 4096 slots"
+            )
+        elif len(message.address) > ADDRESS_MAX or len(message.ticket) > 64:
+            self.refuse(f"the address of a join has at most {ADDRESS_MAX} characters, and its ticket 64 bytes")
         elif len(message.disk) > 4096 or not 0 <= message.disk_number < 1 << 63:
             self.refuse("the disk of the join needs a path of at most 4096 characters and a device number")
         elif message.group in local.groups:
@@ -260,7 +265,7 @@ class Caller:
         self._notices += 1
         if self._notices <= NOTICES:
             topic = message.topic if message.topic in TOPICS else "participant"
-            self._control.note(topic, "".join(c for c in message.text[:NOTICE_MAX] if c.isprintable()))
+            self._control.note(topic, excerpt(message.text, NOTICE_MAX))
 
     def _ask(self, message: Ask) -> None:
         if self._asking >= ASKING_MAX:
@@ -276,7 +281,7 @@ class Caller:
             return
         self._asking += 1
         self._hasty = 0
-        self._control.world.spawn(self._answer(message), f"answer {message.what}")
+        self._control.world.spawn(self._answer(message), f"answer {message.what[:QUESTION_MAX]}")
 
     def _is_operator(self) -> bool:
         credentials = self.connection.credentials
@@ -284,9 +289,10 @@ class Caller:
 
     async def _answer(self, message: Ask) -> None:
         try:
+            check_question(message.what, message.arguments)
             body = await self._control.answer(message.what, message.arguments)
             self.send(Answer(message.id, "", body))
         except ClusterError as error:
-            self.send(Answer(message.id, str(error)))
+            self.send(Answer(message.id, shortened(str(error), SENTENCE_MAX)))
         finally:
             self._asking -= 1

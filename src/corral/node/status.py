@@ -13,6 +13,8 @@ import msgspec
 from corral.api.cman import LEVEL_NAMES
 from corral.api.fence import HOW_NAMES, PROOF_NAMES, FenceStatus, NodeFenced
 from corral.base.errors import ClusterError
+from corral.base.limits import REASON_MAX
+from corral.base.text import quoted
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
 from corral.node.names import NodeNames
@@ -187,8 +189,8 @@ class Answers:
         operator = arguments.get("operator", "")
         if not isinstance(victim, int) or isinstance(victim, bool):
             raise ClusterError("fence ack needs the id of a node")
-        if not isinstance(operator, str) or len(operator) > 200:
-            raise ClusterError("the operator's note has at most 200 characters")
+        if not isinstance(operator, str) or len(operator) > REASON_MAX:
+            raise ClusterError(f"the operator's note has at most {REASON_MAX} characters")
         self._node.fencing.acknowledge(victim, operator or "acknowledged")
         return None
 
@@ -196,8 +198,8 @@ class Answers:
         victim, reason = arguments.get("node"), arguments.get("reason", "")
         if not isinstance(victim, int) or isinstance(victim, bool):
             raise ClusterError("fence node needs the id of a node")
-        if not isinstance(reason, str) or len(reason) > 200:
-            raise ClusterError("the reason has at most 200 characters")
+        if not isinstance(reason, str) or len(reason) > REASON_MAX:
+            raise ClusterError(f"the reason has at most {REASON_MAX} characters")
         self._node.fence(victim, reason or "an operator asked for it")
         return None
 
@@ -234,7 +236,7 @@ class Answers:
         if wanted is None:
             return {"groups": [{"group": name, "members": len(groups[name].rows)} for name in sorted(groups)]}
         if not isinstance(wanted, str) or wanted not in groups:
-            raise ClusterError(f"no program is in a group {wanted!r}; `corral group members` lists the groups")
+            raise ClusterError(f"no program is in a group {quoted(wanted)}; `corral group members` lists the groups")
         members = groups[wanted].members()
         listed = [{"node": m.node, "incarnation": m.incarnation, "number": m.number, "pid": m.pid} for m in members]
         return {"groups": [{"group": wanted, "members": len(members), "list": listed}]}
@@ -296,10 +298,9 @@ class Answers:
         asked = dict(arguments)
         group = asked.pop("group", None)
         for _, local in sorted(self._node.supervisor.locals.items()):
-            if local.answers and not local.dying and group in local.groups:
-                assert isinstance(group, str), "the names of groups are text"
+            if local.answers and not local.dying and isinstance(group, str) and group in local.groups:
                 return await self._node.control.inquiries.ask(local, group, what, asked)
-        raise ClusterError(f"no process of this node can answer for {group!r}; ask on a node that uses it")
+        raise ClusterError(f"no process of this node can answer for {quoted(group)}; ask on a node that uses it")
 
     async def _file_uses(self, arguments: Arguments) -> Any:
         """One entry for each mount of this node. `files` is None if it does not answer in time, or is too old."""

@@ -17,6 +17,8 @@ from typing import Final, Protocol, final
 
 from corral.api.cman import LEVEL_GFS, Peer
 from corral.base.ids import MemberId, NodeIncarnation
+from corral.base.limits import WAITS_MAX
+from corral.base.text import excerpt
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Connection, ProcessId, World
 from corral.cman.recovery_events import (
@@ -52,7 +54,6 @@ from corral.providers.ipc_wire import (
 from corral.providers.page import PageWriter
 
 PARTICIPANTS_MAX: Final = 48
-WAITS_MAX: Final = 300  # characters of the cause for which a start waits
 
 
 class Log(Protocol):
@@ -254,7 +255,7 @@ class Supervisor:
     def waits(self, local: Local, message: Waits) -> None:
         start = local.starting.get(message.group)
         if start is not None:
-            start.waits = "".join(c for c in message.what[:WAITS_MAX] if c.isprintable())
+            start.waits = excerpt(message.what, WAITS_MAX)
 
     def reach(self, local: Local, message: Reach) -> None:
         if message.group in local.groups:

@@ -8,8 +8,10 @@ journal that does not read must not delay a heartbeat, so lines are dropped then
 import logging
 import os
 import socket
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from types import TracebackType
 from typing import Final, final
 
 from corral.base.limits import LOG_LINE_MAX
@@ -58,6 +60,21 @@ def start_logging(identifier: str, **fields: str | int) -> None:
         handler = logging.StreamHandler()
         handler.setFormatter(LineFormatter(LINE, "%H:%M:%S"))
     logging.basicConfig(level=logging.INFO, handlers=[handler])  # noqa: TID251
+    escape_last_resorts()
+
+
+def escape_last_resorts() -> None:
+    """Passes through the formatter what Python prints itself: records that no handler takes, and the exception that
+    ends the process."""
+    last = logging.lastResort
+    assert last is not None, "corral does not remove it"
+    last.setFormatter(LineFormatter())
+
+    def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        message = f"stopped by {kind.__name__}"
+        last.handle(logging.LogRecord("corral", logging.CRITICAL, "", 0, message, (), (kind, error, trace)))
+
+    sys.excepthook = report
 
 
 @final

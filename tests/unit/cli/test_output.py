@@ -13,6 +13,7 @@ from corral.base.text import printable
 from corral.cli import output
 from corral.cli.main import main
 from corral.cli.troubles import Troubles
+from corral.real.systemd import escape_last_resorts
 
 HOSTILE = "a\x1b]0;b\x01\nc\x9b\u202e\udcff"
 SHOWN = r"a\x1b]0;b\x01\nc\x9b\u202e\xff"
@@ -86,3 +87,14 @@ def test_errors_quote_the_command_line_with_escapes(arguments):
 
 def test_the_help_of_a_group_keeps_its_lines():
     assert "\nCommands:\n" in CliRunner().invoke(main, ["fence"]).output
+
+
+def test_the_report_of_a_bug_is_escaped(capsys, monkeypatch):
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # restores it afterwards
+    escape_last_resorts()
+    sys.excepthook(ValueError, ValueError(HOSTILE), None)
+    assert capsys.readouterr().err.splitlines() == [
+        "stopped by ValueError",
+        r"    ValueError: a\x1b]0;b\x01",
+        r"    c\x9b\u202e\xff",
+    ]

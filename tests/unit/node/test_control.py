@@ -38,7 +38,7 @@ class Line:
         pass
 
 
-def answers(*questions, uid=0, guests=False):
+def answers(*questions, uid=0, guests=False, arguments=None):
     """All that corrald sends to a caller with that uid, which asks without waiting."""
 
     async def story():
@@ -51,7 +51,7 @@ def answers(*questions, uid=0, guests=False):
         identity = SimpleNamespace(attached=lambda _member, _slot: attached)
         line = Line(uid)
         caller = ControlSocket(world, CORRALD, None, identity, answer, print, guests=guests).accept(line)
-        asks = [Ask(number, what, {}) for number, what in enumerate(questions)]
+        asks = [Ask(number, what, arguments or {}) for number, what in enumerate(questions)]
         caller.received([TO_CORRALD.encode(message) for message in (Attach(IPC_VERSION, CLIENT), *asks)])
         await asyncio.gather(*spawned)
         return line.sent[1:]
@@ -97,3 +97,19 @@ def test_programs_leave_places_for_participants(monkeypatch):
 
     assert [type(attach(CLIENT)) for _ in range(5)] == [Attached] * 3 + [Refusal] * 2
     assert "uid of corrald" in attach(PARTICIPANT).reason, "it is heard"
+
+
+@pytest.mark.parametrize(
+    ("what", "arguments", "cause"),
+    [
+        ("x" * 257, {}, "a question has 1 to 256 bytes, not 257"),
+        ("groups", {"x" * 257: 1}, "the name of an argument of groups has 1 to 256 bytes, not 257"),
+        ("groups", {"group": "é" * 2049}, "the argument group of groups has 1 to 4096 bytes, not 4098"),
+        ("groups", {"wait": [bytes(1 << 16)]}, "the arguments of groups have at most 65536 bytes together, not 65548"),
+        ("x" * 256, {"group": "x" * 4096, "reason": ""}, ""),
+    ],
+    ids=["question", "name", "value", "together", "longest"],
+)
+def test_a_question_has_limits(what, arguments, cause):
+    (answer,) = answers(what, arguments=arguments)
+    assert answer.error == cause

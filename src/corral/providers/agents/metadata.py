@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from xml.parsers import expat
 
 from corral.base.errors import ConfigurationError
+from corral.base.text import excerpt
 
 SIZE_MAX: Final = 256 << 10
 DEPTH_MAX: Final = 8
@@ -145,7 +146,7 @@ def parse_metadata(document: bytes, agent: str) -> Metadata:
 
 def plain(text: str) -> str:
     """Text of a foreign program in a form that fits into one line of ours."""
-    return "".join(character if character.isprintable() else "?" for character in text[:TEXT_MAX])
+    return excerpt(text, TEXT_MAX)
 
 
 class _Refused(Exception):

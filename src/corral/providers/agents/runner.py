@@ -41,6 +41,7 @@ from corral.api.fence import (
 )
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import Completed, World
 from corral.providers.agents.metadata import KEY, MISSING_AS_OFF, NAMING_VICTIM, Metadata, parse_metadata
@@ -377,7 +378,7 @@ class ProgramAgent:
             text = text.replace(secret, "***")
         lines = [LOG_PREFIX.sub("", line).strip() for line in text.splitlines()]
         last = next((line for line in reversed(lines) if line and USAGE_HINT not in line), "")
-        line = "".join(character if character.isprintable() else "?" for character in last)[-REASON_MAX:]
+        line = printable(last[-REASON_MAX:])[-REASON_MAX:]
         return f": {line}" if line else ""
 
 
