@@ -61,6 +61,7 @@ nav:
       - Reference for threads: reference/corral.sync.md
   - Operating:
       - Operating: docs/guide/operating.md
+      - Snapshots, backups and rescue: docs/guide/copies.md
       - Monitoring: docs/guide/monitoring.md
       - cluster.toml: docs/guide/configuration.md
       - Fencing: docs/guide/fencing.md
@@ -82,6 +83,7 @@ nav:
           - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
           - Process groups: docs/design/groups.md
           - Mounts: docs/design/fuse.md
+          - The identity of a disk: docs/design/disk.md
           - The classes behind a node: docs/design/providers.md
       - Formats:
           - Wire: docs/format/wire.md

@@ -25,17 +25,22 @@ from corral.fuse.heldreplies import HeldReplies
 from corral.fuse.notify import _Writers
 from corral.fuse.operations import Operations
 from corral.fuse.session import Session
-from corral.gfs import deadlocks, system
+from corral.gfs import deadlocks, inuse, system
 from corral.gfs.extent import ExtentTree
+from corral.gfs.format import OWNER_AT
 from corral.gfs.glock import NOEXP, RGRP, SH, Glock, GlockTable, Holder
 from corral.gfs.locks import Locks
+from corral.gfs.owner import Ownership, write_record
 from corral.gfs.superblock import MountRefused
+from corral.providers import disk_proof
 from corral.providers.agents.runner import ProgramAgent
 from corral.providers.agents.storage import StorageAccess
 from corral.providers.watching import Watching
 from corral.real.disk import RealDisk
 from corral.real.store import RealStore
+from corral.sim.harness import Failed
 from corral.sim.loop import Escaped
+from tests.sim import test_disk_identity
 from tests.sim.gfs_plants import no_gate
 from tests.sim.test_comm import mutate
 from tests.unit.comm import test_gate, test_session
@@ -51,7 +56,7 @@ from tests.unit.real import test_disk, test_store
 Check = Callable[..., None]
 Plant = Callable[[pytest.MonkeyPatch], None]
 PLANTS: Final[list[tuple[str, Check, Plant]]] = []
-ERRORS: Final = (AssertionError, Escaped, OSError, TimeoutError, MountRefused, pytest.fail.Exception)
+ERRORS: Final = (AssertionError, Escaped, Failed, OSError, TimeoutError, MountRefused, pytest.fail.Exception)
 FIXTURES: Final[dict[str, Callable[[], Any]]] = {"rig": Rig, "s": test_glock.Stepped}
 
 
@@ -220,6 +225,42 @@ def the_copy_is_not_looked_at(patch: pytest.MonkeyPatch) -> None:
 @caught_by("GFS-18", test_record_searches.test_a_circle_with_a_lock_that_was_released_meanwhile_is_none)
 def believe_old_answers_about_record_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(deadlocks.Check, "confirms", lambda *_: True)
+
+
+@caught_by("GFS-21", partial(test_disk_identity.test_a_snapshot_is_refused_beside_its_original, ()))
+def an_old_number_is_a_proof(patch: pytest.MonkeyPatch) -> None:
+    """A snapshot has every number that was written before it was taken."""
+    patch.setattr(disk_proof, "new_ticket", lambda _world: 1)
+
+
+@caught_by("GFS-22", partial(test_disk_identity.test_the_halves_of_a_replicated_disk_do_not_both_go_on, ()))
+def one_proof_is_enough(patch: pytest.MonkeyPatch) -> None:
+    async def finds(*_: Any) -> bool:
+        return True
+
+    patch.setattr(disk_proof.DiskProof, "_finds", finds)
+
+
+@caught_by("GFS-23", test_disk_identity.test_a_disk_in_use_is_refused_to_others_also_without_a_quorum)
+def a_silent_cluster_is_off(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(inuse, "refuse_foreign", lambda *_: None)
+
+
+@caught_by("GFS-23", partial(test_disk_identity.test_of_two_owners_that_begin_together_at_most_one_goes_on, OWNER_AT))
+def a_closed_record_is_taken(patch: pytest.MonkeyPatch) -> None:
+    """Each mount that finds it closed writes it, and believes its own write."""
+
+    async def take(self: Ownership, *, beside: bool) -> None:
+        await write_record(self.device, self.uuid, self.me, is_open=True)
+        self._opened = True
+
+    patch.setattr(Ownership, "open", take)
+
+
+@caught_by("GFS-24", test_disk_identity.test_a_paused_mount_ends_without_a_write_when_its_disk_was_taken)
+def a_lease_is_enough_to_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ownership, "guard", lambda self: self._lease and self._lease())
+    patch.setattr(Ownership, "lose", lambda *_: None)
 
 
 # --- fuse ------------------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from corral.cli.commands import Commands
 from corral.cli.local import Size
 from corral.cli.mountoptions import parse
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
+from corral.cli.tune import tune
 from corral.fuse.mounting import remount
 from corral.gfs.superblock import lock_table
 
@@ -25,6 +26,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 @click.group(cls=Commands)
 def gfs() -> None:
     """The shared-disk filesystem."""
+
+
+gfs.add_command(tune)
 
 
 @gfs.command()
@@ -78,8 +82,9 @@ def mount(
 ) -> None:
     """Mount DEVICE on MOUNTPOINT as a member of this node's cluster. Unmount it with `umount` or by SIGTERM.
 
-    After `corral install-mount-helper`, mount(8), /etc/fstab and systemd can mount it as well."""
-    from corral.cli import mountprocess, mounts
+    Two kinds of mounts need no cluster: `-o ro,norecovery` never writes, and `-o lockproto=lock_nolock` has the disk
+    for itself. After `corral install-mount-helper`, mount(8), /etc/fstab and systemd can mount it as well."""
+    from corral.cli import mountprocess, mounts, standalone
 
     chosen = parse(options, sloppy=sloppy)
     socket = chosen.socket or socket
@@ -95,10 +100,13 @@ def mount(
         signal.signal(
             signal.SIGTERM, lambda *_: sys.exit(1)
         )  # from a caller that no longer waits, so that nothing is mounted later
-        participants = Path(asyncio.run(ask(socket, "paths"))["participants"])
+        if standalone.is_standalone(str(device), chosen):
+            socket, participants = "", standalone.log_directory() / "participants"  # a file that never exists
+        else:
+            participants = Path(asyncio.run(ask(socket, "paths"))["participants"])
         mounts.mount_in_background(socket, device.absolute(), Path(where), participants, str(chosen), tell)
         if "_netdev" not in ",".join(options).split(","):  # otherwise mount(8) itself notes this, and more
-            mounts.record(device.absolute(), Path(where), str(chosen))
+            mounts.record(device.absolute(), Path(where), chosen.flags)
 
 
 @gfs.command()

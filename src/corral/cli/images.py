@@ -1,9 +1,9 @@
-"""Creates and checks filesystems on images and devices, for the command line."""
+"""Creates, checks and tunes filesystems on images and devices, for the command line."""
 
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from errno import EIO
+from errno import EIO, EROFS
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, TypeVar
@@ -13,14 +13,16 @@ from corral.base.time import SECOND
 from corral.base.world import Disk, World
 from corral.cli.output import tell
 from corral.gfs import fsck
+from corral.gfs import tune as tuning
 from corral.gfs.claim import WATCH, Claim
 from corral.gfs.fsck import Report
-from corral.gfs.inuse import refuse_mounted
+from corral.gfs.inuse import close_record, refuse_mounted
 from corral.gfs.mkfs import Made
 from corral.gfs.mkfs import format as make
+from corral.gfs.overlay import Overlay
 from corral.gfs.replay import JournalDamaged
 from corral.gfs.superblock import MountRefused
-from corral.real.disk import may_be_shared
+from corral.real.disk import is_read_only, may_be_shared
 from corral.real.world import RealWorld
 
 T = TypeVar("T")
@@ -36,9 +38,15 @@ def _on_disk(path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[A
     async def body() -> T:
         world = RealWorld("/nonexistent")  # no state is kept
         try:
+            read_only = is_read_only(str(path))
+            if writes and read_only:
+                raise OSError(EROFS, "it cannot be written; make it writable, or work on a copy")
             disk = await world.disk(str(path), alone=True)
             try:
-                if not writes or not may_be_shared(str(path)):
+                if not writes:
+                    return await work(world, Overlay(disk) if read_only else disk, None)  # it may refuse a flush too
+                if not may_be_shared(str(path)):
+                    await close_record(world, disk)
                     return await work(world, disk, None)
                 claim = Claim(
                     world, disk, lambda: tell(CLAIMED), lambda: refuse_mounted(world, disk, lambda: tell(WATCHING))
@@ -107,6 +115,22 @@ def check(path: Path, *, repair: bool = False, progress: Callable[[str, int, int
         raise ClusterError(
             f"{path} cannot be checked: {error.strerror or error}" + advice * (error.errno == EIO)
         ) from None
+
+
+def tune(path: Path, *, new_identity: bool, table: str | None) -> tuning.Tuned:
+    """Releases a filesystem from its owner, and gives it a new identity if that is wanted. Raises ClusterError."""
+
+    async def work(world: World, disk: Disk, claim: Claim | None) -> tuning.Tuned:
+        if new_identity:
+            return await tuning.new_identity(world, disk, table, claim)
+        return await tuning.recover(world, disk, claim)
+
+    try:
+        return _on_disk(path, work, writes=True)
+    except (MountRefused, JournalDamaged) as error:
+        raise ClusterError(f"{path}: {error}") from None
+    except OSError as error:
+        raise ClusterError(f"{path} cannot be changed: {error.strerror or error}") from None
 
 
 def summary(report: Report) -> str:

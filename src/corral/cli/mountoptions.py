@@ -15,6 +15,9 @@ SWITCHES: Final = {
     "exec": ("executable", True),
     "noexec": ("executable", False),
     "remount": ("remount", True),
+    "norecovery": ("recovery", False),
+    "lockproto=lock_nolock": ("local", True),
+    "lockproto=lock_dlm": ("local", False),
 }
 # Reading does not change access times.
 ACCESS_TIMES: Final = frozenset({"atime", "relatime", "strictatime", "diratime", "lazytime"})
@@ -39,9 +42,16 @@ class MountOptions(NamedTuple):
     executable: bool = True
     remount: bool = False
     socket: str = ""  # of the corrald to use; empty: not given
+    local: bool = False  # without a cluster
+    recovery: bool = True  # False: nothing is written, and the journals are replayed in memory
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
+        return ",".join([self.flags, *["lockproto=lock_nolock"] * self.local, *["norecovery"] * (not self.recovery)])
+
+    @property
+    def flags(self) -> str:
+        """The options that the kernel knows."""
         chosen = [
             "ro" if self.read_only else "rw",
             "suid" if self.suid else "nosuid",

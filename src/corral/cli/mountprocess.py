@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from corral.api.gfs import Filesystem, Notifier
 from corral.base.errors import ClusterError
+from corral.cli import standalone
 from corral.cli.asking import ask
 from corral.cli.mountoptions import MountOptions
 from corral.cli.mountresult import MountResult
@@ -24,6 +25,7 @@ from corral.fuse.session import Session
 from corral.gfs.volume import VolumeOptions
 from corral.providers.endpoint import native_endpoint
 from corral.providers.ipc_wire import MOUNT
+from corral.providers.local_gfs import LocalMount, ReadingMount
 from corral.providers.native_gfs import NativeMount
 from corral.providers.participant import Participant
 from corral.real import systemd
@@ -32,6 +34,8 @@ from corral.real.run import Stopped, run
 from corral.real.world import RealWorld
 
 UNMOUNT_SECONDS: Final = 30.0
+
+AnyMount = NativeMount | LocalMount | ReadingMount
 
 log = logging.getLogger("corral.mount")
 
@@ -62,14 +66,45 @@ async def serve(
     participant = Participant(world, socket, participants, native_endpoint, purpose=f"{MOUNT}{mountpoint}")
     await participant.open()
     withdrawn: asyncio.Future[str] = world.future()
+    disk = await world.disk(device, shared=shared)
+    native = NativeMount(world, participant, disk, _volume_options(options, withdrawn))
+    try:
+        return await _serve(world, native, participant, device, mountpoint, options, withdrawn)
+    finally:
+        # The reason was logged before, because corrald kills a participant that disconnects with something to recover.
+        participant.close()
+        disk.close()
 
+
+async def serve_standalone(world: RealWorld, device: str, mountpoint: str, options: MountOptions) -> str:
+    """Like `serve`, without a cluster."""
+    withdrawn: asyncio.Future[str] = world.future()
+    local = await standalone.open_mount(world, device, options, _volume_options(options, withdrawn))
+    try:
+        return await _serve(world, local, None, device, mountpoint, options, withdrawn)
+    except (ClusterError, asyncio.CancelledError):
+        if not world.has_failed:
+            await local.close()  # otherwise the disk would stay in the name of this mount
+        raise
+
+
+def _volume_options(options: MountOptions, withdrawn: "asyncio.Future[str]") -> VolumeOptions:
     def withdraw(reason: str) -> None:
         if not withdrawn.done():
             withdrawn.set_result(reason)
 
-    disk = await world.disk(device, shared=shared)
-    native = NativeMount(world, participant, disk, VolumeOptions(withdrawn=withdraw, read_only=options.read_only))
+    return VolumeOptions(withdrawn=withdraw, read_only=options.read_only)
 
+
+async def _serve(
+    world: RealWorld,
+    native: AnyMount,
+    participant: Participant | None,
+    device: str,
+    mountpoint: str,
+    options: MountOptions,
+    withdrawn: "asyncio.Future[str]",
+) -> str:
     async def make(notifier: Notifier) -> Filesystem:
         try:
             return await native.open(notifier)
@@ -80,16 +115,19 @@ async def serve(
     mounted: Mount | None = None
     guardian = _start_guardian()  # nothing is served yet, so this call delays nothing
     try:
+        may_reply = None if participant is None else participant.may_act
         mounted = await mount(
-            make, mountpoint, fuse_options(device, options), may_reply=participant.may_act, polling=world.polling
+            make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
         )
         result.begin()
         take_name(mounted.entry.device)
         mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
-        _report(mounted.session, mountpoint, world, native, participant)
+        if participant is not None and isinstance(native, NativeMount):
+            _report(mounted.session, mountpoint, world, native, participant)
         log.info("mounted %s on %s", device, mountpoint)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, _log_waiting, mounted, native)
-        reason = await _until_over(world, mounted, native, participant, withdrawn)
+        ends = [withdrawn] if participant is None else [participant.lost, withdrawn]
+        reason = await _until_over(world, mounted, native, ends)
         if reason:
             log.error("the mount of %s ended: %s", mountpoint, reason)
         result.set(reason)
@@ -105,10 +143,7 @@ async def serve(
             result.set(f"a bug in corral: {error!r}")
         raise
     finally:
-        # The reason was logged before, because corrald kills a participant that disconnects with something to recover.
         guardian.terminate()
-        participant.close()
-        disk.close()
 
 
 def _start_guardian() -> "subprocess.Popen[bytes]":
@@ -126,7 +161,7 @@ def _report(session: Session, mountpoint: str, world: RealWorld, native: NativeM
     participant.figures["loop"] = world.loop_figures
 
 
-def _log_waiting(mounted: Mount, native: NativeMount) -> None:
+def _log_waiting(mounted: Mount, native: AnyMount) -> None:
     """On SIGUSR1, logs the requests and locks for which this mount waits."""
     for line in mounted.session.waiting():
         log.info("request: %s", line)
@@ -136,17 +171,13 @@ def _log_waiting(mounted: Mount, native: NativeMount) -> None:
         log.info("statistics: %s", native.filesystem.statistics())
 
 
-async def _until_over(
-    world: RealWorld,
-    mounted: Mount,
-    native: NativeMount,
-    participant: Participant,
-    withdrawn: "asyncio.Future[str]",
-) -> str:
+async def _until_over(world: RealWorld, mounted: Mount, native: AnyMount, ends: "list[asyncio.Future[str]]") -> str:
+    """`ends`: each of them resolves with a reason why this mount cannot go on."""
     served = asyncio.ensure_future(mounted.run())
     try:
-        await asyncio.wait((served, participant.lost, withdrawn), return_when=asyncio.FIRST_COMPLETED)
-        for over in (participant.lost, withdrawn):
+        awaited: list[asyncio.Future[Any]] = [served, *ends]
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        for over in ends:
             if over.done():
                 await mounted.abort(over.result())
                 await asyncio.wait((served,))
@@ -171,7 +202,7 @@ async def _until_over(
         return await _close(native)
 
 
-async def _close(native: NativeMount) -> str:
+async def _close(native: AnyMount) -> str:
     """Returns the reason if not everything could be written."""
     await native.close()
     return (native.filesystem.withdrawn if native.filesystem is not None else None) or ""
@@ -190,10 +221,13 @@ def _why_ended(served: "asyncio.Future[None]") -> str:
 def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> None:
     """Runs in the foreground. Exits with an error message when it cannot continue."""
     systemd.start_logging("corral-mount", mountpoint=mountpoint)
-    paths: dict[str, Any] = asyncio.run(ask(socket, "paths"))
-    certificate = load_certificate(paths["certificates"], paths["node"])
+    alone = standalone.is_standalone(device, options)
+    paths: dict[str, Any] = {} if alone else asyncio.run(ask(socket, "paths"))
+    certificate = None if alone else load_certificate(paths["certificates"], paths["node"])
 
     async def body(world: RealWorld) -> str:
+        if alone:
+            return await serve_standalone(world, device, mountpoint, options)
         shared = not paths.get("one_host", True)  # a corrald of the first release does not report this
         if paths.get("poll", True):
             world.polling.enable()

@@ -27,6 +27,7 @@ from corral.fuse.mounttable import MountEntry, mounted_at, namespaces_with
 from corral.fuse.users import named, users_of
 
 MOUNT_SECONDS: Final = 20.0  # while the cluster waits for nothing
+WATCH_SECONDS: Final = 30.0  # more for a mount that has logged a warning: it may watch whether its disk is in use
 COMMIT_SECONDS: Final = 60.0  # for the data that a mount still has to write when it ends
 LOOK_SECONDS: Final = 1.0
 LOOKS: Final = 4
@@ -134,9 +135,9 @@ def start_mount(
     progress: Progress = _silent,
 ) -> None:
     """Returns when it is mounted, however long the cluster needs to become active. Raises ClusterError with the last
-    message of the mount's process."""
+    message of the mount's process. `socket` is empty for a mount without a cluster."""
     argv = [
-        *enter, sys.executable, "-m", "corral.cli.main", "--socket", socket, "gfs", "mount",
+        *enter, sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
         str(device), str(mountpoint), "--foreground", *(["-o", options] if options else []),
     ]  # fmt: skip
     if log.exists():  # it may have the reason why the mount before has ended; a caller may have locked this file
@@ -159,15 +160,19 @@ def _wait_mounted(
 ) -> None:
     now = time.monotonic()
     deadline, look, reported = now + MOUNT_SECONDS, now + LOOK_SECONDS, ""
+    looks = 0  # at a log with a warning; the last line of a mount that has ended or succeeded is seen only once
     while (mounted := mounted_at(str(mountpoint))) is None or mounted.device == dead:
         if not processes.is_alive(process):
             raise ClusterError(f"{mountpoint} is not mounted: {processes.last_line(log)}")
         now = time.monotonic()
         if now > look:
-            waits_for = _cluster_waits_for(socket)
+            waits_for = _cluster_waits_for(socket) if socket else ""
             look = time.monotonic() + LOOK_SECONDS
             if waits_for:
-                deadline = look + MOUNT_SECONDS
+                deadline = max(deadline, look + MOUNT_SECONDS)
+            if log.stat().st_size and (looks := looks + 1) == 2:
+                deadline += WATCH_SECONDS
+                progress(processes.last_line(log))
             if waits_for and without_times(waits_for) != reported:
                 reported = without_times(waits_for)
                 progress(f"the mount waits for {waits_for}")

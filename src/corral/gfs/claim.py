@@ -148,6 +148,6 @@ def _generation(content: bytes | bytearray) -> int:
 def _busy() -> OSError:
     return OSError(
         EBUSY,
-        "another `corral gfs mkfs` or `corral gfs fsck --repair` writes to it, perhaps on another machine: wait, "
-        "and then look at its result",
+        "another `corral gfs mkfs` or `corral gfs fsck --repair` writes to it, or `corral gfs tune` does, perhaps on "
+        "another machine: wait, and then look at its result",
     )

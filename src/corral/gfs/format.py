@@ -15,8 +15,11 @@ BLOCK: Final = 4096
 SECTOR: Final = 512
 MAGIC: Final = 0x4C41524F  # "ORAL", little-endian
 VERSION: Final = 1
-SUPERBLOCK_AT: Final = 16  # block number: no mount writes before it
+SUPERBLOCK_AT: Final = 16  # block number
 CLAIM_AT: Final = SUPERBLOCK_AT - 1  # claim.py
+OWNER_AT: Final = SUPERBLOCK_AT - 2  # owner.py
+CANDIDATE_AT: Final = SUPERBLOCK_AT - 3
+PROOF_AT: Final = SUPERBLOCK_AT - 4
 
 # Block types. Append only; numbers are never reused.
 SUPERBLOCK: Final = 1
@@ -33,6 +36,9 @@ XATTR_DATA: Final = 11  # reserved
 LOG_REVOKES: Final = 12
 RINDEX: Final = 13
 CLAIM: Final = 14
+OWNER: Final = 15
+CANDIDATE: Final = 16
+PROOF: Final = 17
 TYPE_NAMES: Final = {
     SUPERBLOCK: "superblock",
     RGRP: "resource group",
@@ -48,6 +54,9 @@ TYPE_NAMES: Final = {
     LOG_REVOKES: "log revokes",
     RINDEX: "resource group index",
     CLAIM: "claim",
+    OWNER: "owner record",
+    CANDIDATE: "candidate",
+    PROOF: "proof",
 }
 
 # Block states in a resource group's bitmap: two bits, four blocks a byte, lowest bits first.
@@ -65,6 +74,9 @@ TRUNCATING: Final = 0x8
 
 # Flags of a log header.
 UNMOUNT: Final = 0x1
+
+# Flags of the owner record.
+OPEN: Final = 0x1
 
 # Flags of an extent.
 UNWRITTEN: Final = 0x1
@@ -270,6 +282,13 @@ LOG_AT: Final = 64
 LOG_TAGS_MAX: Final = (BLOCK - LOG_AT) // LOG_TAG.size  # 252
 LOG_REVOKES_MAX: Final = (BLOCK - LOG_AT) // LOG_REVOKE.size  # 504
 
+# The mount that has written a log header or the owner record.
+WRITER: Final = Layout(
+    "writer", ("cluster", "16s"), ("incarnation", "Q"), ("node", "I"), ("reserved", "4x"), ("host", "64s")
+)
+WRITER_AT: Final = 128
+OWNER_HEAD: Final = Layout("owner record", ("uuid", "16s"), ("flags", "I"), ("reserved", "12x"))
+
 STATFS: Final = Layout("statfs", ("total", "q"), ("free", "q"), ("dinodes", "q"))
 INUM: Final = Layout("inum", ("next", "Q"))
 INUM_RANGE: Final = Layout("inum range", ("next", "Q"), ("end", "Q"))
@@ -307,6 +326,8 @@ LAYOUTS: Final = (
     LOG_LIST,
     LOG_TAG,
     LOG_REVOKE,
+    WRITER,
+    OWNER_HEAD,
     STATFS,
     INUM,
     INUM_RANGE,

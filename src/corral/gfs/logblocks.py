@@ -47,6 +47,7 @@ def blocks(
         head.wall_ns,
         head.uuid,
     )
+    header[fmt.WRITER_AT : fmt.WRITER_AT + len(ring.writer)] = ring.writer
     found = [fmt.seal(header, fmt.LOG_HEADER, ring.address(position), sequence)]
     for kind, lists in ((fmt.LOG_DESCRIPTOR, descriptors), (fmt.LOG_REVOKES, revoke_blocks)):
         for block in lists:

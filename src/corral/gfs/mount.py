@@ -17,7 +17,8 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.format import BlockDamaged
 from corral.gfs.glock import EX, JOURNAL, NOEXP, RGRP
 from corral.gfs.journal import Journal
-from corral.gfs.replay import JournalState, replay_slot
+from corral.gfs.owner import Ownership
+from corral.gfs.replay import JournalState, read_headers, replay_slot
 from corral.gfs.rgrp import Rgrp
 from corral.gfs.ring import Ring
 from corral.gfs.superblock import MountRefused
@@ -75,7 +76,7 @@ async def attach(
     if cluster is not None and superblock.cluster != cluster:
         raise MountRefused(
             f"this filesystem belongs to cluster {superblock.cluster!r}, not {cluster!r}: "
-            "mount it there, or change its lock table with fsck"
+            "mount it there, or change its lock table with `corral gfs tune --new-identity`"
         )
     if not 0 <= slot < superblock.journals:
         raise MountRefused(f"slot {slot} has no journal, there are {superblock.journals}: add journals with jadd")
@@ -84,16 +85,35 @@ async def attach(
     return filesystem
 
 
-async def begin(filesystem: GfsFilesystem) -> None:
-    """Replays this slot's journal. The gate stays closed; a round follows, and then `go_live`. Raises MountRefused,
-    JournalDamaged or OSError, each with a sentence for the operator."""
+async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -> None:
+    """Replays this slot's journal. The gate stays closed; a round follows, and then `go_live`. `ownership`: of this
+    mount, if others may reach the disk. Raises MountRefused, JournalDamaged or OSError, each with a sentence for the
+    operator."""
+    if ownership is not None:
+        # The scan has read the journal before the record is read, so a journal of another cluster cannot pass.
+        filesystem.recovery.permit = ownership.verify
+        ownership.ended = filesystem.withdraw
     try:
         await _begin(filesystem)
+        if ownership is not None and not filesystem.volume.options.read_only:
+            _name_writer(filesystem.volume, ownership)
     except BaseException as error:
         filesystem.volume.locks.stop()
         if isinstance(error, BlockDamaged):
             raise MountRefused(f"system files are damaged ({error}): run fsck") from None
         raise
+
+
+def _name_writer(volume: Volume, ownership: Ownership) -> None:
+    """From now on every header of this mount's journal names it, so a header without that name is another writer's."""
+    journal, first = volume.journal, volume.journal.sequence
+    journal.ring.writer = ownership.me.pack()
+
+    async def is_replayed() -> bool:
+        headers = await read_headers(volume.device, journal.ring, journal.slot, journal.uuid)
+        return any(header.sequence >= first and header.writer != ownership.me for header in headers)
+
+    ownership.is_replayed = is_replayed
 
 
 async def _begin(filesystem: GfsFilesystem) -> None:
@@ -105,7 +125,8 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     # Replay this journal before anything else is read: it may contain the master directory.
     volume.system = await read_master(device, superblock)
     ring = await ring_of(device, superblock, volume.system, slot)
-    state = await replay_slot(device, ring, slot, superblock.uuid, volume.world.wall_ns())
+    wall = volume.world.wall_ns()
+    state = await replay_slot(device, ring, slot, superblock.uuid, wall, permit=filesystem.recovery.permit)
     if state.images:
         filesystem.recovery.replayed.append(slot)
         volume.system = await read_master(device, superblock)

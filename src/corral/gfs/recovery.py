@@ -14,6 +14,7 @@ learns only that a newer round has begun, it goes on, and the newer round waits 
 otherwise overwrite what other nodes write later.
 """
 
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
 
 from corral.base.errors import ClusterError
@@ -49,6 +50,7 @@ class JournalRecovery:
         self.unmerged: set[int] = set()  # slots recovered here whose statfs changes are not in the totals yet
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
         self.replaying: int | None = None  # the slot whose journal is being replayed, or waited for
+        self.permit: Callable[[], Awaitable[None]] | None = None  # as for `replay_slot`
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
 
     async def start(self, round: Round | None) -> None:
@@ -135,8 +137,8 @@ class JournalRecovery:
     async def _replay(self, slot: int) -> None:
         volume = self.volume
         ring = await self.journals.ring_of(slot)
-        wall = volume.world.wall_ns()
-        state = await replay_slot(volume.device, ring, slot, volume.superblock.uuid, wall, self._erase_freed)
+        uuid, wall = volume.superblock.uuid, volume.world.wall_ns()
+        state = await replay_slot(volume.device, ring, slot, uuid, wall, self._erase_freed, self.permit)
         if not state.clean:
             self.replayed.append(slot)
             self.scan_wanted = True

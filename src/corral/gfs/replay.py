@@ -10,6 +10,7 @@ from typing import Final, final
 from corral.gfs import format as fmt
 from corral.gfs import logblocks
 from corral.gfs.device import Device
+from corral.gfs.owner import Writer
 from corral.gfs.ring import Ring
 
 SCAN: Final = 256  # blocks read at a time
@@ -21,13 +22,25 @@ class JournalDamaged(Exception):
 
 @final
 class LogHeader:
-    __slots__ = ("descriptors", "flags", "length", "position", "revoke_blocks", "revokes", "sequence", "tags", "tail")
+    __slots__ = (
+        "descriptors",
+        "flags",
+        "length",
+        "position",
+        "revoke_blocks",
+        "revokes",
+        "sequence",
+        "tags",
+        "tail",
+        "writer",
+    )
 
     def __init__(self, block: bytes | bytearray) -> None:
         values = fmt.LOG_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         self.sequence, self.flags, _, self.position, tail, tail_sequence = values[:6]
         self.length, self.descriptors, self.revoke_blocks, self.tags, self.revokes = values[6:11]
         self.tail: tuple[int, int] = (tail, tail_sequence)
+        self.writer = Writer.read(block)
 
     def plausible(self, blocks: int) -> bool:
         return (
@@ -70,11 +83,15 @@ async def replay_slot(
     uuid: bytes,
     wall: int,
     before_clean: Callable[[JournalState], Awaitable[None]] | None = None,
+    permit: Callable[[], Awaitable[None]] | None = None,
 ) -> JournalState:
-    """Replays a journal unless it is clean, and returns what the scan found. `before_clean(state)` is called when every
-    image is in its place, before the journal is marked clean. Raises JournalDamaged, OSError."""
+    """Replays a journal unless it is clean, and returns what the scan found. `permit()` is called after the scan, and
+    raises an error if nothing may be written. `before_clean(state)` is called when every image is in its place, before
+    the journal is marked clean. Raises JournalDamaged, OSError."""
     state = await scan(device, ring, slot, uuid)
     if not state.clean:
+        if permit is not None:
+            await permit()
         await put_in_place(device, state)
         if before_clean is not None:
             await before_clean(state)

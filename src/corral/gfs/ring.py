@@ -8,12 +8,13 @@ from typing import final
 class Ring:
     """Maps positions in the ring to block numbers, in contiguous runs."""
 
-    __slots__ = ("blocks", "extents")
+    __slots__ = ("blocks", "extents", "writer")
 
     def __init__(self, extents: Iterable[tuple[int, int, int]]) -> None:
         """`extents`: (position, block number, count), as in `ExtentTree.extents`."""
         self.extents = sorted(extents)
         self.blocks = sum(count for _, _, count in self.extents)
+        self.writer = b""  # the mount that owns this ring, as its headers name it (owner.py); empty: not named
 
     def address(self, position: int) -> int:
         for first, number, count in self.extents:

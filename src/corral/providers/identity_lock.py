@@ -45,5 +45,5 @@ async def hold_identity(world: World, submit: Submit, superblock: Superblock) ->
     if any(first) and first != uuid:
         raise MountRefused(
             f"another filesystem with the name {superblock.table} is mounted in this cluster; give one of them another "
-            "name, by `corral gfs mkfs`"
+            "name with `corral gfs tune --new-identity`"
         )

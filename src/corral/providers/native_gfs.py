@@ -4,6 +4,9 @@ Two service groups are named after the filesystem: `dlm:NAME` for its locks, and
 member's slot in the second group is the number of its journal. When a round starts, the journals of failed slots are
 replayed. Until the round finishes, the gate of the glock layer is closed.
 
+Between the two joins the mount is admitted (disk_proof.py): it proves that it sees the disk of the other mounts, and
+that no other cluster uses that disk.
+
 Errors in a round
   before this member's first one has finished   `open` raises an error message. If nothing was written to the disk the
                                                 groups are left in order; otherwise the process must end, and a
@@ -37,16 +40,18 @@ from corral.base.ids import MemberId
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.base.world import Disk, World
+from corral.gfs.claim import WATCH
 from corral.gfs.device import Device
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.format import LOCKS_MAX, BlockDamaged
 from corral.gfs.mount import attach, begin
+from corral.gfs.owner import Ownership, Writer
 from corral.gfs.replay import JournalDamaged
 from corral.gfs.superblock import MountRefused, Superblock
 from corral.gfs.superblock import read as read_superblock
 from corral.gfs.volume import VolumeOptions
 from corral.providers.backends import NativeBackend
-from corral.providers.identity_lock import hold_identity
+from corral.providers.disk_proof import DiskProof
 from corral.providers.locks import Blocking, Completed, LockSpace, PendingLock
 from corral.providers.misfits import OtherValueSize
 from corral.providers.native_dlm import NativeLockspace
@@ -63,7 +68,7 @@ def group_of(name: str) -> str:
     return f"gfs:{name}"
 
 
-def _sentence(error: BaseException) -> str:
+def sentence(error: BaseException) -> str:
     if isinstance(error, OSError):
         return f"its disk cannot be read or written here ({error.strerror or error}); repair that and mount it again"
     if isinstance(error, BlockDamaged):
@@ -144,6 +149,8 @@ class NativeMount:
         self._native: NativeLockspace
         self._backend: NativeBackend
         self._lockspace: _Unclosed
+        self._ownership: Ownership
+        self._proof: DiskProof | None = None
         self._waits: RecordWaits | None = None  # from the end of `open` to `close`
         self._mounting: asyncio.Future[str] | None = None
         # Set once the superblock was read; `filesystem` is set once it is mounted.
@@ -163,11 +170,12 @@ class NativeMount:
         try:
             self.superblock, _ = await read_superblock(Device(self._world, self._disk))
         except (MountRefused, OSError) as error:
-            raise ClusterError(_sentence(error)) from None
+            raise ClusterError(sentence(error)) from None
         cluster = self._participant.identity.cluster
         if self.superblock.cluster != cluster:
             raise ClusterError(
-                f"this filesystem belongs to cluster {self.superblock.cluster!r}, not to {cluster!r}; mount it there"
+                f"this filesystem belongs to cluster {self.superblock.cluster!r}, not to {cluster!r}; mount it there, "
+                "or without a cluster with `-o ro,norecovery` or `-o lockproto=lock_nolock`"
             )
         self._native = NativeLockspace(self._world, self._participant, self.superblock.name, value_size=LOCKS_MAX)
         try:
@@ -178,6 +186,7 @@ class NativeMount:
         self._lockspace = _Unclosed(self._backend, LockSpace(self._world, self._backend))
         group = group_of(self.superblock.name)
         try:
+            await self._admit()
             await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
         except ClusterError as error:
             if not self._wrote:
@@ -188,11 +197,48 @@ class NativeMount:
         assert self.filesystem is not None
         self._participant.answers[group] = self._answer
         try:
+            await self._ownership.verify()
             await self.filesystem.go_live()
         except UNMOUNTABLE as error:
-            raise ClusterError(_sentence(error)) from None
+            raise ClusterError(sentence(error)) from None
         self._waits = RecordWaits(self._world, self.filesystem.records, partial(self._participant.send, group))
         return self.filesystem
+
+    async def _admit(self) -> None:
+        """Raises ClusterError. Time without a lease does not count towards the limit, because no step can end then."""
+        world, participant = self._world, self._participant
+        identity = participant.identity
+        me = Writer(identity.cluster_uuid, identity.me.incarnation, identity.me.node)
+        self._ownership = Ownership(world, self._disk, self.superblock.uuid, me, self._lease)
+        self._proof = proof = DiskProof(
+            world, self._backend, self.superblock, self._ownership, writes=not self._options.read_only
+        )
+
+        async def admit() -> str:
+            try:
+                await proof.admit()
+            except (*UNMOUNTABLE, ClusterError) as error:
+                return sentence(error)
+            return ""
+
+        admitting = world.spawn(admit(), "gfs: admit this mount")
+        left = limit = 4 * identity.recover_ns + 2 * WATCH
+        try:
+            while not admitting.done():
+                if participant.lost.done():
+                    raise ClusterError(participant.lost.result())
+                if left <= 0:
+                    raise ClusterError(
+                        f"it has waited {limit // SECOND} s for {proof.waits_for}; see whether `corral status` reports "
+                        "a wait and whether the disk answers on every node, and mount it again"
+                    )
+                await asyncio.wait((admitting,), timeout=identity.detect_ns / SECOND)
+                left -= identity.detect_ns * participant.may_act()
+        finally:
+            admitting.cancel()
+        if admitting.result():
+            raise ClusterError(admitting.result())
+        proof.keep(lambda: participant.lost.done() or bool(self._attached and self._attached.withdrawn))
 
     async def open_for_program(self) -> GfsFilesystem:
         """Like `open`, for a process that has other work to do. If this call is cancelled, it first leaves the groups
@@ -227,8 +273,8 @@ class NativeMount:
             await asyncio.wait([opening])
 
     async def _give_up(self) -> None:
-        """Leaves the groups before `has_begun`. Until then this process has no lock of the filesystem and has written
-        nothing, so corrald needs no more than the requests to leave, which it may be able to answer only later."""
+        """Leaves the groups before `has_begun`. Until then this process has no lock of a file and has written to no
+        journal, so corrald needs no more than the requests to leave, which it may be able to answer only later."""
         if not hasattr(self, "_native"):
             return
         self._participant.leave_nowait(group_of(self.superblock.name))
@@ -236,6 +282,8 @@ class NativeMount:
         try:
             with suppress(TimeoutError, ClusterError):
                 async with asyncio.timeout(limit):
+                    if self._proof is not None:
+                        await self._proof.leave()
                     await self._native.close()
         finally:
             self._participant.leave_nowait(self._native.group)
@@ -265,6 +313,8 @@ class NativeMount:
     async def _leave(self, group: str) -> None:
         with suppress(ClusterError):
             await self._participant.leave(group)
+            if self._proof is not None:
+                await self._proof.leave()
             await self._backend.close()
 
     async def close(self) -> None:
@@ -314,12 +364,11 @@ class NativeMount:
                 notifier=self._notifier,
                 options=self._options,
                 guard=self._guard,
-                may_write=self._participant.may_act,
+                may_write=self._may_write,
             )
-            await hold_identity(self._world, self._backend.submit, self.superblock)
-            await begin(self._attached)
+            await begin(self._attached, self._ownership)
         except (*UNMOUNTABLE, ClusterError) as error:
-            return _sentence(error)
+            return sentence(error)
         return ""
 
     async def _recover(self, filesystem: GfsFilesystem, round: Round) -> None:
@@ -335,13 +384,13 @@ class NativeMount:
                 break
             except UNMOUNTABLE as error:
                 if not self._joined:
-                    raise StartFailed(_sentence(error)) from None
+                    raise StartFailed(sentence(error)) from None
                 if not isinstance(error, OSError):
                     self._needs = (
                         f"a repair ({error}): unmount it on every node, run `corral gfs fsck --repair`, mount again"
                     )
                 elif self._world.now() - begun > recover_ns:
-                    filesystem.withdraw(f"a failed node cannot be recovered here: {_sentence(error)}")
+                    filesystem.withdraw(f"a failed node cannot be recovered here: {sentence(error)}")
             await self._world.sleep_until(self._world.now() + recover_ns // (1 if self._needs else 8))
         self._needs = ""
 
@@ -384,8 +433,15 @@ class NativeMount:
     # -- the lease
 
     def _guard(self) -> Awaitable[None] | None:
-        """Called before each device write: without a lease nothing is written."""
+        """Called before each write of the filesystem. The ownership asks for the lease first."""
         self._wrote = True
+        return self._ownership.guard()
+
+    def _may_write(self) -> bool:
+        return self._participant.may_act() and self._ownership.is_valid()
+
+    def _lease(self) -> Awaitable[None] | None:
+        """Without a lease nothing is written."""
         if self._participant.may_act():
             self._lapsed = FOREVER
             return None

@@ -22,8 +22,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-USED: Final = 1 << 62  # read lock: a mount; write lock: mkfs or fsck
-CLAIMED: Final = USED + 1  # write lock: this process has the kernel's exclusive claim
+USED: Final = 1 << 62  # read lock: a mount; write lock: mkfs, fsck, tune or a local mount
+CLAIMED: Final = USED + 1  # this process has the kernel's exclusive claim
 WAIT_SECONDS: Final = 2.0  # a mount that ends releases its marks one after the other
 NO_LOCKS: Final = frozenset((errno.ENOLCK, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF))
 FLOCK_LINE: Final = re.compile(r"^\d+: FLOCK +\S+ +\S+ +(\d+) ([0-9a-f]+):([0-9a-f]+):(\d+) ", re.MULTILINE)
@@ -33,7 +33,11 @@ def share(fd: int, path: str) -> int | None:
     """Marks the open disk as used by a mount. Returns the descriptor with the kernel's claim if this process has it; it
     is closed with the disk. Raises OSError with a sentence when a mount may not use the disk."""
     if not _wait(lambda: _lock(fd, fcntl.F_RDLCK, USED)):
-        raise OSError(errno.EBUSY, f"{path} is being formatted or checked on this machine; try again when that is done")
+        raise OSError(
+            errno.EBUSY,
+            f"{path} is being formatted or checked on this machine, or is mounted there with lock_nolock; try again "
+            "when that has ended",
+        )
     with contextlib.suppress(OSError):  # the lock of another program, or a filesystem without locks
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     if not stat.S_ISBLK(os.fstat(fd).st_mode):
@@ -48,13 +52,13 @@ def share(fd: int, path: str) -> int | None:
     if not _wait(claimed):
         raise OSError(errno.EBUSY, _used_by_system(path))
     if claim is not None:
-        _lock(fd, fcntl.F_WRLCK, CLAIMED)
+        _lock(fd, fcntl.F_RDLCK, CLAIMED)  # a descriptor for reading can have no other
     return claim
 
 
 def own(fd: int, path: str) -> int | None:
     """Like `share`, for a process that must be the only user on this machine."""
-    if not _wait(lambda: _lock(fd, fcntl.F_WRLCK, USED) and not _has_flock_of_corral(fd)):
+    if not _wait(lambda: _is_only_user(fd) and not _has_flock_of_corral(fd)):
         raise OSError(errno.EBUSY, f"{path} is in use on this machine; unmount it, here and on every other node")
     if not stat.S_ISBLK(os.fstat(fd).st_mode):
         return None
@@ -68,6 +72,13 @@ def own(fd: int, path: str) -> int | None:
     if not _wait(claimed):
         raise OSError(errno.EBUSY, _used_by_system(path))
     return claim
+
+
+def _is_only_user(fd: int) -> bool:
+    """A descriptor for reading cannot have a write lock. Its read lock keeps away the commands that write."""
+    if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+        return not _is_locked(fd, USED) and _lock(fd, fcntl.F_RDLCK, USED)
+    return _lock(fd, fcntl.F_WRLCK, USED)
 
 
 def _used_by_system(path: str) -> str:

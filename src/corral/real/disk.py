@@ -39,6 +39,7 @@ VECTORS_MAX: Final = 1024  # IOV_MAX
 # _IO(0x12, n) of linux/fs.h. Some architectures have a separate bit for "no data".
 _NO_DATA: Final = 1 << 29 if os.uname().machine.startswith(("ppc", "mips", "sparc", "alpha")) else 0
 BLKSSZGET: Final = _NO_DATA | 0x1268
+BLKROGET: Final = _NO_DATA | 0x125E
 BLKDISCARD: Final = _NO_DATA | 0x1277
 NFS: Final = 0x6969  # f_type of statfs(2)
 # Filesystems that one machine mounts at a time: ext4, XFS, Btrfs, tmpfs, overlay, ZFS, F2FS.
@@ -397,9 +398,9 @@ class _Opened(NamedTuple):
     on_nfs: bool
 
 
-def _open(path: str, *, shared: bool, alone: bool) -> _Opened:
+def _open(path: str, *, shared: bool, alone: bool, read_only: bool) -> _Opened:
     """Runs in a thread, because each of these calls may wait for the device or a file server."""
-    flags = os.O_RDWR | os.O_CLOEXEC
+    flags = (os.O_RDONLY if read_only or is_read_only(path) else os.O_RDWR) | os.O_CLOEXEC
     try:
         fd = os.open(path, flags | os.O_DIRECT)
         direct = True
@@ -458,6 +459,21 @@ def may_be_shared(path: str) -> bool:
         os.close(fd)
 
 
+def is_read_only(path: str) -> bool:
+    """Whether this process can read the device or image, but not write to it. False if it cannot open it at all."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        if not os.access(path, os.W_OK):
+            return True
+        # The kernel opens a read-only block device for writing, and refuses only the writes.
+        return stat.S_ISBLK(os.fstat(fd).st_mode) and any(fcntl.ioctl(fd, BLKROGET, bytes(4)))
+    finally:
+        os.close(fd)
+
+
 def _takes_direct(fd: int) -> bool:
     try:
         os.preadv(fd, (_bounce()[:BLOCK],), 0)
@@ -466,16 +482,20 @@ def _takes_direct(fd: int) -> bool:
     return True
 
 
-async def open_disk(workers: Workers, path: str, *, shared: bool = False, alone: bool = False) -> RealDisk:
-    """`shared`: other hosts use the disk too. `alone`: no other process on this machine may use it.
-    Raises OSError with a sentence."""
-    opened: _Opened = await workers.submit(functools.partial(_open, path, shared=shared, alone=alone))
+async def open_disk(
+    workers: Workers, path: str, *, shared: bool = False, alone: bool = False, read_only: bool = False
+) -> RealDisk:
+    """`shared`: other hosts use the disk too. `alone`: no other process on this machine may use it. `read_only`: every
+    write fails. Raises OSError with a sentence."""
+    opened: _Opened = await workers.submit(
+        functools.partial(_open, path, shared=shared, alone=alone, read_only=read_only)
+    )
     fd, direct, device, claimed, size, on_nfs = opened
-    if not direct:
+    if not direct and not read_only:
         log.warning(
             "%s does not take O_DIRECT: buffered, with fdatasync; safe only when all nodes are on this host", path
         )
-    if on_nfs:
+    if on_nfs and not read_only:
         log.warning(
             "%s is on NFS: a write of a killed mount may reach the server after the others have recovered its journal, "
             "and damage the filesystem. Use a block device for data that matters",
