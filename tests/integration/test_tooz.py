@@ -92,6 +92,8 @@ def test_names_of_any_kind(layout: Layout) -> None:
         assert coordinator.get_lock(name).acquire(blocking=False)
     coordinator.run_watchers()
     assert coordinator.get_leader(b"a").get() == b"h" * 255
+    with pytest.raises(tooz.ToozError, match="a group id has at most 4096 bytes, not 4097"):
+        coordinator.create_group(b"g" * 4097).get()
     with pytest.raises(tooz.ToozError, match="a message has at most"):
         coordinator.update_capabilities(b"a", {"picture": "x" * (1 << 20)}).get()
     coordinator.stop()

@@ -27,6 +27,7 @@ from tooz.coordination import Characteristics, CoordAsyncResult
 
 from corral.api.dlm import EX, PR
 from corral.base.errors import ClusterError, LockLost, TimedOut, WouldBlock
+from corral.base.limits import TOOZ_GROUP_MAX
 from corral.integrations.roster import Groups, Kind, Member, Outcome, Roster
 from corral.recipes.blocking import Election, Leadership
 from corral.recipes.election import HEADER, IDENTITY_MAX
@@ -268,6 +269,8 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     def _change(self, kind: Kind, group_id: bytes, capabilities: object = None) -> None:
         group = utils.to_binary(group_id, "utf-8")
+        if len(group) > TOOZ_GROUP_MAX:
+            raise tooz.ToozError(f"a group id has at most {TOOZ_GROUP_MAX} bytes, not {len(group)}")
         answer = self._connected.roster.change(kind, group, self._member_id, utils.dumps(capabilities))
         if answer.outcome == Outcome.GROUP_MISSING:
             raise coordination.GroupNotCreated(group)

@@ -25,6 +25,7 @@ from corral.providers.ipc_wire import (
     ViewNow,
     Watch,
 )
+from corral.providers.questions import check_question
 
 CHANGES_MAX: Final = 1024  # view changes that a slow watcher may be behind
 
@@ -102,6 +103,7 @@ class CorraldClient:
         """Sends one question or command. Raises ClusterError with corrald's error message."""
         if self.gone.done():
             raise NotMember(self.gone.result())
+        check_question(what, arguments)
         self._next += 1
         answer: asyncio.Future[Any] = self._world.future()
         self._answers[self._next] = answer

@@ -19,6 +19,8 @@ from corral.api.cman import Peer, Recoverable
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.errors import ClusterError, NotMember, PeerError
 from corral.base.ids import MemberId
+from corral.base.limits import PURPOSE_MAX
+from corral.base.text import excerpt
 from corral.base.time import Instant
 from corral.base.view import Round, View
 from corral.base.world import Connection, World
@@ -129,7 +131,7 @@ class Participant:
         self._socket = socket
         self._participants_path = participants
         self._make_endpoint = make_endpoint
-        self.purpose = purpose
+        self.purpose = excerpt(purpose, PURPOSE_MAX)
         self._connection: Connection | None = None
         self._attached: asyncio.Future[Attached] = world.future()
         self._groups: dict[str, _Membership] = {}

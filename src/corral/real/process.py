@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
+from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.world import Completed, ProcessId, Registration
 from corral.real import participants, program
@@ -114,7 +115,7 @@ class RealProcesses:
             name = Path(f"/proc/{pid}/comm").read_text(errors="replace")
         except (FileNotFoundError, ProcessLookupError):
             return ""
-        return "".join(c for c in name if c.isprintable())
+        return printable(name.removesuffix("\n"))
 
     def is_gone(self, process: ProcessId) -> bool:
         pidfd = self._pidfd(process)

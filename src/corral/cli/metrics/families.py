@@ -16,7 +16,7 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
-from corral.base.text import encodable
+from corral.base.text import encodable, printable
 from corral.cli.metrics.asking import Answers
 from corral.comm.engine import Statistics as Traffic
 
@@ -76,7 +76,8 @@ class Families:
         if not all(isinstance(value, int | float) for value in values):
             return
         samples = self._found.setdefault(name, (kind, text, {}))[2]
-        present = samples.setdefault(tuple(labels.items()), [0.0] * len(values))
+        shown = tuple((label, printable(value)) for label, value in labels.items())
+        present = samples.setdefault(shown, [0.0] * len(values))
         present[:] = [combine(before, value) for before, value in zip(present, values, strict=True)]
 
     def __iter__(self) -> Iterator[Metric]:
