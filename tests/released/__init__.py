@@ -1,15 +1,18 @@
-"""Commit f6fd770 is released: programs written for it work in every later version, and files it wrote open.
+"""Programs written for a release work in every later version, and files that it wrote open.
 
-surface.py       lists the public surface: importable names, commands with their options, what cluster.toml may hold
-surface.json     this list, made by f6fd770
-full.toml        a configuration with every key that f6fd770 accepts; short.toml has only those that it needs
-answers.py       lists the fields that each command prints with --json
-answers.json     this list, made by f6fd770
+Each release has a folder with the name of its commit; 3bc3758 is version 0.1.0:
+
+surface.json     importable names, commands with their options, mount options, and what the configurations mean
+*.toml           configurations with every key that the release accepts; short.toml has only those that it needs
+answers.json     the fields that each command prints with --json
+metrics.json     the metrics with their types and labels
+programs/        programs written for the features that the release has added
+cluster.tar.xz   a cluster that lost power: configuration, certificates, state, filesystem with its journals
+
+version.py       lists the releases, and runs commands and programs of one version
+record.py        makes the lists and the archive of a new release, by surface.py, answers.py and stored.py
 compare.py       finds what a later version has removed or given another meaning
-programs/        programs written for f6fd770
-stored.py        makes cluster.tar.xz and checks what is in it
-cluster.tar.xz   a cluster of f6fd770 that lost power: configuration, certificates, state, filesystem
-version.py       runs commands and programs of one version
+mixed.py         a cluster with nodes of two versions; load.py is the program that keeps it busy
 
 When a test here fails, the change breaks programs or data of users. Keep the old name, argument or field beside the new
 one. Only a result that was wrong may change; then edit the list by hand in the same commit, with the reason.

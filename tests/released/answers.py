@@ -1,18 +1,23 @@
-"""Lists the fields that each command prints with --json.
+"""Lists the fields that each command prints with --json, and the metrics.
 
 A small story gives every list something to hold: a lock is held while another waits, and a node is killed that only an
 operator can fence.
 """
 
 import json
+import subprocess
 import tempfile
-from collections.abc import Iterable
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
+from prometheus_client.parser import text_string_to_metric_families
+
 from tests.integration.stories import until
-from tests.released.version import Version
+from tests.released.version import SECONDS, Version
 
 HOLDER: Final = """
 import corral, sys
@@ -21,6 +26,11 @@ with corral.sync.connect() as cluster:
     with space.lock("invoice-42"):
         print("held", flush=True)
         sys.stdin.read()
+"""
+WAITER: Final = """
+import corral
+with corral.sync.connect() as cluster:
+    cluster.lockspace("held").lock("invoice-42").unlock()
 """
 # Linux answers otherwise: the fifth field of the event is the value.
 RECORDING: Final = {"seed": 0, "steps": [[["lock", 0, 1, "NL", 8], [0, [0, "ast", 5, 0, ""]]]]}
@@ -55,37 +65,126 @@ def _merge(left: Any, right: Any) -> Any:
     return " or ".join(sorted(kinds))
 
 
-def answers(corral: Version, home: Path) -> dict[str, Any]:
-    """Asks everything of the cluster in `home`, whose node 3 only an operator can fence; it is killed on the way."""
-    found: dict[str, Any] = {}
-    socket = home / "node1" / "corrald.sock"
+@contextmanager
+def running(corral: Version, socket: Path, *arguments: object) -> Iterator["subprocess.Popen[str]"]:
+    """A program that is killed at the end of the body. After SECONDS it is killed too, so that no reader hangs."""
+    process = corral.start(*arguments, CORRAL_SOCKET=socket)
+    limit = threading.Timer(SECONDS, process.kill)
+    limit.start()
+    try:
+        yield process
+    finally:
+        limit.cancel()
+        process.kill()
+        process.communicate()
 
-    def ask(command: str, *arguments: object, accept: tuple[int, ...] = (0,)) -> Any:
-        answer = corral.json(*command.split(), *arguments, accept=accept, CORRAL_SOCKET=socket)
-        found[command] = merged([fields(answer), *([found[command]] if command in found else [])])
+
+@contextmanager
+def holding(corral: Version, socket: Path) -> Iterator[None]:
+    with running(corral, socket, "-c", HOLDER) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == "held\n"
+        yield
+
+
+class Questions:
+    """Runs commands on one node. `found` has the fields of all their answers."""
+
+    def __init__(self, corral: Version, socket: Path) -> None:
+        self.found: dict[str, Any] = {}
+        self._corral = corral
+        self._socket = socket
+
+    def _note(self, command: str, answer: Any) -> None:
+        self.found[command] = merged([fields(answer), *([self.found[command]] if command in self.found else [])])
+
+    def ask(self, command: str, *arguments: object, accept: tuple[int, ...] = (0,)) -> Any:
+        answer = self._corral.json(*command.split(), *arguments, accept=accept, CORRAL_SOCKET=self._socket)
+        self._note(command, answer)
         return answer
 
+    @contextmanager
+    def following(self, command: str, *arguments: object) -> Iterator[Callable[..., None]]:
+        """For a command that prints a document a line. The function that it yields notes the next matching one."""
+        words = ("-m", "corral.cli.main", *command.split(), *arguments, "--json")
+        with running(self._corral, self._socket, *words) as process:
+
+            def note(matches: Callable[[Any], object]) -> None:
+                assert process.stdout is not None
+                document = next(filter(matches, map(json.loads, process.stdout)), None)
+                assert document is not None, f"`corral {command}` has ended without the expected line"
+                self._note(command, document)
+
+            yield note
+
+
+def _messages(questions: Questions) -> None:
+    with questions.following("group join", "chat") as note:
+        note(lambda item: item.get("joined"))
+        questions.ask("group members", "chat")
+        questions.ask("group send", "chat", "hello")
+        note(lambda item: "message" in item)
+        note(lambda item: item.get("left"))
+    questions.ask("group bench", "--count", 10)
+    questions.ask("event publish", "orders", "orders.new", "42", "--retain", 600)
+    questions.ask("event channels")
+    with questions.following("event subscribe", "orders") as note:
+        note(lambda item: "topic" in item)
+
+
+def _waits(questions: Questions) -> None:
+    until(lambda: questions.ask("explain", "invoice-42", accept=(0, 1))["steps"], "a request to wait")
+    with questions.following("top", "--interval", 0.5) as note:
+        note(lambda document: document["waits"] and document["locks"])
+
+
+def answers(corral: Version, home: Path) -> dict[str, Any]:
+    """Asks everything of the cluster in `home`, whose node 3 only an operator can fence; it is killed on the way."""
+    socket = home / "node1" / "corrald.sock"
+    questions = Questions(corral, socket)
+    ask = questions.ask
     with tempfile.NamedTemporaryFile("w", suffix=".jsonl") as recording:
         json.dump(RECORDING, recording)
         recording.flush()
         ask("dlm replay", recording.name, accept=(1,))
-    for command in ("cman status", "cman timing", "cman history", "fence check"):
+    for command in ("cman status", "cman nodes", "cman timing", "cman history", "fence check"):
         ask(command)
-    holder = corral.start("-c", HOLDER, CORRAL_SOCKET=home / "node3" / "corrald.sock")
-    try:
-        assert holder.stdout is not None
-        assert holder.stdout.readline() == "held\n"
+    _messages(questions)
+    with holding(corral, home / "node3" / "corrald.sock"):
         ask("dlm query", "held", "invoice-42")
+        with running(corral, socket, "-c", WAITER):
+            _waits(questions)
         corral.corral("node", "kill", 3, "--dir", home)
         until(lambda: ask("fence status")["victims"], "node 3 to wait for an operator")
         ask("cman groups")
-    finally:
-        holder.kill()
-        holder.communicate()
     ask("status", "--dir", home, accept=(0, 1))
     corral.corral("fence", "ack", 3, "--reason", "it is off", CORRAL_SOCKET=socket)
     until(lambda: ask("fence status")["history"], "node 3 to count as fenced")
-    return found
+    with questions.following("watch", "--all") as note:
+        note(lambda event: event.get("kind") == "view")
+    return questions.found
+
+
+def metrics(corral: Version, home: Path) -> dict[str, Any]:
+    """The type and the labels of each metric of a node with a lock and a mount. It needs root and FUSE."""
+    socket, mount, file = home / "node1" / "corrald.sock", home / "measured", home / "corral.prom"
+    mount.mkdir()
+    corral.corral("gfs", "mount", home / "disk.img", mount, CORRAL_SOCKET=socket)
+
+    def scraped() -> str:
+        corral.corral("metrics", "--textfile", file, CORRAL_SOCKET=socket)
+        text = file.read_text()
+        return text if "\ncorral_participants_silent 0.0\n" in text else ""  # a busy machine answers late
+
+    try:
+        with holding(corral, socket):
+            text = until(scraped, "the figures of all participants")
+    finally:
+        corral.corral("gfs", "umount", mount)
+    return {
+        family.name: {"type": family.type} | {label: "label" for sample in family.samples for label in sample.labels}
+        for family in text_string_to_metric_families(text)
+    }
 
 
 def fsck_answer(corral: Version, image: Path) -> dict[str, Any]:

@@ -1,55 +1,83 @@
-"""A cluster of f6fd770 that lost power starts with this version, in its own directory, and goes on.
+"""The cluster of each release lost power. It starts with this version, in its own directory, and goes on.
 
-Programs and scripts written for f6fd770 run on it.
+Programs and scripts written for the release run on it.
 """
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 import corral
 from tests.released import answers, compare, stored
-from tests.released.version import PRESENT, RELEASES
-
-HERE = RELEASES[0].folder
-PROGRAMS = sorted((HERE / "programs").glob("*.py"))
+from tests.released.version import NEWEST, PRESENT, RELEASES, Release
 
 
-@pytest.fixture(scope="module")
-def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    directory = tmp_path_factory.mktemp("released") / "cluster"
-    stored.unpack(RELEASES[0], directory)
+class Started(NamedTuple):
+    release: Release
+    home: Path
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(release, marks=[] if release == NEWEST else pytest.mark.slow) for release in RELEASES],
+    ids=str,
+)
+def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
+    home = tmp_path_factory.mktemp("released") / "cluster"
+    stored.unpack(request.param, home)
     try:
-        PRESENT.corral("up", "--dir", directory)
-        yield directory
+        PRESENT.corral("up", "--dir", home)
+        yield Started(request.param, home)
     finally:
-        PRESENT.corral("down", "--dir", directory)
+        PRESENT.corral("down", "--dir", home)
 
 
-def test_a_token_is_larger_than_all_before_the_power_loss(home: Path) -> None:
-    before = int((home / "token").read_text())
-    socket = home / "node2" / "corrald.sock"
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_stored_filesystem_has_journals_that_are_not_replayed(release: Release, tmp_path: Path) -> None:
+    stored.unpack(release, tmp_path)
+    findings = PRESENT.json("gfs", "fsck", tmp_path / "disk.img", accept=(1,))["findings"]
+    assert any("is not clean" in finding["message"] for finding in findings if finding["code"] == "journal")
+
+
+def test_a_token_is_larger_than_all_before_the_power_loss(started: Started) -> None:
+    before = int((started.home / "token").read_text())
+    socket = started.home / "node2" / "corrald.sock"
     with corral.sync.connect(socket) as cluster, cluster.lockspace("orders").lock("invoice-42", timeout=30) as held:
         assert held.token > before
 
 
-def test_every_file_that_was_synced_is_there(home: Path) -> None:
-    with corral.sync.open_filesystem(home / "disk.img", home / "node1" / "corrald.sock") as files:
+def test_every_file_that_was_synced_is_there(started: Started) -> None:
+    image = started.home / "disk.img"
+    with corral.sync.open_filesystem(image, started.home / "node1" / "corrald.sock") as files:
         stored.check(files)
-    assert PRESENT.json("gfs", "fsck", home / "disk.img", accept=(0, 1))["findings"] == []
+    assert PRESENT.json("gfs", "fsck", image, accept=(0, 1))["findings"] == []
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.name)
-def test_a_released_program_runs(program: Path, home: Path) -> None:
-    PRESENT.python(program, home / "disk.img", CORRAL_SOCKET=home / "node1" / "corrald.sock")
+def test_the_released_programs_run(started: Started) -> None:
+    programs = started.release.programs()
+    assert programs
+    for program in programs:
+        PRESENT.python(program, started.home / "disk.img", CORRAL_SOCKET=started.home / "node1" / "corrald.sock")
 
 
-def test_every_json_output_has_the_released_fields(home: Path, tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.fuse
+@pytest.mark.parametrize("started", RELEASES[1:], indirect=True, ids=str)  # the first release has no metrics
+def test_every_released_metric_is_there(started: Started) -> None:
+    known = started.release.recorded("metrics.json")
+    missing = list(compare.values("metrics", known, answers.metrics(PRESENT, started.home)))
+    assert not missing, "\n".join(missing)
+
+
+@pytest.mark.slow
+def test_every_json_output_has_the_released_fields(started: Started, tmp_path: Path) -> None:
     """Last, because it kills a node."""
-    stored.unpack(RELEASES[0], tmp_path)
-    known = RELEASES[0].recorded("answers.json")
-    present = answers.fsck_answer(PRESENT, tmp_path / "disk.img") | answers.answers(PRESENT, home)
+    stored.unpack(started.release, tmp_path)
+    known = started.release.recorded("answers.json")
+    present = answers.fsck_answer(PRESENT, tmp_path / "disk.img") | answers.answers(PRESENT, started.home)
     missing = [
         sentence
         for command in known

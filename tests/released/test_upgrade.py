@@ -1,4 +1,4 @@
-"""A rolling upgrade from f6fd770: one cluster with nodes of both versions, until the last old node is replaced."""
+"""A rolling upgrade from each release: a cluster with nodes of both versions, until the last old one is replaced."""
 
 import hashlib
 import os
@@ -10,12 +10,11 @@ import pytest
 
 import corral
 from tests.released import stored
-from tests.released.version import PRESENT, RELEASES, Version
+from tests.released.mixed import NODES, Cluster, cluster_of
+from tests.released.version import PRESENT, RELEASES, Release
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
-PROGRAMS = RELEASES[0].folder / "programs"
-NODES = (1, 2, 3)
 OLD = 1  # the node that is upgraded last
 ADDITIONS = 40
 ADD = """
@@ -28,42 +27,19 @@ with corral.sync.connect() as cluster, blocking.Counter(cluster.lockspace("order
 """
 
 
-class Cluster:
-    def __init__(self, home: Path, old: Version) -> None:
-        self.home = home
-        self.old = old
-        self.versions = dict.fromkeys(NODES, old)
-
-    def corral(self, *arguments: object, version: Version = PRESENT) -> str:
-        return version.corral(*arguments, "--dir", self.home)
-
-    def socket(self, node: int) -> Path:
-        return self.home / f"node{node}" / "corrald.sock"
-
-    def mount(self, node: int) -> Path:
-        return self.home / f"node{node}" / "mnt"
-
-    def start(self, node: int, version: Version) -> None:
-        self.versions[node] = version
-        self.corral("node", "start", node, "--mount", version=version)
-
-    def upgrade(self, node: int) -> None:
-        self.corral("node", "stop", node, version=self.versions[node])
-        self.start(node, PRESENT)
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    old = RELEASES[0].checkout(tmp_path_factory.mktemp("released"))
-    cluster = Cluster(tmp_path_factory.mktemp("upgrade") / "cluster", old)
-    try:
-        cluster.corral("up", "--nodes", len(NODES), "--size", "64M", "--mount", version=old)
+@pytest.fixture(scope="module", params=RELEASES, ids=str)
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_of(request.param, tmp_path_factory.mktemp("upgrade")) as cluster:
         for node in NODES:
             if node != OLD:
                 cluster.upgrade(node)
         yield cluster
-    finally:
-        cluster.corral("down")
+
+
+def programs(release: Release, *, with_device: bool) -> list[Path]:
+    found = [path for path in release.programs() if ("DEVICE" in path.read_text()) == with_device]
+    assert found
+    return found
 
 
 class Counters:
@@ -133,13 +109,14 @@ def test_what_either_version_writes_the_other_reads(cluster: Cluster) -> None:
     assert others == [first, first]
 
 
-@pytest.mark.parametrize("program", ["locks.py", "recipes.py"])
-def test_programs_run_on_a_corrald_of_the_other_version(cluster: Cluster, program: str) -> None:
-    cluster.old.python(PROGRAMS / program, CORRAL_SOCKET=cluster.socket(2))
-    PRESENT.python(PROGRAMS / program, CORRAL_SOCKET=cluster.socket(OLD))
+def test_programs_run_on_a_corrald_of_the_other_version(cluster: Cluster) -> None:
+    for program in programs(cluster.release, with_device=False):
+        cluster.old.python(program, CORRAL_SOCKET=cluster.socket(2))
+        PRESENT.python(program, CORRAL_SOCKET=cluster.socket(OLD))
 
 
-def test_views_are_published_although_the_lowest_node_has_no_event_service(cluster: Cluster) -> None:
+def test_views_are_published_although_the_lowest_node_is_old(cluster: Cluster) -> None:
+    """A node of f6fd770 has no event service."""
     with (
         corral.sync.connect(cluster.socket(2)) as connected,
         connected.channel("corral").subscribe("view", after=0) as views,
@@ -177,6 +154,7 @@ def test_the_old_node_is_replaced_and_the_cluster_goes_on(cluster: Cluster) -> N
     device = cluster.home / "disk.img"
     with corral.sync.open_filesystem(device, cluster.socket(OLD)) as files:
         stored.check(files)
-    cluster.old.python(PROGRAMS / "files.py", device, CORRAL_SOCKET=cluster.socket(OLD))
+    for program in programs(cluster.release, with_device=True):
+        cluster.old.python(program, device, CORRAL_SOCKET=cluster.socket(OLD))
     cluster.corral("down")
     assert PRESENT.json("gfs", "fsck", device)["findings"] == []

@@ -8,6 +8,7 @@ import sys
 import tarfile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from unittest import SkipTest
 
 ROOT: Final = Path(__file__).parents[2]
 SECONDS: Final = 120
@@ -49,6 +50,10 @@ class Version(NamedTuple):
 PRESENT: Final = Version("this version")
 
 
+def _is_shallow() -> bool:
+    return subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--is-shallow-repository"]) == b"true\n"
+
+
 class Release(NamedTuple):
     """A released commit. Its folder has what was recorded of it."""
 
@@ -64,10 +69,16 @@ class Release(NamedTuple):
     def recorded(self, name: str) -> Any:
         return json.loads((self.folder / name).read_text())
 
+    def programs(self) -> list[Path]:
+        """Each takes the device of the filesystem as its argument. The docstring of one that needs it has DEVICE."""
+        return sorted((self.folder / "programs").glob("*.py"))
+
     def checkout(self, directory: Path) -> Version:
         """Unpacks the sources from the history of the repository."""
         packed = subprocess.run(["git", "-C", ROOT, "archive", self.commit, "src"], capture_output=True, check=False)
-        assert packed.returncode == 0, f"this clone lacks commit {self}; get it with: git fetch --unshallow"
+        if packed.returncode and _is_shallow():
+            raise SkipTest(f"commit {self} is not in this clone, which is shallow; run: git fetch --unshallow")
+        assert packed.returncode == 0, packed.stderr.decode()
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
             archive.extractall(directory, filter="data")
         return Version(self.commit, directory / "src")

@@ -1,0 +1,50 @@
+"""Records a release in its folder, by running the code of its commit: python -m tests.released.record COMMIT
+
+It needs root and FUSE. The folder must have the configuration files already. Run it once, when the commit is released.
+"""
+
+import json
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+
+from tests.released import answers, stored
+from tests.released.surface import written
+from tests.released.version import ROOT, Release
+
+SURFACE: Final = """
+import json, pathlib, sys
+sys.path.append(sys.argv[1])
+from tests.released.surface import surface
+print(json.dumps(surface(pathlib.Path(sys.argv[2]))))
+"""
+
+
+def record(release: Release, directory: Path) -> None:
+    def write(name: str, document: Any) -> None:
+        (release.folder / name).write_text(written(document) + "\n")
+
+    version = release.checkout(directory / "sources")
+    write("surface.json", json.loads(version.python("-c", SURFACE, ROOT, release.folder)))
+
+    made, home = directory / "made", directory / "cluster"
+    try:
+        stored.make(made, version)
+    finally:
+        version.corral("down", "--dir", made)
+    stored.pack(release, made)
+
+    stored.unpack(release, home)
+    listed = answers.fsck_answer(version, home / "disk.img")
+    try:
+        version.corral("up", "--dir", home)
+        write("metrics.json", answers.metrics(version, home))
+        write("answers.json", listed | answers.answers(version, home))
+    finally:
+        version.corral("down", "--dir", home)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory(prefix="corral-released-") as temporary:
+        record(Release(sys.argv[1]), Path(temporary))
