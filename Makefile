@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types floors unit test test-engines test-nodes sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
+.PHONY: help install check lint types floors unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -37,36 +37,42 @@ types: $(STAMP)  ## mypy --strict
 floors: $(STAMP)  ## import-linter: imports go down only
 	$(BIN)/lint-imports --no-cache
 
-unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released one
-	$(BIN)/pytest -n 2 tests/unit tests/scenario tests/released/test_surface.py
+# The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, tests/installed has new
+# environments, and ENGINES is all the rest. So each test, also one in a new file or directory, belongs to one target.
+PROCESSES := tests/integration tests/released
+ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) tests/installed)
+PYTEST := $(BIN)/pytest --durations 10
 
-# Outside test suites, other clusters, machines and a browser, the demo, and long histories of programs. They take
-# minutes, and change with few changes here.
-WHOLE := $(patsubst %,tests/integration/test_%.py,over fsspec tooz ssh web demo linear group_histories many_groups) \
-	$(patsubst %,tests/sim/test_%.py,recipes node_groups files long_life)
-MINUTES_LONG := tests/integration/test_partitions.py $(WHOLE)
-# The tests that plant a bug test the checkers, which seldom change.
-PLANTED := planted or checkers_catch
-# One process runs a whole file, so the longest files begin first.
-LONGEST := $(patsubst %,tests/integration/test_%.py,cluster programs messages docs stories fuse_posix operating hostile_mounts file_locks)
-check: lint types floors unit  ## what every commit passes: under a minute
+unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
+	$(PYTEST) -n 2 --dist worksteal -m "not slow" tests/unit tests/scenario tests/golden tests/released/test_surface.py
 
-test: lint types floors $(STAMP)  ## everything a change must pass: check, simulation, conformance, integration
+check: lint types floors unit  ## what every commit passes: three minutes on two cores
+
+test: lint types floors $(STAMP)  ## what a change must pass: `check`, and every other test without the marker `slow`
 	$(MAKE) --no-print-directory --jobs=2 test-engines test-nodes
 
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
 test-engines: LOG := $(VENV)/test-engines.log
 test-engines: $(STAMP)
-	@nice $(BIN)/pytest -n 2 --dist worksteal tests/sim tests/conformance tests/unit tests/scenario tests/released/test_surface.py -k "not ($(PLANTED))" $(foreach file,$(MINUTES_LONG),--ignore $(file)) > $(LOG) 2>&1 \
-	&& nice $(BIN)/python -m tests.sim.campaign --fresh --seconds 15 $(foreach body,cman recovery dlm fence comm gfs.crash gfs.power nodes.locks,--body $(body)) >> $(LOG) 2>&1; \
+	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow" $(ENGINES) > $(LOG) 2>&1; \
 	status=$$?; cat $(LOG); exit $$status
 
+# One process runs a whole file, so the longest files begin first. This list only orders them.
+LONGEST := $(patsubst %,tests/integration/test_%.py,cluster programs messages stories fuse_posix operating file_locks)
 test-nodes: $(STAMP)
-	$(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder $(LONGEST) tests/integration tests/released/test_stored.py $(foreach file,$(MINUTES_LONG),--ignore $(file))
+	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(LONGEST) $(PROCESSES)
 
-test-clusters: $(STAMP)  ## what takes minutes: a rolling upgrade from the released version, the demo, corosync or Heartbeat below corral, an installation over ssh, the page in Chromium, long histories, the tests of fsspec and tooz; and planted bugs
-	$(BIN)/pytest -rs tests/released/test_upgrade.py $(WHOLE)
-	$(BIN)/pytest -n 2 tests/sim tests/conformance tests/unit -k "$(PLANTED)"
+test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing, new seeds
+	$(PYTEST) -n 2 --dist worksteal -m slow $(ENGINES)
+	$(BIN)/python -m tests.sim.campaign --fresh --seconds 15 $(foreach body,cman recovery dlm fence comm gfs.crash gfs.power nodes.locks,--body $(body))
+
+test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
+	$(PYTEST) -n 2 --dist loadfile -m slow $(PROCESSES)
+
+test-tools:  ## install every package that a test needs (root; for a machine that only runs tests)
+	.ci/install system-packages.txt .ci/packages.txt
+	$(MAKE) --no-print-directory install
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
 	$(BIN)/pytest tests/integration/test_stories.py tests/integration/test_partitions.py
@@ -74,14 +80,20 @@ stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and 
 test-compiled: $(STAMP)  ## the whole test suite, or TESTS="tests/unit/...", against the wheel, whose engines are compiled
 	$(BIN)/python -m tests.compiled $(TESTS)
 
-test-installed: $(STAMP)  ## corral installed from a git URL, a wheel and a source archive, each in an empty environment; runs the demo there
-	$(BIN)/pytest -n 2 --dist loadgroup tests/installed/test_installed.py
+test-wheel: $(STAMP)  ## the part of `test-compiled` that continuous integration runs
+	$(BIN)/python -m tests.compiled --short
+
+test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source archive and the Debian package, each in an empty environment; runs the demo there
+	$(PYTEST) -n 2 --dist loadgroup tests/installed
 
 test-deb: $(STAMP)  ## the Debian package, installed in an empty Debian, upgraded and removed (root; needs a mirror of Debian)
 	$(BIN)/pytest tests/installed/test_debian.py
 
 test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions of the libraries, on the oldest and the newest Python here: TESTS="tests/unit/..."
 	$(BIN)/python -m tests.versions $(TESTS)
+
+test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
+	$(BIN)/python -m tests.versions -m "not slow" tests/unit/cli tests/unit/comm tests/unit/node tests/unit/real
 
 sim: $(STAMP)  ## one simulated seed again, with its story: SEED=n [BODY=mounts.shared] [TRACE=file]; or SEED=0..99
 	$(BIN)/python -m tests.sim.replay $(BODY) $(SEED) $(if $(TRACE),--trace $(TRACE))
@@ -154,11 +166,7 @@ bench-diff: $(STAMP)  ## the results in bench/results against the committed ones
 	@$(BIN)/python -m bench.report --diff
 
 system:  ## install the Debian packages that tests and demo need
-	@set -e; packages=$$(sed 's/#.*//' system-packages.txt); \
-	missing=$$(for p in $$packages; do dpkg -s $$p >/dev/null 2>&1 || echo $$p; done); \
-	if [ -z "$$missing" ]; then exit 0; fi; \
-	if [ "$$(id -u)" != 0 ]; then echo "missing packages; install them with: sudo apt-get install -y" $$missing; exit 1; fi; \
-	apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq $$missing
+	@.ci/install system-packages.txt
 
 deb:  ## a Debian package of the working tree in dist, for the release of Debian here
 	$(PYTHON) debian/build.py dist

@@ -1,5 +1,7 @@
 """The whole test suite against the wheel, whose engines are compiled: python -m tests.compiled [what pytest is to run]
 
+`--short` in the place of the arguments selects the tests that use the compiled modules most.
+
 The wheel is built and unpacked in a temporary directory, and the tests are run with that before this repository's
 sources. Tests that patch the inside of an engine are skipped: compiled code cannot be changed.
 """
@@ -15,6 +17,14 @@ import corral_build
 ROOT = Path(__file__).parents[1]
 SIDE_BY_SIDE = ("-n", "2", "tests/unit", "tests/scenario", "tests/golden", "tests/conformance", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration")
+SHORT = (
+    ("-n", "2", "--dist", "worksteal", "-m", "not slow", "tests/unit", "tests/scenario", "tests/conformance"),
+    (
+        *("-n", "2", "--dist", "worksteal", "-m", "not interpreted"),
+        *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
+        *(f"tests/integration/test_{name}.py" for name in ("explain", "top")),
+    ),
+)
 
 
 def build(directory: Path) -> Path:
@@ -38,7 +48,8 @@ def main() -> None:
             raise SystemExit(f"that is not the compiled wheel: {found}")
         print(f"engines compiled: {found.removeprefix('True ')}", flush=True)
         pytest = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
-        for chosen in (sys.argv[1:],) if sys.argv[1:] else (SIDE_BY_SIDE, BY_FILE):
+        given = tuple(sys.argv[1:])
+        for chosen in {(): (SIDE_BY_SIDE, BY_FILE), ("--short",): SHORT}.get(given, (given,)):
             done = subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT)
             if done.returncode:
                 raise SystemExit(done.returncode)

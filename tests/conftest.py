@@ -38,14 +38,26 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip(reason)
 
 
-@pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item):  # type: ignore[no-untyped-def]
+def refuse_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
     """With CI=true a skip whose reason is not listed is a failure."""
-    outcome = yield
-    report = outcome.get_result()
     if not report.skipped or os.environ.get("CI") != "true" or hasattr(report, "wasxfail"):
         return
     reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
     if not any(pattern.search(reason) for pattern in accepted_skips()):
         report.outcome = "failed"
         report.longrepr = f"skipped in CI for a reason that tests/ci-skips.txt does not list: {reason}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    refuse_skip(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    """A whole file can be skipped while it is imported."""
+    report = yield
+    refuse_skip(report)
+    return report

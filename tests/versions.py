@@ -1,7 +1,7 @@
 """The tests with the lowest and the newest versions of the libraries: python -m tests.versions [arguments of pytest]
 
 The lowest versions that pyproject.toml accepts run on the oldest Python that it accepts, the newest ones on the newest
-Python of this machine. A run whose Python is missing is skipped.
+Python of this machine. The second run is skipped if that is the Python of the other tests.
 """
 
 import os
@@ -62,8 +62,8 @@ def main() -> None:
     for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
         run = f"Python {version[0]}.{version[1]} with the {name} versions of the libraries"
         if version not in found:
-            print(f"SKIPPED {run}: this Python, or its module venv, is not installed", flush=True)
-        elif not versions and version == sys.version_info[:2]:
+            raise SystemExit(f"{run} cannot run: install this Python with its module venv")
+        if not versions and version == sys.version_info[:2]:
             print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one", flush=True)
         else:
             print(run, flush=True)

@@ -5,6 +5,8 @@ import pytest
 from tests.fuzz.target import Finding, Target, run_case
 from tests.fuzz.targets import targets
 
+pytestmark = pytest.mark.slow
+
 CASES = 80
 CANARY_CASES = 400
 

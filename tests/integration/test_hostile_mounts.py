@@ -21,7 +21,7 @@ from corral.fuse.mounttable import mounted_at
 from corral.gfs import format as fmt
 from tests.integration.fuse_support import needs_fuse
 
-pytestmark = needs_fuse
+pytestmark = [pytest.mark.slow, *needs_fuse]
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 TIMEOUT = 60.0

@@ -18,6 +18,8 @@ from corral.cli.layout import free_port
 from tests.integration.commands import Local, command, local
 from tests.integration.stories import until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["local"]  # a fixture
 
 INTERVAL = "500ms"

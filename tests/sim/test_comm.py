@@ -88,6 +88,7 @@ def test_honest_engines_hold(seed: int) -> None:
         run(seed)
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace() -> None:
     assert [run(seed) for seed in range(3)] == [run(seed) for seed in range(3)]
     assert run(0) != run(1)

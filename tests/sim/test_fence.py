@@ -22,6 +22,7 @@ def test_no_violation() -> None:
             fence_cluster.run(seed)
 
 
+@pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
     code = "from tests.sim.fence_cluster import run; print([run(seed) for seed in range(20)])"

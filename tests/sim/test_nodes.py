@@ -71,6 +71,7 @@ def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
         harness.run(seed, asleep)
 
 
+@pytest.mark.slow
 def test_a_whole_cluster_replays() -> None:
     harness.replay(harness.fresh_seeds(1)[0], nodes.calm)
 

@@ -21,6 +21,7 @@ def test_no_violation() -> None:
     assert all(total.get(what) for what in wanted), f"these runs tested too little: {total}"
 
 
+@pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
     code = "from tests.sim.recovery_cluster import run; print([run(seed) for seed in range(20)])"

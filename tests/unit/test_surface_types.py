@@ -8,6 +8,8 @@ import pytest
 
 import corral
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PROGRAM = """
 import corral

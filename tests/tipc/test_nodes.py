@@ -1,0 +1,13 @@
+"""The run of `python -m tests.tipc` as a test."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.tipc.__main__ import missing
+from tests.usermode import run_program
+
+
+@pytest.mark.slow
+def test_three_nodes_report_each_other_and_their_failures(tmp_path: Path) -> None:
+    assert "three nodes report each other" in run_program(missing(), tmp_path, "-m", "tests.tipc")

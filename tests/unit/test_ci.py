@@ -1,0 +1,65 @@
+"""Continuous integration runs every test, and fails when a step fails or a test is skipped."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+(STEPS,) = (found.split() for found in re.findall(r"^STEPS=\((.*)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE))
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTEST_"))}
+
+
+def run(*command: object, cwd: Path = ROOT, **variables: str) -> "subprocess.CompletedProcess[str]":
+    words = [*map(str, command)]
+    return subprocess.run(words, cwd=cwd, env=ENVIRONMENT | variables, capture_output=True, text=True, timeout=900)
+
+
+def collected(*arguments: str) -> list[str]:
+    done = run(sys.executable, "-m", "pytest", *arguments, "--collect-only", "-n", 0, "--dist", "no")
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return [line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line]
+
+
+@pytest.mark.slow
+def test_the_steps_run_each_test_once() -> None:
+    commands = run("make", "--dry-run", *STEPS)
+    assert commands.returncode == 0, commands.stderr
+    selections = re.findall(r"\.venv/bin/pytest ([^>;\n]*)", commands.stdout)
+    selected = Counter(test for arguments in selections for test in collected(*shlex.split(arguments)))
+    everything = Counter(collected())
+    assert len(everything) > 1000
+    assert not everything - selected, "no step runs these tests"
+    assert not selected - everything, "two steps run these tests"
+    files = {str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")}
+    assert files == {test.partition("::")[0] for test in everything}
+
+
+@pytest.mark.parametrize("failing", [*STEPS, "no step"])
+def test_a_step_that_fails_ends_the_run(tmp_path: Path, failing: str) -> None:
+    (tmp_path / "make").write_text(f'#!/bin/sh\necho "ran $1 with CI=$CI"\ntest "$1" != "{failing}"\n')
+    (tmp_path / "make").chmod(0o700)
+    done = run("bash", ".ci/run", PATH=f"{tmp_path}:{os.environ['PATH']}")
+    expected = STEPS[: STEPS.index(failing) + 1] if failing in STEPS else STEPS
+    assert re.findall(r"^ran (.*) with CI=true$", done.stdout, re.MULTILINE) == expected
+    assert done.returncode == (failing in STEPS)
+
+
+def test_only_listed_skips_are_accepted(tmp_path: Path) -> None:
+    for name in ("conftest.py", "ci-skips.txt"):
+        shutil.copy(ROOT / "tests" / name, tmp_path)
+    skipping = "import pytest\ndef test_it():\n    pytest.skip({!r})\n"
+    (tmp_path / "test_listed.py").write_text(skipping.format("no loop device to be had"))
+    (tmp_path / "test_unlisted.py").write_text(skipping.format("needs the package pandas"))
+    (tmp_path / "test_whole_file.py").write_text("import pytest\npytest.importorskip('no_such_package')\n")
+    path = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)])
+    done = run(
+        sys.executable, "-m", "pytest", "--continue-on-collection-errors", cwd=tmp_path, CI="true", PYTHONPATH=path
+    )
+    assert "1 failed, 1 skipped, 1 error" in done.stdout, done.stdout
