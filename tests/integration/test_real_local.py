@@ -104,7 +104,7 @@ def test_a_dead_daemons_socket_is_replaced(tmp_path: Path) -> None:
 def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     async def body(bench: Bench) -> None:
         (tmp_path / "sock").write_text("precious")
-        with pytest.raises(FileExistsError, match="is not a socket: remove it"):
+        with pytest.raises(FileExistsError, match="is not a socket: move it away"):
             await bench.world().local.listen(bench.path("sock"), Acceptor())
         assert (tmp_path / "sock").read_text() == "precious"
 

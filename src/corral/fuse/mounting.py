@@ -153,7 +153,7 @@ def check_mountpoint(path: str, options: Options) -> str:
             f"{path} is already a mountpoint ({mounted.type} from {mounted.source}); unmount it with: umount {path}"
         )
     if not options.nonempty and os.listdir(path):
-        raise MountError(f"the mountpoint {path} is not empty; empty it or choose another")
+        raise MountError(f"the mountpoint {path} is not empty; move its files away or choose another")
     return path
 
 

@@ -229,7 +229,7 @@ class Node:
             recovery_state = await _read_recovery(recovery)
         except (StoreDamaged, PeerError) as error:
             raise ClusterError(
-                f"the state of this node is damaged ({error}); remove its state directory: "
+                f"the state of this node is damaged ({error}); rename its state directory: "
                 "the node then joins without memory, once the others have fenced its earlier incarnation"
             ) from None
         except OSError as error:

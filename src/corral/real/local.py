@@ -209,7 +209,7 @@ def _clear_stale(path: str) -> None:
     except ConnectionRefusedError:
         if not _is_socket(path):
             raise FileExistsError(
-                errno.EEXIST, f"{path} exists and is not a socket: remove it, or choose another path"
+                errno.EEXIST, f"{path} exists and is not a socket: move it away, or choose another path"
             ) from None
         log.info("%s was left by a process that is gone; replaced", path)
         os.unlink(path)

@@ -28,7 +28,7 @@ def test_mountinfo_with_spaces_and_optional_fields() -> None:
     [
         (lambda path: None, r"does not exist; make it with: mkdir -p"),
         (lambda path: path.write_text(""), r"is not a directory; choose"),
-        (lambda path: (path / "x").mkdir(parents=True), r"is not empty; empty it or choose another"),
+        (lambda path: (path / "x").mkdir(parents=True), r"is not empty; move its files away or choose another"),
     ],
 )
 def test_unusable_mountpoints_are_refused(tmp_path: Path, prepare: object, sentence: str) -> None:
