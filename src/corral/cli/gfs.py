@@ -4,23 +4,21 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
 
 import click
 import msgspec
 
+from corral.cli import callers
 from corral.cli.asking import ask
 from corral.cli.commands import Commands
+from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.local import Size
 from corral.cli.mountoptions import parse
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.cli.tune import tune
 from corral.fuse.mounting import remount
 from corral.gfs.superblock import lock_table
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @click.group(cls=Commands)
@@ -62,23 +60,30 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, yes: bool) -
         )
 
 
-def _for_mount(*names: str, **settings: Any) -> Callable[[F], F]:
-    """An option that mount(8) and umount(8) may pass to their helpers, without use for operators."""
-    return click.option(*names, hidden=True, **settings)
-
-
 @gfs.command()
 @click.argument("device", type=click.Path(path_type=Path))
 @click.argument("mountpoint", type=click.Path(path_type=Path))
 @click.option("--foreground", is_flag=True, help="Stay in the foreground and log to standard error.")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help="Mount options such as ro,noexec; see mount(8).")
-@_for_mount("-f", "fake", is_flag=True)
-@_for_mount("-s", "sloppy", is_flag=True)
-@_for_mount("-n", "-v", "_flags", is_flag=True, expose_value=False)
-@_for_mount("-t", "-N", "_values", expose_value=False)
+@helper_option("-f", "fake", is_flag=True)
+@helper_option("-s", "sloppy", is_flag=True)
+@helper_option("-n", "unrecorded", is_flag=True)
+@helper_option("-v", "verbose", is_flag=True)
+@namespace_and_type
+@click.option("--await-confirmation", is_flag=True, hidden=True)  # for `mounts.start_mount`
 @click.pass_obj
 def mount(
-    socket: str, device: Path, mountpoint: Path, foreground: bool, options: tuple[str, ...], fake: bool, sloppy: bool
+    socket: str,
+    device: Path,
+    mountpoint: Path,
+    options: tuple[str, ...],
+    *,
+    foreground: bool,
+    fake: bool,
+    sloppy: bool,
+    unrecorded: bool,
+    verbose: bool,
+    await_confirmation: bool,
 ) -> None:
     """Mount DEVICE on MOUNTPOINT as a member of this node's cluster. Unmount it with `umount` or by SIGTERM.
 
@@ -89,36 +94,45 @@ def mount(
     chosen = parse(options, sloppy=sloppy)
     socket = chosen.socket or socket
     where = os.path.join(os.path.realpath(mountpoint.parent), mountpoint.name)
+    if verbose:
+        print_lines(f"{'not ' * fake}{'re' * chosen.remount}mounting {device} on {where} with the options {chosen}")
     if fake:
         return
     if chosen.remount:
         remount(where, mountprocess.fuse_options(str(device), chosen))
     elif foreground:
+        if await_confirmation:
+            callers.end_unless_confirmed()
         mountprocess.main(socket, str(device.absolute()), where, chosen)
     else:
         mounts.refuse_used(Path(where))
-        signal.signal(
-            signal.SIGTERM, lambda *_: sys.exit(1)
-        )  # from a caller that no longer waits, so that nothing is mounted later
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # the exception also ends the mount that is starting
+        callers.end_with_callers()
         if standalone.is_standalone(str(device), chosen):
             socket, participants = "", standalone.log_directory() / "participants"  # a file that never exists
         else:
             participants = Path(asyncio.run(ask(socket, "paths"))["participants"])
         mounts.mount_in_background(socket, device.absolute(), Path(where), participants, str(chosen), tell)
-        if "_netdev" not in ",".join(options).split(","):  # otherwise mount(8) itself notes this, and more
+        if not unrecorded and "_netdev" not in ",".join(options).split(","):  # with _netdev, mount(8) records it
             mounts.record(device.absolute(), Path(where), chosen.flags)
 
 
 @gfs.command()
 @click.argument("mountpoint", type=click.Path(path_type=Path))
 @click.option("-l", "--lazy", is_flag=True, help="Unmount it even while it is in use; open files stay usable.")
-@_for_mount("-f", "-n", "-r", "-v", "_flags", is_flag=True, expose_value=False)
-@_for_mount("-t", "-N", "_values", expose_value=False)
-def umount(mountpoint: Path, lazy: bool) -> None:
-    """Unmount MOUNTPOINT. Returns when all data written there is on the disk."""
-    from corral.cli import mounts
+@click.option("-f", "--force", is_flag=True, help="Unmount it even while it is in use; open files give errors.")
+@click.option("-r", "--read-only", is_flag=True, help="Remount it read-only if it is in use.")
+@helper_option("-n", "_unrecorded", is_flag=True, expose_value=False)  # this command writes no table of mounts
+@helper_option("-v", "verbose", is_flag=True)
+@namespace_and_type
+def umount(mountpoint: Path, lazy: bool, force: bool, read_only: bool, verbose: bool) -> None:
+    """Unmount MOUNTPOINT. Returns when all data written there is on the disk.
 
-    mounts.unmount_and_wait(mountpoint, tell, lazy=lazy)
+    While a bind mount or a container still has the filesystem, it says so and does not wait."""
+    from corral.cli.unmounting import unmount_and_wait
+
+    if unmount_and_wait(mountpoint, tell, lazy=lazy, force=force, or_read_only=read_only) and verbose:
+        print_lines(f"{mountpoint} is unmounted")
 
 
 @gfs.command()

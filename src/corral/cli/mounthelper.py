@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli import resourceagent
+from corral.cli import callers, resourceagent
 from corral.cli.output import print_lines
 
 # mount(8) does not pass on `suid` and `dev`, because they are its defaults.
@@ -24,10 +24,12 @@ ACTIONS: Final = {"mount.corral": MOUNT, "mount.fuse.corral": MOUNT, "umount.fus
 def helpers(corral: str) -> dict[str, str]:
     """The texts of the programs, by name. `corral`: the path of the command line."""
     program = shlex.quote(corral)
-    texts = {name: f'#!/bin/sh\nexec {program} gfs {action} "$@"\n' for name, action in ACTIONS.items()}
+    # The parent is mount(8). If it is killed, nothing must be mounted later.
+    caller = f'export {callers.VARIABLE}="${callers.VARIABLE} $PPID"'
+    texts = {name: f'#!/bin/sh\n{caller}\nexec {program} gfs {action} "$@"\n' for name, action in ACTIONS.items()}
     # At shutdown the directory in which corral is installed may already be gone.
     texts["umount.fuse.corral"] = (
-        f'#!/bin/sh\n[ -x {program} ] || exec umount -i "$1"\nexec {program} gfs umount "$@"\n'
+        f'#!/bin/sh\n[ -x {program} ] || exec umount -i "$@"\nexec {program} gfs umount "$@"\n'
     )
     return texts
 

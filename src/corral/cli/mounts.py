@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import shlex
 import shutil
@@ -17,12 +16,12 @@ from typing import Final, final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
-from corral.cli import processes, servers
+from corral.cli import callers, processes, servers
 from corral.cli.asking import ask
 from corral.cli.layout import Layout
 from corral.cli.mountresult import Watched
 from corral.cli.output import without_times
-from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead, unmount
+from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at, namespaces_with
 from corral.fuse.users import named, users_of
 
@@ -30,7 +29,6 @@ MOUNT_SECONDS: Final = 20.0  # while the cluster waits for nothing
 WATCH_SECONDS: Final = 30.0  # more for a mount that has logged a warning: it may watch whether its disk is in use
 COMMIT_SECONDS: Final = 60.0  # for the data that a mount still has to write when it ends
 LOOK_SECONDS: Final = 1.0
-LOOKS: Final = 4
 LOG_NAME_MAX: Final = 200  # characters of a mountpoint in the name of its log
 
 Progress = Callable[[str], None]
@@ -138,7 +136,7 @@ def start_mount(
     message of the mount's process. `socket` is empty for a mount without a cluster."""
     argv = [
         *enter, sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
-        str(device), str(mountpoint), "--foreground", *(["-o", options] if options else []),
+        str(device), str(mountpoint), "--foreground", "--await-confirmation", *(["-o", options] if options else []),
     ]  # fmt: skip
     if log.exists():  # it may have the reason why the mount before has ended; a caller may have locked this file
         with contextlib.suppress(OSError):  # a full disk must not prevent the mount
@@ -146,8 +144,8 @@ def start_mount(
     log.write_bytes(b"")
     if mounted_at(str(mountpoint)) is None and mountpoint.is_dir() and any(mountpoint.iterdir()):
         progress(f"{mountpoint} is not empty; its files are hidden while the filesystem is mounted there")
-    with _dead_device(mountpoint) as dead:
-        process = processes.spawn(argv, log=log, pid_file=pid_file)
+    with _dead_device(mountpoint) as dead, callers.confirmation() as confirmation:
+        process = processes.spawn(argv, log=log, pid_file=pid_file, stdin=confirmation)
         try:
             _wait_mounted(process, socket, mountpoint, dead, log, progress)
         except BaseException:
@@ -236,39 +234,6 @@ def end_mounts(
     processes.kill(left)
     missing = {process: each.missing() for process, each in watched.items()}
     return [f"the mount of process {process.pid} ended: {why}" for process, why in missing.items() if why]
-
-
-def unmount_and_wait(mountpoint: Path, progress: Progress, *, lazy: bool = False) -> None:
-    """Unmounts like umount(8), and then waits until the process of the mount has written everything and left the
-    cluster. Raises ClusterError if it could not write everything."""
-    mounted = mounted_at(str(mountpoint))
-    if mounted is None:
-        raise ClusterError(f"nothing is mounted on {mountpoint}")
-    server = servers.server_of(mounted)
-    watched = None if server is None or lazy else Watched(server)
-    if server is None and is_dead(mounted.path):
-        progress(
-            f"the process of the mount on {mounted.path} had ended before; data that programs wrote without fsync just "
-            "before that may be lost"
-        )
-    os.chdir("/")  # called from a directory of the mount, this command would keep it busy
-    unmount(mounted.path, lazy=lazy)
-    if server is None or watched is None:
-        return
-    users: list[int] = []
-    for _ in range(LOOKS):  # a program that has just started in a namespace of its own may soon leave the mount
-        if not processes.wait_gone([server], LOOK_SECONDS):
-            break
-        users = namespaces_with(mounted.device)
-        if not users:
-            progress(f"waiting until everything is on the disk (process {server.pid})")
-            processes.wait_gone([server], math.inf)
-            break
-    else:
-        progress(f"it stays in use in other mount namespaces, such as that of process {users[0]}")
-        return
-    if missing := watched.missing():
-        raise ClusterError(f"{mountpoint} is unmounted, but its mount ended: {missing}")
 
 
 @contextlib.contextmanager

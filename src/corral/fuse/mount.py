@@ -5,9 +5,11 @@ await mounted.run()                      # until it is unmounted
 """
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import logging
+import os
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -107,9 +109,16 @@ async def mount(
     notifier = KernelNotifier(loop)
     made = make_filesystem(notifier)
     filesystem: Filesystem = await made if inspect.isawaitable(made) else made
+    mounting = loop.run_in_executor(None, open_and_mount, path, options)
     try:
-        fd = await loop.run_in_executor(None, open_and_mount, path, options)
+        fd = await asyncio.shield(mounting)
     except MountError:
+        await filesystem.destroy()
+        raise
+    except asyncio.CancelledError:
+        with contextlib.suppress(MountError):  # the thread goes on, and would leave a mount without a server
+            os.close(await mounting)
+            await loop.run_in_executor(None, functools.partial(unmount, path, lazy=True))
         await filesystem.destroy()
         raise
     entry = mounted_at(path) or MountEntry(-1, path, SUBTYPE, options.source)
