@@ -41,7 +41,7 @@ def _on_disk(path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[A
             read_only = is_read_only(str(path))
             if writes and read_only:
                 raise OSError(EROFS, "it cannot be written; make it writable, or work on a copy")
-            disk = await world.disk(str(path), alone=True)
+            disk = await world.disk(str(path), alone=True, read_only=read_only)
             try:
                 if not writes:
                     return await work(world, Overlay(disk) if read_only else disk, None)  # it may refuse a flush too

@@ -400,7 +400,7 @@ class _Opened(NamedTuple):
 
 def _open(path: str, *, shared: bool, alone: bool, read_only: bool) -> _Opened:
     """Runs in a thread, because each of these calls may wait for the device or a file server."""
-    flags = (os.O_RDONLY if read_only or is_read_only(path) else os.O_RDWR) | os.O_CLOEXEC
+    flags = (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC
     try:
         fd = os.open(path, flags | os.O_DIRECT)
         direct = True

@@ -200,9 +200,9 @@ class RealWorld:
             store = self._stores[name] = RealStore(self._store_workers, self._state_directory, name)
         return store
 
-    async def disk(self, name: str, *, shared: bool = False, alone: bool = False) -> RealDisk:
-        """`shared` and `alone`: as for `open_disk`."""
-        disk = await open_disk(self._disk_workers, name, shared=shared, alone=alone)
+    async def disk(self, name: str, *, shared: bool = False, alone: bool = False, read_only: bool = False) -> RealDisk:
+        """`shared`, `alone` and `read_only`: as for `open_disk`."""
+        disk = await open_disk(self._disk_workers, name, shared=shared, alone=alone, read_only=read_only)
         self._disks.add(disk)
         return disk
 
