@@ -13,7 +13,10 @@ import os
 import re
 import shutil
 import stat
+import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +71,16 @@ class Storage:
         """Write exclusive, registrants only."""
         state = self.read()
         return not state["holder"] or host in state["keys"]
+
+
+@contextmanager
+def block_device(image: Path) -> Iterator[str]:
+    """A loop device over an image. Needs root."""
+    made = subprocess.run(["losetup", "--find", "--show", image], capture_output=True, text=True, check=True)
+    try:
+        yield made.stdout.strip()
+    finally:
+        subprocess.run(["losetup", "--detach", made.stdout.strip()], check=True)
 
 
 def why_not_real() -> str:

@@ -22,7 +22,7 @@ from corral.fence.events import AttemptDone, RunAttempt
 from corral.providers.agents.service import FenceAgents
 from corral.providers.agents.storage import StorageAccess
 from corral.real.world import RealWorld
-from tests.integration.reservations import Storage, why_not_real
+from tests.integration.reservations import Storage, block_device, why_not_real
 from tests.integration.stories import until
 from tests.unit.real.support import Bench, on_loop
 
@@ -136,20 +136,23 @@ asyncio.run(main())
 
 
 class Cluster:
-    """Three corralds on the loopback, whose fence is the storage. A node in `deny` gets no key."""
+    """Three corralds on the loopback, whose fence is the storage. A node in `deny` gets no key. The configuration
+    names `disk` by a link."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, disk: str) -> None:
         self.home = home
+        self.disk = disk
+        (home / "by-id").symlink_to(disk)
         self.storage = Storage(home)
         self.running: dict[NodeId, list[subprocess.Popen[str]]] = {node: [] for node in (1, 2, 3)}
-        fence = {"name": "disk", "agent": self.storage.agent(), "parameters": self.storage.parameters()}
+        fence = {"name": "disk", "agent": self.storage.agent(), "parameters": {"devices": str(home / "by-id")}}
         use = {"methods": [{"name": "keys", "devices": ["disk"]}]}
         table = {"devices": [fence], "nodes": dict.fromkeys(("1", "2", "3"), use), "retry_delay": 0.5}
         (home / "fence.toml").write_text(tomlkit.dumps({"fence": table}))
         taken: set[int] = set()
         nodes = [f"--node=127.0.0.1:{free_port(taken)}" for _ in (1, 2, 3)]
         self.corral("init", home / "c", *nodes, "--detect=2", "--name=c", "--fence", home / "fence.toml")
-        self.corral("gfs", "mkfs", home / "disk", "--table=c:d", "--size=64M")
+        self.corral("gfs", "mkfs", disk, "--table=c:d", "--yes")
         for node in (1, 2, 3):
             (home / f"{node}").mkdir()
             with tarfile.open(home / "c" / f"node{node}.tar.gz") as archive:
@@ -182,10 +185,10 @@ class Cluster:
     def socket(self, node: NodeId) -> Path:
         return self.home / f"{node}" / "var/lib/corral/corrald.sock"
 
-    def open(self, node: NodeId) -> str:
+    def open(self, node: NodeId, disk: str = "") -> str:
         """The first output of a process that opens the filesystem; it keeps it open."""
         holder = subprocess.Popen(
-            [sys.executable, "-c", HOLD, self.home / "disk", self.socket(node)], stdout=subprocess.PIPE, text=True
+            [sys.executable, "-c", HOLD, disk or self.disk, self.socket(node)], stdout=subprocess.PIPE, text=True
         )
         self.running[node].append(holder)
         assert holder.stdout is not None
@@ -212,12 +215,17 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path)
-    try:
-        yield cluster
-    finally:
-        for node in cluster.running:
-            cluster.kill(node)
+    if os.geteuid() != 0:
+        pytest.skip("needs root for a loop device")
+    with (tmp_path / "disk").open("wb") as image:
+        image.truncate(64 << 20)
+    with block_device(tmp_path / "disk") as disk:
+        cluster = Cluster(tmp_path, disk)
+        try:
+            yield cluster
+        finally:
+            for node in cluster.running:
+                cluster.kill(node)
 
 
 def test_a_cluster_whose_fence_is_its_storage(cluster: Cluster) -> None:
@@ -228,6 +236,11 @@ def test_a_cluster_whose_fence_is_its_storage(cluster: Cluster) -> None:
     assert "node 3" in cluster.fence_status(3)["storage"]
     assert cluster.open(1) == cluster.open(2) == "open"
     assert set(cluster.storage.read()["keys"]) == {"1", "2"}
+    other = cluster.home / "other"
+    cluster.corral("gfs", "mkfs", other, "--table=c:other", "--size=64M")
+    assert "is an image file, which no key guards" in cluster.open(1, str(other))
+    with block_device(other) as unguarded:
+        assert "is on a disk that the keys do not guard" in cluster.open(1, unguarded), "FENCE-11"
     cluster.kill(2)
     until(lambda: cluster.is_active(1, [1, 3]), "node 2 to be fenced", PATIENT)
     (fact,) = cluster.fence_status(1)["history"]

@@ -32,7 +32,10 @@ from corral.gfs.glock import NOEXP, RGRP, SH, Glock, GlockTable, Holder
 from corral.gfs.locks import Locks
 from corral.gfs.owner import Ownership, write_record
 from corral.gfs.superblock import MountRefused
+from corral.node.fencewatch import FenceWatch
 from corral.providers import disk_proof
+from corral.providers.agents.guarded import GuardedDisks
+from corral.providers.agents.pacemaker import PacemakerAgent
 from corral.providers.agents.runner import ProgramAgent
 from corral.providers.agents.storage import StorageAccess
 from corral.providers.watching import Watching
@@ -47,7 +50,7 @@ from tests.unit.comm import test_gate, test_session
 from tests.unit.comm.rig import Rig
 from tests.unit.dlm import test_states
 from tests.unit.event import test_engine as test_events
-from tests.unit.fence import test_engine, test_storage
+from tests.unit.fence import test_engine, test_guarded, test_pacemaker, test_storage, test_watch
 from tests.unit.fuse import test_session as test_fuse
 from tests.unit.gfs import test_extent, test_glock, test_jadd, test_record_searches
 from tests.unit.gfs import test_gate as test_recovery_gate
@@ -166,6 +169,29 @@ def already_off_is_off(patch: pytest.MonkeyPatch) -> None:
         """As the agent's own answer."""
 
     patch.setattr(ProgramAgent, "_confirm_barred", confirm)
+
+
+@caught_by("FENCE-10", test_pacemaker.test_keys_of_pacemaker_do_not_count_as_power)
+def any_success_of_pacemaker_is_power(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PacemakerAgent, "_accepted", lambda self, _verdict, _name: self.proof)
+
+
+@caught_by("FENCE-11", test_guarded.test_another_disk_is_refused_with_the_next_step)
+def keys_guard_every_disk(patch: pytest.MonkeyPatch) -> None:
+    async def compare(*_arguments: object) -> None:
+        """Accepts the disk."""
+
+    patch.setattr(GuardedDisks, "_compare", compare)
+
+
+@caught_by("FENCE-12", test_pacemaker.test_a_node_may_not_join_while_pacemaker_works_on_it)
+def a_request_ends_with_its_attempt(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PacemakerAgent, "works_on", lambda _self, _node: False)
+
+
+@caught_by("FENCE-13", test_watch.test_an_agent_that_is_removed_later_is_noticed_and_so_is_its_return)
+def an_agent_is_checked_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FenceWatch, "_check_again_and_again", FenceWatch.check)
 
 
 # --- gfs -------------------------------------------------------------------------------------------------------------

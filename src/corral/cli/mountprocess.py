@@ -30,6 +30,7 @@ from corral.providers.native_gfs import NativeMount
 from corral.providers.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
+from corral.real.hostfiles import mounted_disk
 from corral.real.run import Stopped, run
 from corral.real.world import RealWorld
 
@@ -67,6 +68,7 @@ async def serve(
     await participant.open()
     withdrawn: asyncio.Future[str] = world.future()
     disk = await world.disk(device, shared=shared)
+    participant.disk = mounted_disk(device)
     native = NativeMount(world, participant, disk, _volume_options(options, withdrawn))
     try:
         return await _serve(world, native, participant, device, mountpoint, options, withdrawn)

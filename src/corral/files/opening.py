@@ -29,6 +29,7 @@ from corral.providers.native_gfs import NativeMount
 from corral.providers.participant import Participant
 from corral.real.certificate import load_certificate
 from corral.real.fork import FORKED
+from corral.real.hostfiles import mounted_disk
 from corral.real.world import RealWorld
 
 log = logging.getLogger("corral.files")
@@ -73,6 +74,7 @@ class Opening:
                 self._disk = await asyncio.shield(opening)
             finally:
                 await asyncio.gather(opening, return_exceptions=True)
+            self._participant.disk = mounted_disk(self._device)
             self._native = NativeMount(
                 self._world,
                 self._participant,

@@ -25,6 +25,7 @@ from corral.base.time import Instant
 from corral.base.view import Round, View
 from corral.base.world import Connection, World
 from corral.comm.gate import DELIVER, OVERFLOW, RoundGate
+from corral.providers.agents.hostfiles import MountedDisk
 from corral.providers.ipc_wire import (
     FROM_CORRALD,
     IPC_VERSION,
@@ -132,6 +133,8 @@ class Participant:
         self._participants_path = participants
         self._make_endpoint = make_endpoint
         self.purpose = excerpt(purpose, PURPOSE_MAX)
+        self.disk = MountedDisk("", 0)
+        """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
         self._connection: Connection | None = None
         self._attached: asyncio.Future[Attached] = world.future()
         self._groups: dict[str, _Membership] = {}
@@ -252,7 +255,7 @@ class Participant:
         joined: asyncio.Future[None] = self._world.future()
         whole = service if isinstance(service, Service) else _WithoutMessages(service)
         membership = self._groups[group] = _Membership(group, level, whole, joined)
-        self._send(Register(group, level, slots, self.comm.address, self._ticket))
+        self._send(Register(group, level, slots, self.comm.address, self._ticket, *self.disk))
         try:
             await joined
         except BaseException:
