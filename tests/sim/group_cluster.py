@@ -4,7 +4,8 @@
 
 Each node has a listener in every group, members that keep a state, and members that come and go. They send AGREED,
 SAFE, private and quorum messages. Faults: nodes that crash and return, links that are cut, sessions that break and come
-back, slow members, views that are accepted and never installed, joins in the middle of all that.
+back, packets that are lost in one direction until the failure detector notices it, slow members, views that are
+accepted and never installed, joins in the middle of all that.
 
 The model of cman: a view is a set of nodes that reach each other. It is installed at each member at another time, and
 only after all have accepted it; a member that has accepted a newer one does not install it. When a session between two
@@ -12,12 +13,13 @@ members of an installed view breaks, a new view follows.
 
 Checked: GROUP-1 to GROUP-4 (see `corral.group.engine`), GROUP-5 (after the faults end, every message that a living
 member has sent is confirmed), GROUP-6 (members with a state have the same one in the end, without a gap), GROUP-7 (a
-message that needs a quorum is delivered with one only).
+message that needs a quorum is delivered with one only), GROUP-8 (a confirmation states what became of its message).
 """
 
 import hashlib
 import heapq
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -45,7 +47,7 @@ from corral.group.events import (
     ViewInstalled,
 )
 from corral.group.order import Order
-from corral.group.wire import CODEC, QUORUM, SAFE
+from corral.group.wire import CODEC, QUORUM, SAFE, STATE
 from tests.sim import notation
 
 GROUPS = ("chat", "jobs")
@@ -127,6 +129,8 @@ class Cluster:
         self.latest: dict[NodeId, Life] = {}  # also those that have crashed
         self.all: list[Life] = []
         self.cut: set[frozenset[NodeId]] = set()
+        self.muted: set[tuple[NodeId, NodeId]] = set()  # from, to: nothing arrives until the session ends
+        self.unaware: set[NodeId] = set()  # they form no view of their own, as if they were stopped
         self.sessions: dict[frozenset[NodeId], int] = {}  # the present one
         self.next_session = 1
         self.known: dict[tuple[NodeId, NodeId], int] = {}  # the session whose PeerUp this side has been given
@@ -138,6 +142,7 @@ class Cluster:
             bytes, tuple[set[NodeId], tuple[NodeId, ...]]
         ] = {}  # of a numbered body; members of its view
         self.safe: dict[str, tuple[Client, int, ViewId]] = {}  # delivered in its own view: the first receiver
+        self.lasting: set[str] = set()  # decisions that were delivered while a quorum had the state of their group
         self.trace = hashlib.sha256()
         self.slow = random.choice((1, 3, 20))  # milliseconds that a message may take
         self.faults_last = (300 + 60 * self.slow) * MILLISECOND
@@ -201,7 +206,7 @@ class Cluster:
         )
 
         def arrive() -> None:
-            if self.sessions.get(pair) == session and target.alive:
+            if self.sessions.get(pair) == session and target.alive and (life.id.node, peer.node) not in self.muted:
                 message = CODEC.decode(payload)
                 if self.story is not None:
                     self.tell(notation.message(life.id.node, target.id.node, message))
@@ -233,6 +238,7 @@ class Cluster:
             return
         a, b = sorted(pair)
         for here, there in ((a, b), (b, a)):
+            self.muted.discard((here, there))
             life = self.lives.get(here)
             if life is not None and there in self.latest:
                 self.feed(life, PeerDown(self.latest[there].member, session, "broken"))
@@ -257,6 +263,8 @@ class Cluster:
     def agree(self) -> None:
         for lives in self.sets():
             members = tuple(life.member for life in lives)
+            if len(lives) == 1 and lives[0].id.node in self.unaware:
+                continue
             if self.attempts.get(members, 0) > self.now:
                 continue  # that view is being agreed on
             if any(life.broken or life.view is None or life.view[1] != members for life in lives):
@@ -326,7 +334,7 @@ class Cluster:
 
     def send(self, client: Client) -> None:
         client.sent += 1
-        flags = self.random.choice((0, 0, SAFE, SAFE, SAFE | QUORUM))
+        flags = self.random.choice((0, 0, 0, SAFE, SAFE, SAFE, SAFE | QUORUM, SAFE | QUORUM, QUORUM))
         body = f"{client.name()}#{client.sent}{'S' if flags & SAFE else ''}{'Q' if flags & QUORUM else ''}"
         client.bodies[client.sent] = body
         target = None
@@ -346,6 +354,8 @@ class Cluster:
             life.history.append(event)
         elif isinstance(event, ViewEnded):
             life.history.append(event)
+            if not self.calm and self.unaware and len(event.companions) > 1:
+                self.interrupt(life.id.node, event.companions)
         elif isinstance(event, Deliver):
             self.deliveries += 1
             for number in event.receivers:
@@ -393,6 +403,10 @@ class Cluster:
                 raise Violation(f"GROUP-3: {client.name()} gets {body}, which nodes {sorted(missing)} lack")
         if "S" in body and not event.private and not client.life.transitional.get(client.group):
             self.safe.setdefault(body, (client, event.position, client.life.begun[-1]))
+        if "SQ" in body and event.batch and client.group == "jobs":
+            rows = client.life.engine.delivery.groups["jobs"].rows.values()
+            if self.record.quorate({row.member.node for row in rows if row.flags & STATE and row.donor is None}):
+                self.lasting.add(body)
         client.stream.append((event.position, body))
         if client.number <= len(GROUPS) and not event.private:
             client.life.history.append((client.group, body))
@@ -447,7 +461,7 @@ class Cluster:
     def fault(self) -> None:
         random = self.random
         self.faults += 1
-        kind = random.choice(("crash", "return", "cut", "heal", "reset", "reset", "slow", "down"))
+        kind = random.choice(("crash", "return", "cut", "heal", "reset", "reset", "one way", "one way", "slow", "down"))
         pair = frozenset(random.sample(self.nodes, 2))
         if kind == "crash" and len(self.lives) > 1:
             self.crash(random.choice(sorted(self.lives)))
@@ -464,6 +478,8 @@ class Cluster:
         elif kind == "reset":
             self.tell(f"session {sorted(pair)} breaks")
             self.disconnect(pair)
+        elif kind == "one way":
+            self.lose_one_way(random.choice((self.nodes[0], random.choice(self.nodes))))
         elif self.lives:
             life = self.lives[random.choice(sorted(self.lives))]
             client = random.choice(list(life.clients.values()))
@@ -473,7 +489,41 @@ class Cluster:
                 self.feed(life, Slow(client.number, True))
                 self.at(random.randrange(200 * MILLISECOND), lambda: self.feed(life, Slow(client.number, False)))
 
+    def lose_one_way(self, node: NodeId) -> None:
+        """Loses the packets from or to the node, on one link or on all. The members continue to send until the failure
+        detector ends these sessions. Then the links stay cut for a while. Sometimes the node also receives nothing
+        from one peer, and does not notice the loss of the others."""
+        random = self.random
+        others = [other for other in self.nodes if frozenset((node, other)) in self.sessions]
+        if self.calm or not others:
+            return
+        outwards, inwards = [(node, other) for other in others], [(other, node) for other in others]
+        links = random.choice((outwards, inwards, [random.choice(outwards + inwards)], [*outwards, inwards[0]]))
+        self.tell(f"packets are lost on {links}")
+        self.muted.update(links)
+        if len(links) > len(others):
+            self.unaware.add(node)
+        for other in others:  # messages of one group meet in the loss
+            self.at(self.delay(), partial(self.send, self.lives[other].clients[1]))
+
+        def detected() -> None:
+            for link in links:
+                if not self.calm:
+                    self.cut.add(frozenset(link))
+                self.disconnect(frozenset(link))
+            self.at(self.delay() * 20, self.heal)
+
+        self.at(self.delay() * random.choice((2, 12)), detected)
+
+    def interrupt(self, node: NodeId, companions: tuple[NodeId, ...]) -> None:
+        """The node has ended its view. Its companions lose its last messages, and meet the nodes that were lost."""
+        for other in companions:
+            if other != node:
+                self.disconnect(frozenset((node, other)))
+        self.heal()
+
     def heal(self) -> None:
+        self.unaware.clear()
         for pair in sorted(self.cut, key=sorted):
             self.cut.discard(pair)
             self.connect(pair)
@@ -518,6 +568,7 @@ class Cluster:
         self.check_histories()
         self.check_safe()
         self.check_end()
+        self.check_confirmations()
         return self
 
     # --- the whole history -------------------------------------------------------------------------------------------
@@ -565,6 +616,26 @@ class Cluster:
                 goes_on = view in life.begun and (life.alive or life.begun[-1] != view)
                 if goes_on and 0 < listener.joined < position and all(body != text for _, text in listener.stream):
                     raise Violation(f"GROUP-3: {client.name()} has {body}, but {listener.name()} never gets it")
+
+    def check_confirmations(self) -> None:
+        """GROUP-8: no member has a refused message, and the sender has a confirmed one. A confirmed decision is in the
+        final state of its group, unless nodes have crashed with their states."""
+        clients = [client for life in self.all for client in life.clients.values()]
+        delivered = {body for client in clients for _, body in client.stream}
+        final = set(self.lives[self.nodes[0]].clients[len(GROUPS) + 1].state)
+        for client in clients:
+            own = {body for _, body in client.stream}
+            for batch, confirm in client.confirmed.items():
+                body = client.bodies.get(batch)
+                if body is None or confirm.unknown:
+                    continue
+                if not confirm.position:
+                    if body in delivered:
+                        raise Violation(f"GROUP-8: {body} is refused and delivered")
+                elif body not in own:
+                    raise Violation(f"GROUP-8: {body} is confirmed, but its sender never gets it")
+                elif body in self.lasting and len(self.all) == len(self.nodes) and body not in final:
+                    raise Violation(f"GROUP-8: the decision {body} is confirmed, but the final state lacks it")
 
     def check_histories(self) -> None:
         """GROUP-1 and GROUP-4 over all streams, GROUP-2 wherever two nodes pass together from one view to another."""

@@ -5,11 +5,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from corral.group import change, engine, senders
 from corral.group.change import ViewChange
 from corral.group.delivery import Delivery
 from corral.group.engine import GroupEngine
 from corral.group.order import Order
 from corral.group.senders import Senders
+from corral.group.sequencer import Sequencer
 from corral.group.table import GroupMembers
 from corral.group.wire import MESSAGES, QUORUM
 
@@ -32,6 +34,28 @@ def put_own_messages_first(patch: Patch) -> None:
         return sorted(entries, key=lambda entry: entry.origin != self._me)
 
     patch(ViewChange, "unnumbered", unnumbered)
+
+
+def number_in_order_of_arrival(patch: Patch) -> None:
+    """The sequencer numbers entries in an order that nodes which lose it cannot know."""
+    patch(Sequencer, "_may_follow", lambda self, node: True)
+
+
+def forget_an_interrupted_change(patch: Patch) -> None:
+    """A node takes further numbered entries, although a companion may have ended the view without them."""
+    patch(change, "_origins", lambda reports: {node: (r.previous, r.part, None) for node, r in reports.items()})
+
+
+def confirm_what_was_skipped(patch: Patch) -> None:
+    """A message that a node skips for lack of a quorum is confirmed like a delivered one."""
+    original = GroupEngine._confirm
+    patch(GroupEngine, "_confirm", lambda self, at, entry, certain, quorate=True: original(self, at, entry, certain))
+
+
+def confirm_a_decision_at_its_delivery(patch: Patch) -> None:
+    """A decision is confirmed while the other nodes can still skip it."""
+    for module in (engine, senders):
+        patch(module, "is_decision", lambda entry: False)
 
 
 def skip_what_is_missing(patch: Patch) -> None:
@@ -101,6 +125,10 @@ def go_on_after_a_break(patch: Patch) -> None:
 
 PLANTS = (
     Plant(put_own_messages_first, "GROUP-1"),
+    Plant(number_in_order_of_arrival, "GROUP-1"),
+    Plant(forget_an_interrupted_change, "GROUP-1"),
+    Plant(confirm_what_was_skipped, "GROUP-8"),
+    Plant(confirm_a_decision_at_its_delivery, "GROUP-8"),
     Plant(skip_what_is_missing, "GROUP-2"),
     Plant(call_everything_stable, "GROUP-3"),
     Plant(forget_what_another_node_delivered, "GROUP-3"),

@@ -25,6 +25,7 @@ def test_a_seed_is_one_story() -> None:
     assert len(outputs_by_hash_seed(code)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.plant.__name__)
 def test_a_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)

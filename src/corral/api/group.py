@@ -98,7 +98,8 @@ class Group(Protocol):
     ) -> Sent:
         """Sends a message to every member, this one included, or only to the member `to`. Returns when it is delivered
         here. `safe`: no member gets it before every node has it. `quorum`: only while the nodes are a quorum, otherwise
-        raises NoQuorum. `wait` False: raises Busy when too many messages are on their way."""
+        raises NoQuorum. `wait` False: raises Busy when too many messages are on their way. Raises OutcomeUnknown when
+        the message may or may not have been delivered; after every other error it was not sent."""
 
     async def post(
         self,

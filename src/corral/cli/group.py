@@ -130,7 +130,7 @@ def send_command(socket: str, name: str, message: tuple[str, ...], safe: bool, q
             if message:
                 await member.send(os.fsencode(" ".join(message)), safe=safe, quorum=quorum)
                 return 1
-            send = member.send if quorum else member.post  # `post` does not report that there was no quorum
+            send = member.send if quorum else member.post  # no line may follow one that was refused
             async for line in _lines():
                 await send(line, safe=safe, quorum=quorum)
                 count += 1

@@ -13,6 +13,10 @@ If a newer view is installed before that, the change begins again. Meanwhile a m
 Complete, ended the old view, and delivered SAFE entries that had no number. It is no companion of the others any more.
 They deliver these entries too: each has kept them, because every member of the old view has sent Complete.
 A node that had already ended its old view has reached the new one in *part*: only together with its companions.
+
+A node that has sent Complete is *bound*: a companion may have delivered its entries without a number, in the order of
+their origins. If a node of the same view has more numbered entries, these may be in another order (GROUP-1). Then the
+two are no companions, and each ends the view with the entries that it has.
 """
 
 from collections.abc import Iterable
@@ -23,6 +27,9 @@ from corral.group.events import ViewInstalled
 from corral.group.order import Order
 from corral.group.wire import Entry, Report, Row
 
+# The view that a node comes from, its part, and the number after which a bound node must end it, or None.
+Origin = tuple[ViewId, NodeId, int | None]
+
 
 @final
 class ViewChange:
@@ -31,6 +38,7 @@ class ViewChange:
 
     __slots__ = (
         "_me",
+        "_origins",
         "_pending",
         "_reports",
         "_rows",
@@ -53,6 +61,7 @@ class ViewChange:
         self.ended = False  # whether the old view has ended
         self._me: Final = me
         self._reports: Final[dict[NodeId, Report]] = {}
+        self._origins: dict[NodeId, Origin] = {}  # when all members have reported
         self._pending: Final[dict[NodeId, list[Entry]]] = {}
         self._rows: Final[dict[NodeId, list[Row]]] = {}
         self._rows_left: Final = set(self.nodes)  # nodes whose rows have not all arrived
@@ -67,6 +76,7 @@ class ViewChange:
             len(self.submitted),
             order.unnumbered is not None,
             order.heritage,
+            order.bound and bool(self.submitted),
         )
         self.add_report(me, report)
 
@@ -91,12 +101,12 @@ class ViewChange:
             return False
         self._reports[node] = report
         if len(self._reports) == len(self.nodes):
+            self._origins = _origins(self._reports)
             self.companions = tuple(other for other in self.nodes if other == self._me or self._together(other))
         return True
 
     def _together(self, node: NodeId) -> bool:
-        mine, other = self.report, self._reports[node]
-        return mine.previous != NO_VIEW and (mine.previous, mine.part) == (other.previous, other.part)
+        return self.report.previous != NO_VIEW and self._origins[node] == self._origins[self._me]
 
     def add_pending(self, node: NodeId, entries: list[Entry]) -> None:
         self._pending.setdefault(node, []).extend(entries)
@@ -181,8 +191,17 @@ class ViewChange:
         other views take over the state of the first. So the new state of a node that has started alone does not replace
         that of nodes which have lost their quorum."""
         report = self._reports[node]
-        origin = report.previous, report.part
-        together = [
-            other for other in self.nodes if (self._reports[other].previous, self._reports[other].part) == origin
-        ]
+        together = [other for other in self.nodes if self._origins[other] == self._origins[node]]
         return not report.quorate, -report.heritage, -len(together), together[0]
+
+
+def _origins(reports: dict[NodeId, Report]) -> dict[NodeId, Origin]:
+    """Every member must come to the same result, so bound nodes are set apart only when no member is older."""
+    supported = all(report.bound is not None for report in reports.values())
+    origins: dict[NodeId, Origin] = {}
+    for node, report in reports.items():
+        view = report.previous, report.part
+        most = max(other.received for other in reports.values() if (other.previous, other.part) == view)
+        apart = supported and report.bound and report.received < most
+        origins[node] = (*view, report.received if apart else None)
+    return origins

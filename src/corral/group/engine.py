@@ -13,9 +13,12 @@ Invariants (docs/invariants.md)
   GROUP-2  members that change together from one view to the next have delivered the same items before it
   GROUP-3  a SAFE entry is delivered in its own view only when every corrald of the view has it
   GROUP-4  no member delivers an entry twice, and the entries of one sender are delivered in the order sent
+  GROUP-8  a confirmed entry is delivered here, and a confirmed decision by a quorum; otherwise its sender learns that
+           it was not sent, or that the outcome is unknown
 """
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final, final
 
 from corral.api.comm import PeerDown, PeerUp
@@ -24,10 +27,12 @@ from corral.base.engine import Ready, Received, Tick
 from corral.base.ids import NO_VIEW, MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.time import FOREVER, Instant
 from corral.group.change import ViewChange
+from corral.group.decisions import Decisions, is_decision
 from corral.group.delivery import Delivery
 from corral.group.events import Confirm, Join, Leave, Send, Slow, StateReceived, ViewInstalled
 from corral.group.order import Order
 from corral.group.senders import LocalMember, Senders
+from corral.group.sequencer import Sequencer
 from corral.group.wire import (
     JOINED,
     LEFT,
@@ -71,6 +76,8 @@ class GroupEngine:
         self.senders: Final = Senders(me.node)
         self.delivery: Final = Delivery(me, self.senders.batch_of)
         self._order = Order(NO_VIEW, 0, (me.node,), quorate=False, base=0, heritage=0)
+        self._sequencer = Sequencer(self._order)
+        self._decisions: Final = Decisions()
         self._change: ViewChange | None = None
         self._peers: dict[NodeId, MemberId] = {}  # the other corralds of the newest view installed
         self._broken: set[NodeId] = set()  # peers whose session has ended since that view was installed
@@ -110,6 +117,9 @@ class GroupEngine:
         if self._change is None and self._order.open:
             self._submit()
             self._send_order()
+            # Alone, a node has no acknowledgement to wait for, which would bring the next step.
+            while not self._peers and self._submit():
+                self._send_order()
         if self.delivery.out:
             self._out.emit += self.delivery.out
             self.delivery.out.clear()
@@ -159,22 +169,23 @@ class GroupEngine:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def _submit(self) -> None:
+    def _submit(self) -> bool:
+        """Returns whether this node had entries to submit."""
         order = self._order
         entries, refused = self.senders.take(order.quorate)
         for number, batch in refused:
-            self._emit_confirm(number, batch, 0, certain=True)
+            self.delivery.out.append(Confirm(number, batch, 0, certain=True))
+        if self._decisions.need_mark:
+            entries.append(self.senders.mark())
+            self._decisions.marked(entries[-1])
         if order.sequencer == self.me.node:
-            for entry in entries:
-                self._number(entry)
+            for entry in chain(entries, self._sequencer.due()):
+                self._unsent.append(entry)
+                self._append(entry)
         else:
             for part in _parts(entries):
                 self._send(order.sequencer, Submit(order.view, part))
-
-    def _number(self, entry: Entry) -> None:
-        """For the sequencer."""
-        self._unsent.append(entry)
-        self._append(entry)
+        return bool(entries)
 
     def _send_order(self) -> None:
         """Sends at most one kind of message per step: the sequencer sends the entries that it has numbered or made
@@ -261,12 +272,10 @@ class GroupEngine:
             self._received(event)
 
     def _submitted(self, node: NodeId, message: Submit) -> None:
-        order = self._order
         for entry in message.entries:
-            if order.sequencer != self.me.node or entry.origin != node or entry.sequence <= order.last.get(node, 0):
+            if self._order.sequencer != self.me.node or entry.origin != node or not self._sequencer.add(entry):
                 self.dropped += 1
                 return
-            self._number(entry)
 
     def _ordered(self, node: NodeId, message: Ordered) -> None:
         order = self._order
@@ -297,6 +306,7 @@ class GroupEngine:
         number = order.append(entry)
         if entry.origin == self.me.node:
             self.senders.numbered(number, entry)
+            self._decisions.numbered(number, entry)
         if self.delivery.numbered(order, number, entry):
             self._confirm(order.base + number, entry, certain=True)
 
@@ -307,19 +317,26 @@ class GroupEngine:
             self.senders.settled(stable)
             for position, entry in self.delivery.settled(order):
                 self._confirm(position, entry, certain=True)
+            self._decided(self._decisions.settled(stable))
 
-    def _confirm(self, position: int, entry: Entry, certain: bool) -> None:
-        """Confirms a delivered entry to its sender, if the sender is on this node."""
+    def _confirm(self, position: int, entry: Entry, certain: bool, *, quorate: bool = True) -> None:
+        """Confirms an entry that had its turn, if its sender is on this node. `quorate` False: the view ends without a
+        quorum."""
         if entry.origin != self.me.node:
             return
         number, batch = self.senders.delivered(entry)
-        if entry.kind == MESSAGES:
-            self._emit_confirm(number, batch, position, certain)
+        if is_decision(entry):
+            self._decisions.delivered(Confirm(number, batch, position, certain))
+        elif entry.kind == MESSAGES:
+            unknown = bool(entry.flags & QUORUM) and not quorate
+            self.delivery.out.append(Confirm(number, batch, position, certain, unknown))
         elif entry.kind == LEFT:
             self.senders.members.pop(number, None)
 
-    def _emit_confirm(self, number: int, batch: int, position: int, certain: bool) -> None:
-        self.delivery.out.append(Confirm(number, batch, position, certain))
+    def _decided(self, confirms: list[Confirm]) -> None:
+        for confirm in confirms:
+            self.senders.members[confirm.number].undecided -= 1
+        self.delivery.out += confirms
 
     # --- a change of the view ----------------------------------------------------------------------------------------
 
@@ -327,6 +344,7 @@ class GroupEngine:
         self._peers = {member.node: member for member in event.members if member.node != self.me.node}
         self._change = change = ViewChange(event, self.me.node, self._order, self.senders.submitted)
         self._broken.clear()
+        self._decisions.forget_mark()
         self._unsent = []  # the other members receive these entries in Missing
         self._broadcast(change.report)
         self._pass_on(change)
@@ -378,6 +396,7 @@ class GroupEngine:
         me, order = self.me.node, self._order
         if me not in change.complete and change.has_everything(order.received):
             change.complete.add(me)
+            order.bound = True
             if change.companions == order.members:  # otherwise no SAFE entry without a number is delivered for certain
                 order.unnumbered = change.unnumbered(order)
             for node in change.companions:
@@ -400,12 +419,13 @@ class GroupEngine:
         if lost:
             self.delivery.lose(lost, order, quorate, {entry.group for entry in unnumbered})
         for position, entry in self.delivery.release_all(order.base, quorate):
-            self._confirm(position, entry, certain=False)
+            self._confirm(position, entry, certain=False, quorate=quorate)
         end = order.base + order.received
         for entry in unnumbered:
             end += 1
             self.delivery.deliver(end, entry, quorate)
-            self._confirm(end, entry, certain=not lost)
+            self._confirm(end, entry, certain=not lost, quorate=quorate)
+        self._decided(self._decisions.view_ended(lost=bool(lost), quorate=quorate))
         self.senders.view_ended()
         self._order = Order(installed.view, change.companions[0], change.companions, quorate, end, order.heritage)
 
@@ -420,6 +440,7 @@ class GroupEngine:
     def _begin_view(self, change: ViewChange) -> None:
         installed = change.installed
         self._order = Order(installed.view, 0, change.nodes, installed.quorate, change.base, change.heritage)
+        self._sequencer = Sequencer(self._order)
         self._reported = 0
         self._change = None
         self.delivery.view_begins(self._order, change)

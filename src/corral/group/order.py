@@ -18,12 +18,14 @@ class Order:
     position of the last item before this view.
     `unnumbered`: None until this node has every entry of all members, in a change of the view. Then the entries without
     a number, which another member may have delivered already.
+    `bound`: this node has sent Complete in a change of the view, so a companion may have ended it after `received`.
     `heritage`: the epoch of the newest quorate view from which the members have the states of their groups; 0: none."""
 
     __slots__ = (
-        "_acknowledged",
         "_kept",
+        "acknowledged",
         "base",
+        "bound",
         "heritage",
         "last",
         "members",
@@ -49,9 +51,10 @@ class Order:
         self.received = 0
         self.stable = 0
         self.last: Final[dict[NodeId, int]] = {}  # highest `sequence` that is numbered, by origin
+        self.bound = False
         self.unnumbered: list[Entry] | None = None
         self._kept: list[Entry] = []  # those above `stable`
-        self._acknowledged = dict.fromkeys(members, 0)
+        self.acknowledged: Final = dict.fromkeys(members, 0)  # known to the sequencer alone
 
     @property
     def open(self) -> bool:
@@ -74,9 +77,9 @@ class Order:
     def acknowledge(self, node: NodeId, number: int) -> int:
         """For the sequencer: `node` has everything up to `number`.
         Returns the number up to which all members have it."""
-        if self._acknowledged.get(node, number) < number <= self.received:
-            self._acknowledged[node] = number
-        return min(self._acknowledged.values())
+        if self.acknowledged.get(node, number) < number <= self.received:
+            self.acknowledged[node] = number
+        return min(self.acknowledged.values())
 
     def settle(self, stable: int) -> bool:
         """Every member has the entries up to `stable`. Returns whether this node did not know that yet."""

@@ -8,7 +8,8 @@ from collections import deque
 from typing import Final, final
 
 from corral.base.ids import NodeId
-from corral.group.wire import MESSAGES, QUORUM, Entry
+from corral.group.decisions import is_decision
+from corral.group.wire import LEFT, MARK, MARK_GROUP, MESSAGES, QUORUM, Entry
 
 WINDOW: Final = 4 << 20
 ENTRY_COST: Final = 128  # of the window, in addition to the body
@@ -18,15 +19,17 @@ Refused = list[tuple[int, int]]  # member and its batch
 
 @final
 class LocalMember:
-    """A member at this node. `queue`: entries without a sequence, each with the member's own number for the batch."""
+    """A member at this node. `queue`: entries without a sequence, each with the member's own number for the batch.
+    `undecided`: submitted decisions without a confirmation; the member leaves only after these."""
 
-    __slots__ = ("group", "leaving", "number", "queue")
+    __slots__ = ("group", "leaving", "number", "queue", "undecided")
 
     def __init__(self, number: int, group: str) -> None:
         self.number: Final = number
         self.group: Final = group
         self.queue: Final[deque[tuple[Entry, int]]] = deque()
         self.leaving = False
+        self.undecided = 0
 
 
 @final
@@ -82,7 +85,7 @@ class Senders:
         while self._turns and self._window < WINDOW:
             member = self._turns.popleft()
             entry, batch = member.queue[0]
-            if entry.kind == MESSAGES and member.group in self.congested:
+            if (entry.kind == MESSAGES and member.group in self.congested) or (entry.kind == LEFT and member.undecided):
                 parked.append(member)
                 continue
             member.queue.popleft()
@@ -91,9 +94,14 @@ class Senders:
             if entry.flags & QUORUM and not quorate:
                 refused.append((member.number, batch))
             else:
+                member.undecided += is_decision(entry)
                 entries.append(self._submit(entry, batch))
         self._turns.extend(parked)
         return entries, refused
+
+    def mark(self) -> Entry:
+        """Submits a MARK. It needs no room in the window, because only one is in transit."""
+        return self._submit(Entry(self.node, 0, MARK_GROUP, 0, MARK), 0)
 
     def _submit(self, queued: Entry, batch: int) -> Entry:
         self._sequence += 1

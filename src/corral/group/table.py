@@ -73,6 +73,11 @@ class GroupMembers:
         having = [row.member for row in taking if row.donor is None]
         return seat(min(having)) if having else taking[0].donor if taking else None
 
+    def has_spare(self) -> bool:
+        """Whether a member has the state and is no donor, so the state outlasts the removal of the donors."""
+        donors = {row.donor for row in self.rows.values()}
+        return any(row.flags & STATE and row.donor is None and place not in donors for place, row in self.rows.items())
+
     def new_row(self, member: GroupMember, flags: int, *, quorate: bool) -> Row:
         """For a member that joins. If it begins with its own state and there is no quorum, this state gives way to
         another one later, because nodes that cannot be reached may have that of the group."""

@@ -16,6 +16,8 @@ MESSAGES: Final = 1  # `body`: the messages that one member sent together, which
 JOINED: Final = 2  # `body`: the pid of the process, as decimal digits
 LEFT: Final = 3  # `body`: the reason, one of api.group.REASONS
 READY: Final = 4  # the member has the state of the group. `body`: from which position, as decimal digits
+MARK: Final = 5  # is numbered and acknowledged, and delivered to no member (decisions.py)
+MARK_GROUP: Final = "corral:mark"
 
 # Flags of entries.
 SAFE: Final = 1  # deliver only when every corrald of the view has the entry
@@ -84,6 +86,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     `part`: 0 if the view `previous` began.
     Otherwise only the members that reached it together have it, and `part` is the lowest of them.
     `heritage`: see order.py.
+    `bound`: in an earlier change the sender has sent Complete, and it has submitted entries. None: an older version.
     """
 
     view: ViewId
@@ -96,6 +99,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     pending: Count  # entries that the sender has submitted and not seen numbered
     complete: bool = False
     heritage: Count = 0
+    bound: bool | None = None
 
 
 class Missing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

@@ -12,13 +12,14 @@ import itertools
 import threading
 from collections.abc import Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from enum import IntEnum
 from typing import Final, NamedTuple, final
 
 import msgspec
 
 from corral.api.group import GroupChange, GroupMember, GroupMessage
-from corral.base.errors import ClusterError, NoQuorum, NotMember, TimedOut
+from corral.base.errors import ClusterError, NoQuorum, NotMember, OutcomeUnknown, TimedOut
 from corral.base.time import Seconds
 from corral.real.workers import OwnThread
 from corral.sync import Cluster
@@ -162,7 +163,8 @@ class Roster:
             self._follower.join()
 
     def leave(self) -> None:
-        self._group.leave()
+        with suppress(OutcomeUnknown):  # `change` has reported it
+            self._group.leave()
 
     # --- the thread that follows the messages ------------------------------------------------------------------------
 

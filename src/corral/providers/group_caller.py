@@ -1,9 +1,10 @@
 """The group service's side of one program: its messages in both directions, and the limits for a program that is too
 slow."""
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final, final
 
-from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW, GroupMember
+from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW
 from corral.base.errors import PeerError
 from corral.base.time import Instant
 from corral.base.world import Connection, Timer
@@ -16,8 +17,10 @@ if TYPE_CHECKING:
     from corral.providers.native_group import GroupService
 
 MEMBERS_MAX: Final = 100_000  # on this node
-FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays far below this limit
-SLOW_BYTES: Final = 4 << 20  # that may wait for a program before the senders of its groups are slowed down
+FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays below this limit
+SLOW_BYTES: Final = 4 << 20  # that may wait for a program before the senders of its busy groups are slowed down
+BUSY_BYTES: Final = 64 << 10  # that a group may add to these before it counts as busy
+ALL_SLOW_BYTES: Final = 32 << 20  # above this, all its groups count as busy
 UNREAD_MAX: Final = 256 << 20  # a program with more unread bytes is disconnected
 ITEMS_BYTES: Final = 1 << 20  # the limit for several items in one message
 MEMBER_BYTES: Final = 64  # of one member or departure in a change, at most
@@ -31,12 +34,13 @@ class Caller:
         self.connection: Final = connection
         self._service = service
         self._numbers: dict[int, int] = {}  # the program's numbers of members -> the engine's
-        self._unconfirmed: dict[tuple[int, int], int] = {}  # member and batch: bytes
+        self._unconfirmed: dict[int, dict[int, int]] = {}  # bytes, by member and batch
         self._flood = 0  # the sum of these bytes
         self._pid = 0 if connection.credentials is None else connection.credentials.pid
         self._items: list[wire.Item] = []
         self._send_only: set[int] = set()  # the program's numbers of members that do not receive messages
-        self._asked: set[tuple[int, GroupMember, int]] = set()  # requested states for which no part has arrived
+        self._reasons: dict[int, str] = {}  # for members that `remove` is ending
+        self._backlog: Counter[int] = Counter()  # bytes for each member since more than SLOW_BYTES have been waiting
         self._behind: set[int] = set()  # members that the program itself reports as slow
         self._slow: dict[int, Instant] = {}  # slow members, with the time since which they are
         self._timer: Timer | None = None
@@ -78,8 +82,7 @@ class Caller:
             self._transfer(number, message, happened)
         elif isinstance(message, wire.Behind):
             (self._behind.add if message.on else self._behind.discard)(number)
-            if self._timer is None:
-                self._watch()
+            self._watch()
 
     def _transfer(self, number: int, message: wire.GiveState | wire.TakeState, happened: list[GroupEvent]) -> None:
         me = self._service.engine.member(number)
@@ -87,7 +90,6 @@ class Caller:
             return
         transfers = self._service.transfers
         if isinstance(message, wire.GiveState):
-            self._asked.discard((message.member, message.receiver, message.position))
             transfers.part(StatePart(me, message.receiver, message.position, message.part, message.last))
         else:
             transfers.taken(StateTaken(message.donor, me, message.position, message.taken, message.whole))
@@ -119,7 +121,7 @@ class Caller:
         number = self._numbers.get(member)
         if number is None or self._closed:
             return
-        self._unconfirmed[member, batch] = len(body)
+        self._unconfirmed.setdefault(member, {})[batch] = len(body)
         self._flood += len(body)
         if self._flood > FLOOD_BYTES:
             self.refuse(
@@ -135,34 +137,23 @@ class Caller:
         if isinstance(item, wire.Delivered):
             if item.member in self._send_only:
                 return False
-        elif isinstance(item, wire.SnapshotWanted):
-            self._wait_for_state(item)
         elif isinstance(item, wire.Confirmed):
-            self._flood -= self._unconfirmed.pop((item.member, item.batch), 0)
+            self._flood -= self._unconfirmed.get(item.member, {}).pop(item.batch, 0)
         elif isinstance(item, wire.Ended):
             number = self._numbers.pop(item.member, 0)
             self._behind.discard(number)
             self._send_only.discard(item.member)
-            self._asked = {asked for asked in self._asked if asked[0] != item.member}
+            self._backlog.pop(number, None)
+            self._flood -= sum(self._unconfirmed.pop(item.member, {}).values())  # sent while it was being removed
+            item = wire.Ended(item.member, self._reasons.pop(item.member, item.reason))
         if not self._closed:
             self._items.append(item)
         return not self._closed
 
-    def _wait_for_state(self, wanted: wire.SnapshotWanted) -> None:
-        """A new member waits until the program has reached this place of its stream. If that takes long, the log names
-        the program."""
-        asked = wanted.member, wanted.receiver, wanted.position
-        service, number = self._service, self._numbers.get(wanted.member, 0)
-        self._asked.add(asked)
-
-        def late() -> None:
-            if asked in self._asked and not self._closed:
-                service.log(
-                    f"a new member of {service.group_of(number)} on node {wanted.receiver.node} waits for the state of "
-                    f"the group: process {self._pid} has not read its messages up to the place of the join"
-                )
-
-        service.world.call_at(service.world.now() + service.recover_ns, late)
+    def remove(self, number: int, member: int, reason: str) -> None:
+        """Ends a membership, and gives the program its own reason."""
+        self._reasons[member] = reason
+        self._service.feed(events.Leave(number, LEAVE))
 
     def give_now(self, item: wire.Item) -> None:
         if self.give(item):
@@ -182,8 +173,8 @@ class Caller:
             part.append(item)
             size += length
         self.connection.send([wire.FROM_GROUPS.encode(wire.Items(part))])
-        if not self._slow and self.connection.pending > SLOW_BYTES:
-            self._watch()
+        if self.connection.pending > SLOW_BYTES:
+            self._count_backlog(items)
 
     def refuse(self, reason: str) -> None:
         if not self._closed:
@@ -205,15 +196,31 @@ class Caller:
 
     # --- slow members ------------------------------------------------------------------------------------------------
 
+    def _count_backlog(self, items: list[wire.Item]) -> None:
+        """All groups of a program share its socket. Only those that fill it are slowed down."""
+        numbers = []
+        for item in items:
+            if (number := self._numbers.get(item.member)) is not None:
+                self._backlog[number] += _length(item) + MEMBER_BYTES
+                numbers.append(number)
+        if self._timer is None or any(number not in self._slow and self._busy(number) for number in numbers):
+            self._watch()
+
+    def _busy(self, number: int) -> bool:
+        return self._backlog[number] > BUSY_BYTES or self.connection.pending > ALL_SLOW_BYTES
+
     def _watch(self) -> None:
         """Slows down the senders of groups with slow members, and ends the membership of a member that stays slow for
         `recover`."""
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = None
         if self._closed:
             return
         now, service = self._service.world.now(), self._service
-        limit = SLOW_BYTES // 2 if self._slow else SLOW_BYTES
-        slow = set(self._numbers.values()) if self.connection.pending > limit else self._behind
+        if self.connection.pending <= SLOW_BYTES // 2:
+            self._backlog.clear()
+        slow = self._behind.union(filter(self._busy, self._backlog))
         happened: list[GroupEvent] = []
         for number in sorted(slow.symmetric_difference(self._slow)):
             happened.append(events.Slow(number, number in slow))
@@ -225,6 +232,7 @@ class Caller:
         for number in late:
             del self._slow[number]
             self._behind.discard(number)
+            self._backlog.pop(number, None)
             happened.append(events.Leave(number, TOO_SLOW))
         if late:
             # One line for all of them, because a program may be in thousands of groups.
@@ -233,7 +241,7 @@ class Caller:
         service.feed(*happened)
         if self.connection.pending > UNREAD_MAX:
             self._close(TOO_SLOW)
-        elif self._slow:
+        elif self._timer is None and (self._slow or self._backlog):  # `feed` may have called this method again
             self._timer = service.world.call_at(now + service.recover_ns // 20, self._watch)
 
 

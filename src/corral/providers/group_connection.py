@@ -1,27 +1,25 @@
 """The connection of a program to the group service of its node, which carries all its groups.
 
-Messages that its members send in one turn of the event loop leave at the end of the turn, in batches. At most
-WINDOW_BYTES may be in transit; senders wait for room in the order in which they came.
+Messages that its members send in one turn of the event loop leave at the end of the turn, in batches.
+`group_window.py` limits the bytes in transit.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
-from itertools import islice
+from contextlib import suppress
 from typing import Any, Final, Protocol, final
 
 import msgspec
 
 from corral.api.group import Sent
-from corral.base.errors import NotMember, PeerError
+from corral.base.errors import NotMember, OutcomeUnknown, PeerError
 from corral.base.world import Connection
 from corral.providers import group_wire as wire
+from corral.providers.group_window import Room, Window
 
-WINDOW_BYTES: Final = 2 << 20  # sent by a connection and not yet confirmed
-WINDOW_BATCHES: Final = 4096
 BATCH_MESSAGES: Final = 4096  # in one batch; positions have room for this number
 BATCH_TARGET: Final = 64 << 10  # bytes at which a batch of several messages is complete
-WAKE_MAX: Final = 256  # waiting senders that one confirmation wakes; a sender that finds no room keeps its place
+BATCH_COST: Final = 512  # of the window, in addition to the messages
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -37,6 +35,9 @@ class Member(Protocol):
     @property
     def unconfirmed(self) -> "dict[int, Batch]": ...
 
+    @property
+    def window(self) -> Window: ...
+
     def next_batch(self) -> int: ...
 
     def happened(self, item: wire.Item) -> None: ...
@@ -49,9 +50,9 @@ class Member(Protocol):
 @final
 class Batch:
     """Messages of one member that are sent, and confirmed, together. `waiting`: senders that await the confirmation,
-    each with the place of its message in the batch."""
+    each with the place of its message in the batch. `posted`: the number of messages whose senders do not wait."""
 
-    __slots__ = ("flags", "messages", "number", "size", "target", "waiting")
+    __slots__ = ("flags", "messages", "number", "posted", "size", "target", "waiting")
 
     def __init__(self, number: int, flags: int, target: tuple[int, int] | None) -> None:
         self.number = number
@@ -59,6 +60,7 @@ class Batch:
         self.target = target
         self.messages: list[bytes] = []
         self.size = 0
+        self.posted = 0
         self.waiting: list[tuple[int, asyncio.Future[Sent]]] = []
 
     def last_sent(self) -> asyncio.Future[Sent]:
@@ -80,16 +82,6 @@ class Batch:
 
 
 @final
-class WaitingSender:
-    """A sender that keeps its place in the queue until there is room for its message."""
-
-    __slots__ = ("woken",)
-
-    def __init__(self) -> None:
-        self.woken: asyncio.Future[None] | None = None
-
-
-@final
 class GroupConnection:
     """Implements `ConnectionHandler`. Call its methods only in the event loop that opened it."""
 
@@ -100,10 +92,7 @@ class GroupConnection:
         self._next = 0
         self._outbox: list[tuple[Member, Batch]] = []
         self._scheduled = False
-        self._waking = False
-        self._bytes = 0  # queued or sent, and not yet confirmed
-        self._batches = 0
-        self._queue: deque[WaitingSender] = deque()
+        self.room: Final = Room()
         self.gone = ""
 
     async def open(self, connect: "Callable[[GroupConnection], Awaitable[Connection]]") -> None:
@@ -112,7 +101,8 @@ class GroupConnection:
     async def leave_all(self) -> None:
         """The youngest first, because an older one waits until it has sent its state to younger ones."""
         for group in reversed(list(self._groups.values())):
-            await group.leave()
+            with suppress(OutcomeUnknown):  # the member has logged it, and the other ones must leave too
+                await group.leave()
 
     def close(self) -> None:
         if self._connection is not None:
@@ -147,42 +137,6 @@ class GroupConnection:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    @property
-    def full(self) -> bool:
-        """Whether a sender must wait, for room or for earlier senders."""
-        return bool(self._queue) or self._window_full
-
-    @property
-    def _window_full(self) -> bool:
-        return self._bytes >= WINDOW_BYTES or self._batches >= WINDOW_BATCHES
-
-    async def wait_for_room(self) -> None:
-        """Senders continue in the order in which they came. The caller must send before it awaits anything else, or
-        call `wake_soon` if it cannot send."""
-        sender = WaitingSender()
-        self._queue.append(sender)
-        try:
-            while not self.gone and (self._queue[0] is not sender or self._window_full):
-                sender.woken = self._loop.create_future()
-                await sender.woken
-        except asyncio.CancelledError:
-            self.wake_soon()
-            raise
-        finally:
-            self._queue.remove(sender)
-
-    def wake_soon(self) -> None:
-        """For a sender that has left the queue without sending: later ones may have waited only for this one."""
-        if not self._waking:
-            self._waking = True
-            self._loop.call_soon(self._wake)
-
-    def _wake(self) -> None:
-        self._waking = False
-        for sender in islice(self._queue, WAKE_MAX if not self._window_full else 0):
-            if sender.woken is not None and not sender.woken.done():
-                sender.woken.set_result(None)
-
     def send(self, group: Member, data: bytes, flags: int, target: tuple[int, int] | None) -> Batch:
         """Adds the message to the group's batch of this turn of the event loop, and returns that batch."""
         batch = group.batch
@@ -195,14 +149,14 @@ class GroupConnection:
         ):
             batch = group.batch = Batch(group.next_batch(), flags, target)
             self._outbox.append((group, batch))
-            self._batches += 1
+            group.window.use(BATCH_COST)
             if not self._scheduled:
                 self._scheduled = True
                 self._loop.call_soon(self.flush)
         size = len(data) + 8
         batch.messages.append(data)
         batch.size += size
-        self._bytes += size
+        group.window.use(size)
         return batch
 
     def flush(self) -> None:
@@ -225,11 +179,6 @@ class GroupConnection:
     def _send(self, batches: list[Any]) -> None:
         if self._connection is not None and not self.gone:
             self._connection.send([wire.TO_GROUPS.encode(wire.SendBatches(batches))])
-
-    def confirmed(self, batch: Batch) -> None:
-        self._bytes -= batch.size
-        self._batches -= 1
-        self._wake()
 
     # --- ConnectionHandler -------------------------------------------------------------------------------------------
 
@@ -261,6 +210,3 @@ class GroupConnection:
         groups, self._groups = self._groups, {}
         for group in groups.values():
             group.end(reason)
-        for sender in self._queue:
-            if sender.woken is not None and not sender.woken.done():
-                sender.woken.set_result(None)

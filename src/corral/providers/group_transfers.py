@@ -21,6 +21,7 @@ from corral.api.group import GroupMember
 from corral.base.ids import NodeId
 from corral.group.table import Seat, seat
 from corral.group.wire import StatePart, StateTaken
+from corral.providers.group_watch import TICKS, Arrivals, Progress
 
 AHEAD_BYTES: Final = 8 << 20
 
@@ -29,13 +30,14 @@ AHEAD_BYTES: Final = 8 << 20
 class Transfer:
     """The state of `donor`, which is on this node, for `receiver`. `ahead`: bytes sent without an answer."""
 
-    __slots__ = ("ahead", "donor", "position", "receiver", "waiting")
+    __slots__ = ("ahead", "donor", "position", "progress", "receiver", "waiting")
 
     def __init__(self, donor: GroupMember, receiver: GroupMember, position: int) -> None:
         self.donor: Final = donor
         self.receiver: Final = receiver
         self.position: Final = position
         self.ahead = 0
+        self.progress: Final = Progress()
         self.waiting: Final[deque[StatePart]] = deque()
 
 
@@ -51,6 +53,7 @@ class Transfers:
         give: Callable[[StatePart], bool],
         answer: Callable[[StateTaken], None],
     ) -> None:
+        self.arrivals: Final = Arrivals()
         self._me = me
         self._send = send
         self._give = give
@@ -76,6 +79,7 @@ class Transfers:
     def member_ended(self, number: int) -> None:
         """A member on this node has left its group."""
         self.close((self._me, number))
+        self.arrivals.forget(number)
         for receiver in [place for place, transfer in self._open.items() if transfer.donor.number == number]:
             self.close(receiver)
 
@@ -87,6 +91,14 @@ class Transfers:
     def peer_down(self, node: NodeId) -> None:
         for receiver in [place for place in self._open if place[0] == node]:
             self.close(receiver)
+
+    @property
+    def active(self) -> bool:
+        return bool(self._open or self.arrivals.expected)
+
+    def tick(self) -> list[Transfer]:
+        """Returns the transfers whose donor has owed a part for `recover` or longer."""
+        return [transfer for transfer in self._open.values() if transfer.progress.tick() >= TICKS]
 
     def _end(self, transfer: Transfer) -> None:
         place = seat(transfer.receiver)
@@ -104,12 +116,14 @@ class Transfers:
         if transfer is None or not _belongs(part, transfer):
             self._answer(_refusal(part.donor, part.receiver, part.position, len(part.part)))
             return
+        transfer.progress.given(part)
         transfer.waiting.append(part)
         self._stalled[place[0]][place] = transfer
         self._go_on(place[0])
 
     def taken(self, answer: StateTaken) -> None:
         """An answer from a receiver on this node."""
+        self.arrivals.taken(answer)
         if answer.donor.node == self._me:
             self._answered(answer)
         else:
@@ -136,7 +150,9 @@ class Transfers:
                 self._stalled[node].pop(place, None)
 
     def _hand_over(self, part: StatePart) -> None:
-        if not self._give(part):
+        if self._give(part):
+            self.arrivals.given(part)
+        else:
             self.taken(_refusal(part.donor, part.receiver, part.position, len(part.part)))
 
     def _answered(self, answer: StateTaken) -> None:
@@ -144,6 +160,7 @@ class Transfers:
         transfer = self._open.get(place)
         if transfer is None or not _belongs(answer, transfer):
             return
+        transfer.progress.taken(answer)
         taken = min(answer.taken, transfer.ahead)
         transfer.ahead -= taken
         self._ahead[place[0]] -= taken

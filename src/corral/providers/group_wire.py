@@ -103,12 +103,14 @@ class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Confirmed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """A batch has been ordered at `position`. 0: it was not sent, because the nodes of the view are not a quorum."""
+    """A batch has been ordered at `position`. 0: it was not sent, because the nodes of the view are not a quorum.
+    `unknown`: the quorum was lost, and the batch may or may not have been delivered."""
 
     member: int
     batch: int
     position: int
     certain: bool
+    unknown: bool = False
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):

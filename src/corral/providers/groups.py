@@ -6,19 +6,21 @@ async for item in group: ...
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
 from typing import Final, Self, final
 
 from corral.api.group import MESSAGE_MAX, NAME_MAX, TOO_SLOW, GroupChange, GroupMember, GroupMessage, Sent
-from corral.base.errors import Busy, NoQuorum, NotMember, OutOfRange
+from corral.base.errors import Busy, ClusterError, Disconnected, NoQuorum, NotMember, OutcomeUnknown, OutOfRange
 from corral.base.world import Connection, ConnectionHandler
 from corral.group.wire import QUORUM, SAFE
 from corral.providers import group_wire as wire
-from corral.providers.group_connection import BATCH_MESSAGES, Batch, GroupConnection
+from corral.providers.group_connection import BATCH_COST, BATCH_MESSAGES, Batch, GroupConnection
 from corral.providers.group_inbox import Inbox, ReceivedBatch
 from corral.providers.group_roster import Roster
 from corral.providers.group_state import Restore, SharedState, Snapshot
+from corral.providers.group_window import Window
 from corral.providers.limits import check_text
 
 BEHIND_BYTES: Final = 16 << 20  # of items that a program has not taken, before corrald is notified
@@ -26,6 +28,8 @@ RESTORE_BYTES: Final = 256 << 20  # the same limit while the state of the group 
 
 GroupItem = GroupMessage | GroupChange
 Connect = Callable[[ConnectionHandler], Awaitable[Connection]]
+
+log = logging.getLogger("corral.group")
 
 
 @final
@@ -90,12 +94,15 @@ class Group:
         self.number: Final = number
         self.batch: Batch | None = None  # of this turn of the event loop
         self.unconfirmed: Final[dict[int, Batch]] = {}
+        self.window: Final = Window(connection.room)
         self._connection = connection
         self._receive = receive
         self._shared = shared
         if shared is not None:
             shared.failed = self._snapshot_failed
         self._failure: BaseException | None = None  # to be raised by the iteration
+        self._unreported: ClusterError | None = None  # of a posted message
+        self._end_reported = False
         self._batches = 0
         self._members = Roster()
         self._seen = Roster()  # where the program is in the stream
@@ -139,11 +146,14 @@ class Group:
 
         `safe`: deliver it only when every node has it. `quorum`: send it only while the nodes are a quorum; otherwise
         NoQuorum is raised and no member receives it. `to`: only to that member, in order with all others. While the
-        window of this program is full it waits, or raises Busy with `wait=False`. Raises NotMember when the membership
-        ends first; the message may or may not have been delivered. Cancelling the call does not recall the message."""
+        window of this member is full it waits, or raises Busy with `wait=False`.
+
+        Raises OutcomeUnknown when the message may or may not have been delivered, because the quorum or the membership
+        (Disconnected, also a NotMember) ended in the meantime. After every other error the message was not sent.
+        Cancelling the call does not recall the message."""
         data = _checked(data)
-        if self._connection.full:
-            await self._wait_for_room(wait)
+        if self.window.full(len(data) + BATCH_COST):
+            await self._wait_for_room(len(data) + BATCH_COST, wait)
         return await self._send(data, safe, quorum, to).last_sent()
 
     async def post(
@@ -155,21 +165,35 @@ class Group:
         to: GroupMember | None = None,
         wait: bool = True,
     ) -> None:
-        """Like `send`, but returns as soon as the message is queued. With `quorum`, a message is not sent while there
-        is no quorum, and this is not reported."""
+        """Like `send`, but returns as soon as the message is queued. `flush` raises the errors that come later."""
         data = _checked(data)
-        if self._connection.full:
-            await self._wait_for_room(wait)
-        self._send(data, safe, quorum, to)
+        if self.window.full(len(data) + BATCH_COST):
+            await self._wait_for_room(len(data) + BATCH_COST, wait)
+        self._send(data, safe, quorum, to).posted += 1
+
+    async def flush(self) -> None:
+        """Returns when all messages that were posted since the last `flush` are delivered. Raises OutcomeUnknown if one
+        of them may or may not have been delivered, and otherwise NoQuorum if one was not sent."""
+        self._connection.flush()
+        posted = [batch.last_sent() for batch in self.unconfirmed.values() if batch.posted]
+        await asyncio.gather(*posted, return_exceptions=True)
+        error, self._unreported = self._unreported, None
+        if error is not None:
+            raise error
 
     async def leave(self) -> None:
         """Leaves after all sent messages have been delivered, and after new members have the state that this one is
-        sending to them, unless they take nothing for 5 seconds. Items that have arrived can still be taken."""
+        sending to them, unless they take nothing for 5 seconds. Items that have arrived can still be taken.
+
+        After it has left, it raises OutcomeUnknown if a posted message may or may not have been delivered and no call
+        has reported that."""
         if self._shared is not None and self._left is None:
             await self._shared.wait_given()
         self.abandon()
         if self._left is not None:
             await asyncio.shield(self._left)
+        if isinstance(self._unreported, OutcomeUnknown) and not self._end_reported:
+            await self.flush()
 
     def __aiter__(self) -> AsyncIterator[GroupItem]:
         return self
@@ -188,18 +212,22 @@ class Group:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.leave()
+        try:
+            await self.leave()
+        except OutcomeUnknown:
+            if error is None:
+                raise
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    async def _wait_for_room(self, wait: bool) -> None:
+    async def _wait_for_room(self, size: int, wait: bool) -> None:
         if not wait:
             raise Busy(f"the messages sent to {self.name} before are not confirmed yet; wait for one")
-        await self._connection.wait_for_room()
+        await self.window.wait_for_room(size)
 
     def _send(self, data: bytes, safe: bool, quorum: bool, to: GroupMember | None) -> Batch:
         if self._ended or self._left is not None:
-            self._connection.wake_soon()
+            self._end_reported = bool(self._ended)
             raise NotMember(self._ended or f"this program leaves {self.name}")
         flags = (SAFE if safe else 0) | (QUORUM if quorum else 0)
         return self._connection.send(self, data, flags, None if to is None else (to.node, to.number))
@@ -251,6 +279,7 @@ class Group:
         elif self._left is not None:
             raise StopAsyncIteration
         else:
+            self._end_reported = True
             raise NotMember(self._ended)
 
     # --- events from corrald -----------------------------------------------------------------------------------------
@@ -313,16 +342,34 @@ class Group:
 
     def _confirmed(self, item: wire.Confirmed) -> None:
         batch = self.unconfirmed.pop(item.batch)
-        self._connection.confirmed(batch)
-        if item.position:
-            batch.confirm(item.position * BATCH_MESSAGES, item.certain)
+        self.window.release(batch.size + BATCH_COST)
+        # An older corrald does not report `unknown`. It confirms a skipped batch after a change without a quorum.
+        skipped = batch.flags & QUORUM and not item.certain and not self._quorate
+        if not item.position:
+            self._fail(batch, NoQuorum(f"the present nodes are not a quorum: nothing was sent to {self.name}"))
+        elif item.unknown or skipped:
+            text = (
+                f"this node lost its quorum while a message to {self.name} was in transit, so it may or may not have "
+                "been delivered; with a quorum, send it again if a repetition does no harm"
+            )
+            self._fail(batch, OutcomeUnknown(text))
         else:
-            batch.fail(NoQuorum(f"the present nodes are not a quorum: nothing was sent to {self.name}"))
+            batch.confirm(item.position * BATCH_MESSAGES, item.certain)
+
+    def _fail(self, batch: Batch, error: ClusterError) -> None:
+        """Keeps the first error of a posted message for `flush`; an unknown outcome replaces a refusal."""
+        batch.fail(error)
+        kept = self._unreported
+        if batch.posted and (kept is None or (isinstance(kept, NoQuorum) and isinstance(error, OutcomeUnknown))):
+            self._unreported = error
+            if not self._ended:  # otherwise every further call raises an error
+                log.warning("a posted message has failed: %s", error)
 
     def abandon(self) -> None:
         """Leaves without waiting for the answer."""
         if not self._ended and self._left is None:
             self._left = asyncio.get_running_loop().create_future()
+            self.window.close()
             self._connection.transmit(wire.LeaveGroup(self.number))
 
     def _give_up(self, reason: str) -> None:
@@ -346,8 +393,9 @@ class Group:
         self._ended = f"this program is no longer in {self.name}: {reason}"
         self._connection.flush()  # corrald confirms no batch that arrives after the end, so these fail too
         for batch in self.unconfirmed.values():
-            self._connection.confirmed(batch)
-            batch.fail(NotMember(f"{self._ended}; the message may or may not have been delivered"))
+            self.window.release(batch.size + BATCH_COST)
+            self._fail(batch, Disconnected(f"{self._ended}; the message may or may not have been delivered"))
+        self.window.close()
         self.unconfirmed.clear()
         if not self._joined.done():
             self._joined.set_exception(NotMember(self._ended))

@@ -3,7 +3,8 @@
     program --group socket--> Caller --Join, Send--> GroupEngine <--port GROUP--> other corralds
 
 A program that does not read must not block its groups for ever. When too many bytes wait for it, the senders of its
-groups are slowed down, and after `recover` it is removed from the groups.
+groups are slowed down, and after `recover` it is removed from the groups. So is a donor that gives nothing of its
+state for that long, unless the state would be lost with it.
 """
 
 import asyncio
@@ -12,13 +13,13 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from corral.api.comm import PeerDown, PeerUp
-from corral.api.group import GroupMember
+from corral.api.group import TOO_SLOW, GroupMember
 from corral.base.engine import Received
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.view import QuorumRecord
-from corral.base.world import Connection, ConnectionHandler, Credentials, World
+from corral.base.world import Connection, ConnectionHandler, Credentials, Timer, World
 from corral.driver import BATCH, Driver
 from corral.group import events
 from corral.group.engine import GroupEngine, GroupEvent
@@ -26,7 +27,8 @@ from corral.group.table import seat
 from corral.group.wire import CODEC, Message, Ordered, StatePart, StateTaken
 from corral.providers import group_wire as wire
 from corral.providers.group_caller import MEMBERS_MAX, Caller
-from corral.providers.group_transfers import Transfers
+from corral.providers.group_transfers import Transfer, Transfers
+from corral.providers.group_watch import TICKS, Source
 from corral.providers.pipe import join
 
 CALLERS_MAX: Final = 1024
@@ -34,6 +36,7 @@ TURN: Final = 4000  # items for programs, after which the rest waits for the nex
 STEP: Final = 1000  # items after which the next step takes fewer events
 MOVE: Final = 500  # items that a join or a departure counts for, because it is work for all nodes
 PIECE: Final = 8  # entries of the order in one event; each may be an item for every program here
+ALONE_RECOVER: Final = 10 * SECOND  # `recover` without a cluster, as by default with one
 
 Transmit = Callable[[MemberId, bytes], None]
 
@@ -74,6 +77,7 @@ class GroupService:
         self._step_size = BATCH  # events
         self._given = 0  # items for programs in this step
         self._next_member = 1
+        self._ticker: Timer | None = None  # while states are in transit
         self._with_items: dict[Caller, None] = {}
         self._peers: dict[NodeId, MemberId] = {}
         self.transfers: Final = Transfers(me.node, self._send_aside, self._state_part, self._state_taken)
@@ -130,6 +134,8 @@ class GroupService:
 
     def close(self) -> None:
         self._driver.stop()
+        if self._ticker is not None:
+            self._ticker.cancel()
         for caller in list(self.callers):
             caller.connection.close()
 
@@ -229,6 +235,7 @@ class GroupService:
                     self._give(number, _changed, others)
         elif isinstance(event, events.SnapshotDue):
             self.transfers.open(*event)
+            self._tick_later()
             self._give(event.donor.number, _snapshot_wanted, event)
         elif isinstance(event, events.MemberEnded):
             self._give(event.number, _ended, event)
@@ -237,6 +244,7 @@ class GroupService:
         else:
             if isinstance(event, events.StateExpected | events.StateMissing):
                 self.transfers.close((self.engine.me.node, event.number))
+                self._expect(event)
             self._give(event.number, ITEMS[type(event)], event)
 
     def _give(self, number: int, make: Callable[[int, Any], wire.Item], event: Any) -> None:
@@ -244,6 +252,52 @@ class GroupService:
         place = self.members.get(number)
         if place is not None and place[0].give(make(place[1], event)):
             self._with_items[place[0]] = None
+
+    # --- donors that give nothing ------------------------------------------------------------------------------------
+
+    def _expect(self, event: events.StateExpected | events.StateMissing) -> None:
+        if isinstance(event, events.StateMissing):
+            self.transfers.arrivals.forget(event.number)
+        else:
+            self.transfers.arrivals.expect(event.number, Source(event.position, event.donor))
+            self._tick_later()
+
+    def _tick_later(self) -> None:
+        if self._ticker is None and self.transfers.active:
+            self._ticker = self.world.call_at(self.world.now() + self.recover_ns // TICKS, self._tick)
+
+    def _tick(self) -> None:
+        self._ticker = None
+        if not self.engine.waits_for():  # during a view change, the place of a join may not have reached the donor
+            for transfer in self.transfers.tick():
+                self._donor_is_late(transfer)
+            for number, donor in self.transfers.arrivals.tick():
+                self._no_state_comes(number, donor)
+        self._tick_later()
+
+    def _donor_is_late(self, transfer: Transfer) -> None:
+        donor = transfer.donor
+        member = self.engine.senders.members.get(donor.number)
+        if member is None or member.leaving:
+            return
+        waits = (
+            f"a new member of {member.group} on node {transfer.receiver.node} waits for the state of the group: "
+            f"process {donor.pid} has not read its messages up to the place of the join, or its snapshot gives nothing"
+        )
+        if self.engine.delivery.groups[member.group].has_spare():
+            self.log(f"{waits}. It is removed from the group, and another member gives the state")
+            self.feed(events.Leave(donor.number, TOO_SLOW))
+        elif transfer.progress.idle == TICKS:
+            self.log(f"{waits}. It stays in the group, because no other member can give the state")
+
+    def _no_state_comes(self, number: int, donor: GroupMember) -> None:
+        place = self.members.get(number)
+        if place is not None:
+            reason = (
+                f"process {donor.pid} on node {donor.node} has given nothing of the group's state for "
+                f"{2 * self.recover_ns / SECOND:g} s; let that process continue or end it, then join again"
+            )
+            place[0].remove(number, place[1], reason)
 
 
 def _pieces(message: Message) -> list[Message]:
@@ -279,12 +333,16 @@ def _snapshot_wanted(member: int, event: events.SnapshotDue) -> wire.Item:
     return wire.SnapshotWanted(member, event.receiver, event.position)
 
 
+def _confirmed(member: int, event: events.Confirm) -> wire.Item:
+    return wire.Confirmed(member, event.batch, event.position, event.certain, event.unknown)
+
+
 def _ended(member: int, event: events.MemberEnded) -> wire.Item:
     return wire.Ended(member, event.reason)
 
 
 ITEMS: Final[dict[type[Any], Callable[[int, Any], wire.Item]]] = {
-    events.Confirm: lambda member, event: wire.Confirmed(member, event.batch, event.position, event.certain),
+    events.Confirm: _confirmed,
     events.StateExpected: lambda member, event: wire.StateComing(member, event.position, event.donor),
     events.StateMissing: lambda member, event: wire.StateAbsent(member, event.position),
 }
@@ -293,7 +351,7 @@ ITEMS: Final[dict[type[Any], Callable[[int, Any], wire.Item]]] = {
 def alone(world: World) -> GroupService:
     """The group service of a program that forms a cluster by itself."""
     service = GroupService(
-        world, NodeIncarnation(1, 1), SECOND, transmit=lambda peer, payload: None, log=lambda sentence: None
+        world, NodeIncarnation(1, 1), ALONE_RECOVER, transmit=lambda peer, payload: None, log=lambda sentence: None
     )
     view = ViewId(1, 1)
     record = QuorumRecord(view, ((1, 1),), 1, SECOND)

@@ -30,9 +30,9 @@ class Channel:
     def clear(self, id: int) -> None:
         self._loop.call(self._channel.clear(id))
 
-    def subscribe(self, *patterns: str, after: int | None = None) -> "Subscription":
+    def subscribe(self, *patterns: str, after: int | None = None, exact: bool = False) -> "Subscription":
         async def subscribed() -> AsyncSubscription:
-            return self._channel.subscribe(*patterns, after=after)
+            return self._channel.subscribe(*patterns, after=after, exact=exact)
 
         return Subscription(self._loop, self._loop.call(subscribed()))
 

@@ -59,6 +59,9 @@ class Group:
     ) -> None:
         self._loop.call(self._group.post(data, safe=safe, quorum=quorum, to=to, wait=wait))
 
+    def flush(self) -> None:
+        self._loop.call(self._group.flush())
+
     def receive(self, timeout: Seconds | None = None) -> GroupItem:
         """Returns the next item.
         Raises TimeoutError when none arrives in `timeout` seconds, and NotMember after `leave()`."""
@@ -69,7 +72,7 @@ class Group:
             yield item
 
     def leave(self) -> None:
-        self._loop.call(self._group.leave(), goes_on=True)
+        self._loop.close_part(self._group.leave())
 
     def __enter__(self) -> Self:
         return self
@@ -77,8 +80,7 @@ class Group:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self._loop.forked:
-            self.leave()
+        self._loop.close_part(self._group.__aexit__(kind, error, trace))
 
 
 async def _receive(group: AsyncGroup, timeout: Seconds | None) -> GroupItem:

@@ -19,13 +19,13 @@ Pair = frozenset[NodeId]
 class Nodes:
     """`groups`: one program on each node. Create it in a running event loop."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, recover_ns: int = 60 * SECOND) -> None:
         world = _guest_world()
         self.nodes = range(1, count + 1)
         self.log: list[str] = []
         self.services = {
             node: GroupService(
-                world, NodeIncarnation(node, 1), SECOND, transmit=partial(self._transmit, node), log=self.log.append
+                world, NodeIncarnation(node, 1), recover_ns, transmit=partial(self._transmit, node), log=self.log.append
             )
             for node in self.nodes
         }

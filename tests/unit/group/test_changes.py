@@ -22,7 +22,7 @@ from corral.group.events import (
     StateReceived,
     ViewInstalled,
 )
-from corral.group.wire import SAFE, Complete, Message, Report, Submit
+from corral.group.wire import QUORUM, SAFE, Complete, Message, Ordered, Report, Submit
 
 Lost = Callable[[NodeId, NodeId, Message], bool]  # from, to, message
 NODES = (1, 2, 3)
@@ -52,7 +52,7 @@ class Engines:
         ready = engine.ready()
         for peer, message in ready.send:
             if isinstance(message, Report) and not {node, peer.node}.isdisjoint(self._older):
-                message = msgspec.structs.replace(message, complete=False)
+                message = msgspec.structs.replace(message, complete=False, bound=None)
             self._sent.append((node, peer.node, message))
         self.received[node] += [(event.position, event.body) for event in ready.emit if isinstance(event, Deliver)]
         self.changes[node] += [event.change.position for event in ready.emit if isinstance(event, Change)]
@@ -112,6 +112,48 @@ def test_nodes_deliver_the_same_beside_one_of_an_older_version() -> None:
     engines = overlapping((1, 3), older=(3,))
     assert engines.received[1] == engines.received[3]
     assert [body for _, body in engines.received[1]] == [b"from 3"]
+
+
+def in_one_order(engines: Engines) -> bool:
+    streams = [[body for _, body in engines.received[node]] for node in NODES]
+    return all([b for b in one if b in two] == [b for b in two if b in one] for one in streams for two in streams)
+
+
+@pytest.mark.parametrize("flags", [0, SAFE])
+def test_a_sequencer_that_cannot_send_delivers_in_the_order_of_the_others(flags: int) -> None:
+    engines = Engines()
+    for node in (3, 2):
+        engines.step(node, Send(1, 1, b"from %d" % node, flags))
+        engines.carry(lambda node, _peer, _message: node == 1)
+    engines.install((1,))
+    engines.install((2, 3))
+    assert len(engines.received[2]) == 2
+    assert in_one_order(engines)
+
+
+def test_a_node_keeps_the_order_to_which_it_has_agreed_in_an_interrupted_change() -> None:
+    """Only the sequencer has numbered the message of node 3. Node 3 ends the view with node 2, which does not learn
+    that and meets the sequencer again."""
+    engines = Engines()
+    for node in (3, 2):
+        engines.step(node, Send(1, 1, b"from %d" % node))
+    engines.carry(lambda node, _peer, _message: node != 3)
+    engines.install((2, 3), lost=lambda node, _peer, message: node == 3 and isinstance(message, Complete))
+    engines.install((1, 2))
+    assert [body for _, body in engines.received[3]] == [b"from 2", b"from 3"]
+    assert engines.received[2]
+    assert in_one_order(engines)
+
+
+def test_a_decision_that_the_others_skip_is_not_confirmed() -> None:
+    """Only the sequencer learns that it is stable."""
+    engines = Engines()
+    engines.step(1, Send(1, 1, b"decision", SAFE | QUORUM))
+    engines.carry(lambda _node, _peer, message: isinstance(message, Ordered) and message.stable > len(NODES))
+    for node in NODES:
+        engines.install((node,))
+    assert [len(engines.received[node]) for node in NODES] == [1, 0, 0]
+    assert [confirm.unknown for confirm in engines.confirmed] == [True]
 
 
 def test_a_member_that_joins_after_the_loss_of_the_donor_gets_the_state_of_the_group() -> None:

@@ -42,7 +42,10 @@ def test_released_bytes_decode() -> None:
         (wire.Submit(ViewId(5, 1), [entry]), "9301920501919801 04a46368617402010192 0201c40178"),
         (wire.Received(ViewId(5, 1), 9), "930392050109"),
         (wire.Rows(ViewId(5, 1), [wire.Row("chat", member)]), "94089205019195a463686174950701030263 00c000c2"),
-        (wire.Report(ViewId(5, 1), ViewId(4, 1), 0, True, 7, 3, 2, 1, True, 4), "9b0492050192040100c307030201 c304"),
+        (
+            wire.Report(ViewId(5, 1), ViewId(4, 1), 0, True, 7, 3, 2, 1, True, 4, False),
+            "9c0492050192040100c307030201 c304c2",
+        ),
     ):
         expected = bytes.fromhex(written)
         assert wire.CODEC.encode(message) == expected
@@ -53,3 +56,5 @@ def test_reports_of_older_versions_decode() -> None:
     report = wire.Report(ViewId(5, 1), ViewId(4, 1), 0, True, 7, 3, 2, 1, complete=False, heritage=0)
     assert wire.CODEC.decode(bytes.fromhex("990492050192040100c307030201")) == report
     assert wire.CODEC.decode(bytes.fromhex("9a0492050192040100c307030201c2")) == report
+    released = wire.Report(ViewId(5, 1), ViewId(4, 1), 0, True, 7, 3, 2, 1, complete=True, heritage=4, bound=None)
+    assert wire.CODEC.decode(bytes.fromhex("9b0492050192040100c307030201c304")) == released

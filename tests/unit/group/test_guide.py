@@ -147,3 +147,22 @@ def test_a_request_that_is_cancelled_at_any_moment_loses_no_job() -> None:
         await settled(*workers)
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+@pytest.mark.parametrize("turns", range(0, 16, 2))
+def test_a_job_that_is_put_while_the_node_is_cut_off_is_there_once(turns: int) -> None:
+    async def main() -> None:
+        nodes = Nodes(3)
+        one, _two, three = workers = [await opened(nodes, node) for node in (1, 2, 3)]
+        await three.put("a")
+        putting = asyncio.ensure_future(three.put("b"))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        nodes.cut_off(3)
+        await one.put("c")
+        nodes.heal()
+        await putting
+        await settled(*workers)
+        assert sorted(one.waiting) == ["a", "b", "c"]
+
+    asyncio.run(asyncio.wait_for(main(), 60))

@@ -10,7 +10,7 @@ import corral
 from corral.api.group import TOO_SLOW, GroupChange, GroupMessage
 from corral.base.errors import NotMember
 from corral.group.events import Leave
-from corral.providers.group_connection import WAKE_MAX, WINDOW_BYTES
+from corral.providers.group_window import WAKE_MAX, WINDOW_BYTES
 from tests.unit.group.services import Nodes
 
 
