@@ -124,14 +124,13 @@ def test_a_snapshot_is_refused_beside_its_original(read_only: tuple[int, ...]) -
     async def body(cluster: MountsByHand) -> None:
         cluster.read_only.update(read_only)
         begun = cluster.sim.now
-        await cluster.mount(1, 2)
+        await cluster.mount(1, 3, 2)
         await cluster.unmount(2)
         copy = snapshot(cluster)  # it has the proof of that mount
         cluster.devices[2] = COPY
         await cluster.mount(2)
         assert NOT_THE_DISK in cluster.ended.get(2, ""), "GFS-21"
         assert copy.writes == 0
-        await cluster.mount(3)
         assert cluster.sim.now - begun < LOOK_INTERVAL, "a mount is answered at once"
         await cluster.work(3, b"goes on")
         assert sorted(cluster.mounted) == [1, 3]

@@ -128,8 +128,9 @@ async def refuse_mounted(world: World, disk: Disk, watching: Callable[[], None])
     written = await watch(device, superblock, signs, own_claim=True) or await revoke(device, superblock, signs)
     if written:
         named = [writer for writer in signs.writers if writer != UNNAMED]
-        user = named[0] if named else f"a node of cluster {superblock.cluster!r}"
-        raise OSError(EBUSY, f"{user} has it mounted and writes to {written}: unmount it on every node first")
+        user = named[0] if named and not named[0].node else f"a node of cluster {superblock.cluster!r}"
+        node = f"; it is {named[0]}" if named and named[0].node else ""
+        raise OSError(EBUSY, f"{user} has it mounted and writes to {written}: unmount it on every node first{node}")
 
 
 async def close_record(world: World, disk: Disk) -> None:

@@ -133,8 +133,8 @@ class DiskProof:
         vouched = False
         while not vouched and await self._holders(MEMBERS):
             found, state = await self._take_proof()
-            if state == WRITTEN and found == number:
-                vouched = await self._ownership.read_proof() == number
+            if number and state == WRITTEN:  # the number of this mount, or one that was written after it
+                vouched = await self._ownership.read_proof() == found
                 misses += not vouched
             if vouched or misses == MISSES_MAX or (state == ASKED and found == number):
                 await self._give_proof(found, state)
