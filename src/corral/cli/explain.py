@@ -21,6 +21,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import printable
 from corral.cli import servers
 from corral.cli.asking import connected
+from corral.cli.diskwaits import disk_waits
 from corral.cli.flockwaits import flocked
 from corral.cli.glocknames import parse
 from corral.cli.lockwaits import (
@@ -153,6 +154,9 @@ class Explainer:
                 steps += await self._locks(group, groups.get(group, []), target)
             elif group.startswith(FILESYSTEM):
                 steps += await self._files(group, target)
+        if target.node == self._this or target.file:
+            pids = {process["pid"] for process in chosen}
+            steps += [wait for wait in await disk_waits(self._ask) if wait["pid"] in pids]
         for node, silent in self._silent.items():
             more = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
             why = "its locks are suspended" if self._status["waits_for"] else "it may run an earlier version"

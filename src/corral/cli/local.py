@@ -178,7 +178,8 @@ def status(context: click.Context, directory: Path, as_json: bool) -> None:
             if entry["remedy"]:
                 print_lines(f"node {number}: {entry['remedy']}")
         for number, entry in entries.items():
-            print_lines(*(f"node {number}: {warning}" for warning in warnings_of(entry)))
+            lines = [*warnings_of(entry), *(wait["text"] for wait in entry.get("disk_waits", ()))]
+            print_lines(*(f"node {number}: {line}" for line in lines))
         for deadlock in sorted({text for entry in entries.values() for text in entry.get("deadlocks", ())}):
             print_lines(deadlock)
     if not any(entry.get("active") for entry in entries.values()):

@@ -22,7 +22,7 @@ from corral.cli import processes
 from corral.cli.asking import ask, is_served
 from corral.cli.layout import Layout, NodeFiles
 from corral.cli.mounts import Mounts
-from corral.cli.nodestatus import deadlocks_at
+from corral.cli.nodestatus import waits_at
 from corral.cli.output import count, without_times
 from corral.cli.remedies import remedy_of
 from corral.cli.underlay import Underlay
@@ -299,7 +299,7 @@ class LocalCluster:
             if entry["running"]:
                 try:
                     entry.update(asyncio.run(ask(str(files.socket), "cman.status")))
-                    entry["deadlocks"] = asyncio.run(deadlocks_at(str(files.socket)))
+                    entry.update(asyncio.run(waits_at(str(files.socket))))
                 except ClusterError as error:
                     entry["error"] = str(error)
             entry["remedy"] = self._remedy(node, entry)

@@ -5,12 +5,14 @@ import os
 import shlex
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from corral.base.errors import ClusterError
 from corral.cli import nodes, servers
 from corral.cli.asking import ask
+from corral.cli.diskwaits import disk_waits
 from corral.cli.fencesetup import warnings_of
 from corral.cli.layout import Layout, NodeFiles
 from corral.cli.output import print_json, print_lines, print_table, yes
@@ -24,9 +26,8 @@ def collect(socket: str) -> dict[str, Any]:
     ClusterError."""
     answer: dict[str, Any] = asyncio.run(ask(socket, "cman.status"))
     pids = {participant["pid"] for participant in asyncio.run(ask(socket, "participants"))}
-    deadlocks = asyncio.run(deadlocks_at(socket))
     mounted = mounts_of(socket, pids)
-    return {**answer, "mounts": mounted, "remedy": remedy_of(answer["waits_for"]), "deadlocks": deadlocks}
+    return {**answer, "mounts": mounted, "remedy": remedy_of(answer["waits_for"]), **asyncio.run(waits_at(socket))}
 
 
 def mounts_of(socket: str, pids: Collection[int]) -> list[dict[str, Any]]:
@@ -49,11 +50,13 @@ def _is_of_another_node(mountpoint: Path, socket: Path) -> bool:
     return is_local and files.root != Path(os.path.realpath(socket)).parent
 
 
-async def deadlocks_at(socket: str) -> list[str]:
-    """One sentence for each deadlock of programs of that node. An earlier corrald does not know the question."""
+async def waits_at(socket: str) -> dict[str, Any]:
+    """The waits of programs that a status shows: one sentence for each deadlock, and the writes that wait for the disk.
+    An earlier corrald does not know these questions."""
+    deadlocks = []
     with suppress(ClusterError):
-        return [found["text"] for found in await ask(socket, "lock.deadlocks")]
-    return []
+        deadlocks = [found["text"] for found in await ask(socket, "lock.deadlocks")]
+    return {"deadlocks": deadlocks, "disk_waits": await disk_waits(partial(ask, socket))}
 
 
 def show(socket: str, *, as_json: bool) -> None:
@@ -90,7 +93,6 @@ def _print(answer: dict[str, Any]) -> None:
     if answer["waits_for"]:
         print_lines(f"waiting for {answer['waits_for']}")
     print_lines(*warnings_of(answer))
-    for deadlock in answer["deadlocks"]:
-        print_lines(deadlock)
+    print_lines(*answer["deadlocks"], *(wait["text"] for wait in answer["disk_waits"]))
     if answer["remedy"]:
         print_lines(f"what to do: {answer['remedy']}")

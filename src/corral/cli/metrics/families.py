@@ -240,6 +240,8 @@ def _filesystem(found: Families, name: str, figures: Any, fuse: Any) -> None:
     found.counter("corral_journal_commits", "Commits of the journal.", at(figures, "journal", "commits"), **labels)
     text = "Data of programs that is not on the disk yet."
     found.gauge("corral_filesystem_dirty_bytes", text, at(figures, "dirty_bytes"), **labels)
+    text = "Writes that wait because programs write faster than the disk does."
+    found.gauge("corral_filesystem_writes_waiting", text, at(figures, "writes_waiting"), **labels)
     text = "Damaged blocks that were read."
     found.counter("corral_filesystem_damaged_blocks", text, at(figures, "damaged"), **labels)
     text = "Data that was read from the shared disk."
