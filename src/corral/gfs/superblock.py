@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from corral.base.errors import OutOfRange
+from corral.base.text import quoted
 from corral.gfs import format as fmt
 from corral.gfs.device import Device
 from corral.gfs.format import SUPER, SUPERBLOCK_AT, BlockDamaged
@@ -120,6 +121,6 @@ def lock_table(table: str) -> bytes:
     if not TABLE.fullmatch(table) or len(table) >= TABLE_SIZE:
         raise OutOfRange(
             f"a filesystem is called CLUSTER:NAME, such as home:data, each part in ASCII and without a colon, together "
-            f"at most {TABLE_SIZE - 1} characters, and not {table!r}"
+            f"at most {TABLE_SIZE - 1} characters, and not {quoted(table)}"
         )
     return table.encode().ljust(TABLE_SIZE, b"\0")
