@@ -22,7 +22,7 @@ import pytest
 import uvloop
 
 from corral.fuse.mount import Mount, mount
-from corral.fuse.mounting import FUSERMOUNT, MountError, is_dead, unmount
+from corral.fuse.mounting import FUSERMOUNT, MountError, Options, is_dead, open_and_mount, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.session import Withdrawn
 from tests.integration.fuse_support import Server, ended, mountpoint_in, needs_fuse, python, serve
@@ -413,3 +413,22 @@ def test_a_close_is_reported_only_if_the_filesystem_wants_it(mountpoint: Path, t
         assert filesystem.hits["flush"] == (2 if told else 0)
 
     serve(mountpoint, story)
+
+
+def test_a_mount_that_is_cancelled_in_the_system_call_leaves_nothing(
+    mountpoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        task = asyncio.ensure_future(mount(MemoryFilesystem, str(mountpoint)))
+
+        def cancelled_meanwhile(path: str, options: Options) -> int:
+            loop.call_soon_threadsafe(task.cancel)
+            return open_and_mount(path, options)
+
+        monkeypatch.setattr(sys.modules[mount.__module__], "open_and_mount", cancelled_meanwhile)
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    asyncio.run(main())
+    assert mounted_at(str(mountpoint)) is None
