@@ -88,6 +88,8 @@ COMPILED = (
     "corral/gfs/journal.py",
     "corral/gfs/keptnames.py",
     "corral/gfs/kernelcaches.py",
+    "corral/gfs/kernelview.py",
+    "corral/gfs/lingering.py",
     "corral/gfs/listing.py",
     "corral/gfs/lockedreads.py",
     "corral/gfs/locks.py",

@@ -40,10 +40,10 @@ async def run(directory: Path, story: Callable[[Files], Awaitable[None]], gate: 
         await filesystem.start(None)
         filesystem.finish(None)
         await filesystem.go_live()
-        known = {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.lookups}
+        known = {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.view.lookups}
         caller = Caller(os.geteuid(), os.getegid(), os.getpid())
         await story(Files(filesystem, caller, gate or Gate(lambda: True, MILLISECOND)))
-        assert {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.lookups} == known
+        assert {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.view.lookups} == known
         assert not filesystem.handles.by_number
         await filesystem.destroy()
         assert not (await fsck.check(world, disk)).findings

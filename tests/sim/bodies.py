@@ -160,4 +160,6 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.polls": Body("mounts:polls", 60, 2, True),
     "mounts.records": Body("mounts:records", 60, 2, True),
     "mounts.shared": Body("mounts:shared", 500, 2, True),
+    "mounts.stripes": Body("mount_views:stripes", 60, 2, True),
+    "mounts.trees": Body("mount_views:trees", 60, 2, True),
 }

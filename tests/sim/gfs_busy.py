@@ -16,7 +16,16 @@ from corral.gfs import mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
 from corral.gfs.volume import VolumeOptions
-from tests.sim.gfs_crash import BLOCKS, HOW, ViolationError, crash_image, power_lost, second_crash, survey
+from tests.sim.gfs_crash import (
+    BLOCKS,
+    HOW,
+    ViolationError,
+    crash_image,
+    forget_removed,
+    power_lost,
+    second_crash,
+    survey,
+)
 from tests.sim.gfs_story import told
 from tests.sim.limits import small_limits
 from tests.sim.notation import Story
@@ -51,6 +60,7 @@ class Program:
         actions = [self.append, self.append, self.append, self.shorten, self.remove, self.rename, self.sync]
         for _ in range(steps):
             await self.rng.choice(actions)()
+            await forget_removed(self.filesystem)
             await self.world.sleep_until(self.world.now() + self.rng.choice([0, 0, 0, 0, 0, 20]))
 
     def _step(self, name: bytes, files: Files) -> None:

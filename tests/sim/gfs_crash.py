@@ -20,6 +20,7 @@ from random import Random
 from typing import Any
 
 from corral.api.gfs import ROOT, Caller, Changes
+from corral.base.time import SECOND
 from corral.gfs import fsck, mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
@@ -72,6 +73,13 @@ class Recording:
     exact: dict[int, list[tuple[int, int, bool]]]  # file -> (log length, index into contents, data only) of its fsyncs
 
 
+async def forget_removed(filesystem: GfsFilesystem) -> None:
+    """As the kernel does with removed files that no process uses. Returns when they are freed."""
+    for inode in filesystem.references.lingering.files():
+        filesystem.forget(inode.number, inode.view.lookups)
+    await filesystem.volume.wait_freed(SECOND)
+
+
 class Workload:
     """Random operations on a real filesystem and on a dictionary."""
 
@@ -119,6 +127,9 @@ class Workload:
     def choose(self) -> None:
         """Before each operation: which mount does it (here there is one)."""
 
+    async def forget_removed(self) -> None:
+        await forget_removed(self.filesystem)
+
     async def ino(self, path: bytes) -> int:
         """As the kernel knows the file."""
         return self.inos[path]
@@ -143,6 +154,7 @@ class Workload:
         for _ in range(count):
             self.choose()
             await self.rng.choices(actions, weights)[0][1]()
+            await self.forget_removed()
             self._step()
 
     async def create(self) -> None:

@@ -20,7 +20,7 @@ from corral.gfs import fsck, mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
 from corral.gfs.volume import VolumeOptions
-from tests.sim.gfs_crash import ViolationError, Workload, read_tree, shape
+from tests.sim.gfs_crash import ViolationError, Workload, forget_removed, read_tree, shape
 from tests.sim.gfs_story import tell, told
 from tests.sim.limits import small_limits
 from tests.sim.notation import Story
@@ -246,6 +246,11 @@ class SharedWorkload(Workload):
 
     def choose(self) -> None:
         self.filesystem = self.rng.choice([node for node in self.cluster.nodes if node.world.alive]).filesystem
+
+    async def forget_removed(self) -> None:
+        for node in self.cluster.nodes:
+            if node.world.alive:
+                await forget_removed(node.filesystem)
 
     async def ino(self, path: bytes) -> int:
         """Each node's kernel walks down by itself."""

@@ -79,7 +79,8 @@ async def work(node: Node, history: History, rng: Random, steps: int, story: Sto
         if gone:
             await filesystem.rmdir(inos[NAMES], b"%d-%d" % (history.identity, gone[1]), ME)
         elif path == NAMES:
-            await filesystem.mkdir(inos[NAMES], b"%d-%d" % (history.identity, number), 0o755, ME)
+            made = await filesystem.mkdir(inos[NAMES], b"%d-%d" % (history.identity, number), 0o755, ME)
+            filesystem.forget(made.ino, 1)
         else:
             await append(filesystem, inos[path], b"%8d%8d" % (history.identity, number) * (RECORD // 16))
         if rng.random() < 0.4:

@@ -22,6 +22,7 @@ from corral.gfs.handles import Handles
 from corral.gfs.inode import Inode
 from corral.gfs.keptnames import KeptNames
 from corral.gfs.kernelcaches import KernelCaches
+from corral.gfs.kernelview import KernelView
 from corral.gfs.lockedreads import LockedReads
 from corral.gfs.names import Names
 from corral.gfs.ranges import F_RDLCK, F_UNLCK
@@ -36,7 +37,7 @@ from corral.providers.participant import Participant
 from corral.recipes import Counter, RateLimit
 from corral.sim.harness import Body
 from corral.sim.kernel import SimKernel
-from tests.sim import files, mount_names, mounts, nodes, pair, recipes
+from tests.sim import files, mount_names, mount_views, mounts, nodes, pair, recipes
 
 
 def tokens_begin_again(patch: pytest.MonkeyPatch) -> None:
@@ -156,7 +157,7 @@ def open_unknown_to_others(patch: pytest.MonkeyPatch) -> None:
     async def publish_opens(self: Demotion, inode: Inode) -> None:
         return
 
-    patch.setattr(Demotion, "_publish_opens", publish_opens)
+    patch.setattr(Demotion, "_publish_use", publish_opens)
 
 
 def flocks_are_shared(patch: pytest.MonkeyPatch) -> None:
@@ -254,7 +255,7 @@ def truncations_are_like_other_changes(patch: pytest.MonkeyPatch) -> None:
 
     def forget_content(self: Inode) -> None:
         right(self)
-        self.kernel_size_max = 0
+        self.view.size_max = self.view.size_max_next = 0
 
     async def prepare(self: LockedReads, inode: Inode) -> None:
         pass
@@ -270,6 +271,28 @@ def give_up_before_replies_apply(patch: pytest.MonkeyPatch) -> None:
         return
 
     patch.setattr(SimKernel, "setattr_applied", setattr_applied)
+
+
+def written_sizes_are_believed(patch: pytest.MonkeyPatch) -> None:
+    """The kernel is taken to have the size after a write as soon as the reply is made."""
+    right = KernelView.extension_sent
+
+    def extension_sent(self: KernelView, before: int, size: int, end: int) -> None:
+        right(self, before, size, end)
+        self.size_min = self.size_enough = self.size_next
+
+    patch.setattr(KernelView, "extension_sent", extension_sent)
+
+
+def only_opens_keep_a_file(patch: pytest.MonkeyPatch) -> None:
+    """A removed file is freed although the kernel of another node still knows it."""
+    publish = Demotion._publish_use
+
+    async def publish_use(self: Demotion, inode: Inode) -> None:
+        if inode.opens:
+            await publish(self, inode)
+
+    patch.setattr(Demotion, "_publish_use", publish_use)
 
 
 def counts_in_two_steps(patch: pytest.MonkeyPatch) -> None:
@@ -343,6 +366,8 @@ PLANTS = (
     Plant(truncations_are_like_other_changes, ("SIM-13",), mounts.calm_lines, 2),
     Plant(short_replies_are_enough, ("SIM-16",), mounts.calm_polls, 2),
     Plant(give_up_before_replies_apply, ("SIM-13",), mounts.calm_lines, 5),
+    Plant(written_sizes_are_believed, ("GFS-26",), mount_views.calm_stripes),
+    Plant(only_opens_keep_a_file, ("GFS-27",), mount_views.calm_trees),
     Plant(opens_only_read, ("SIM-4",), mounts.calm, 2),
     Plant(counts_in_two_steps, ("SIM-12",), recipes.shared),
     Plant(limits_count_time_twice, ("SIM-15",), recipes.shared),

@@ -4,8 +4,9 @@ There is one method for each request of the FUSE protocol that corral supports; 
 raises only OSError, with the errno for the application. Every method is a coroutine that may finish without suspending,
 when all its locks are cached. A server therefore runs it with `send(None)`, and replies at once if it finishes.
 
-A node id is that of FUSE: the block address of the inode. `generation` is its formal number, so that a reused block is
-a different file (ESTALE). Names are bytes. Times are nanoseconds since 1970.
+A node id is that of FUSE: the block address of the inode. A file keeps its block, also without a name, until each reply
+that has named it is forgotten (`forget`). `generation` is its formal number, so that a file handle finds no later file
+in the same block (ESTALE). Names are bytes. Times are nanoseconds since 1970.
 """
 
 import os
@@ -22,6 +23,7 @@ ROOT: Final = 1  # FUSE's name for the root; the filesystem maps it to its own
 O_ACCMODE: Final = 3
 O_RDONLY: Final = os.O_RDONLY
 O_RDWR: Final = os.O_RDWR
+O_EXCL: Final = os.O_EXCL
 O_TRUNC: Final = os.O_TRUNC
 O_APPEND: Final = os.O_APPEND
 O_DSYNC: Final = os.O_DSYNC

@@ -16,6 +16,8 @@ SWITCHES: Final = {
     "noexec": ("executable", False),
     "remount": ("remount", True),
     "norecovery": ("recovery", False),
+    "keepnames": ("keep_names", True),
+    "nokeepnames": ("keep_names", False),
     "lockproto=lock_nolock": ("local", True),
     "lockproto=lock_dlm": ("local", False),
 }
@@ -44,10 +46,12 @@ class MountOptions(NamedTuple):
     socket: str = ""  # of the corrald to use; empty: not given
     local: bool = False  # without a cluster
     recovery: bool = True  # False: nothing is written, and the journals are replayed in memory
+    keep_names: bool = True  # the kernel may keep the names of much used directories for a moment
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
-        return ",".join([self.flags, *["lockproto=lock_nolock"] * self.local, *["norecovery"] * (not self.recovery)])
+        own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
+        return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 
     @property
     def flags(self) -> str:

@@ -95,7 +95,7 @@ def _volume_options(options: MountOptions, withdrawn: "asyncio.Future[str]") -> 
         if not withdrawn.done():
             withdrawn.set_result(reason)
 
-    return VolumeOptions(withdrawn=withdraw, read_only=options.read_only)
+    return VolumeOptions(withdrawn=withdraw, read_only=options.read_only, keep_names=options.keep_names)
 
 
 async def _serve(

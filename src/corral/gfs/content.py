@@ -60,7 +60,7 @@ class Content:
         volume = self.volume
         found = self._handle(handle)
         inode = found.inode if found is not None else volume.inodes.known(ino)
-        glock, version = inode.glock, inode.content_version
+        glock, view, version = inode.glock, inode.view, inode.content_version
         direct = found is not None and found.direct
         # Appends of one program come in their order, and a changed page comes while this node still has the file. So
         # these wait with the glock, and nothing can overtake them.
@@ -89,12 +89,15 @@ class Content:
             start = size if append else offset
             if start + len(data) > SIZE_MAX or start < 0:
                 raise OSError(EFBIG, "file too large")
-            inode.kernel_caches = inode.kernel_caches or not direct
             if from_cache:
+                view.page_written_back()
                 written = await self._write_back(inode, start, data)
             else:
-                late = inode.content_version != version
-                outdated = self._outdated_from(inode, handle, offset, start, append=append, direct=direct, late=late)
+                late, notifier = inode.content_version != version, self._kernel.notifier
+                drops = not direct or notifier is None or notifier.drops_overwritten
+                outdated = view.write_begun(
+                    handle, offset, start, size, append=append, direct=direct, late=late, drops=drops
+                )
                 written = await self.write_held(inode, start, data) if len(data) else 0
                 if written < len(data) and direct:
                     # The kernel makes EIO of a short write by io_uring or libaio, and cuts the file as below.
@@ -102,8 +105,8 @@ class Content:
                     failure = None if append else OSError(ENOSPC, "no space left for the rest")
                 elif written < len(data):
                     outdated = offset + written if outdated < 0 else min(outdated, offset + written)
-            if failure is None:  # the kernel raises its size itself before write() returns
-                inode.kernel_size_min = max(inode.kernel_size_min, offset + written)
+                if failure is None and written:
+                    view.extension_sent(size, inode.size, offset + written)
             inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
             if kill_suidgid:
                 clear_suidgid(inode)
@@ -124,13 +127,12 @@ class Content:
         if raises and inode.size and self._kernel.notifier is not None:
             raising = self._kernel.raise_size(inode, drop)
         if drop is not None and direct:  # otherwise a page with written bytes may be locked until the reply
-            # A read after this write returns the new bytes, also through pages and a size cached before. Until the
-            # pages are dropped, the new size would make other processes read zeros behind the old end.
-            inode.reported_size = size
+            # A read after this write returns the new bytes, also through pages and a size cached before.
+            view.size_hidden(size)
             try:
                 await drop
             finally:
-                inode.reported_size = -1
+                view.size_shown(inode.size)
         if raising is not None:
             await raising
         if failure is not None:
@@ -156,32 +158,11 @@ class Content:
         """Pages that were changed through a mapping. The kernel takes them for written unless there is an error. A
         mapping never extends a file, so what lies behind the end was cut off on another node."""
         length = len(data)
-        if start + length > inode.size and inode.size < inode.kernel_size_max:
+        if start + length > inode.size and inode.view.too_large(inode.size):
             data = memoryview(data)[: max(0, inode.size - start)]
         if len(data) and await self.write_held(inode, start, data) < len(data):
             raise OSError(ENOSPC, "no space left for the holes behind a mapping")
         return length
-
-    def _outdated_from(
-        self, inode: Inode, handle: int, offset: int, start: int, *, append: bool, direct: bool, late: bool
-    ) -> int:
-        """The first byte that is outdated in the kernel's pages after a write at `start`, or -1. `offset`: where the
-        kernel believes that it writes. `late`: the file has changed since the request was received.
-
-        The kernel copies the bytes of a write into its pages before it sends the request. If another node gets the file
-        in between, these pages are dropped, and a read can bring them back without those bytes."""
-        first, inode.first_write = inode.first_write, False
-        if append and (start != offset or inode.has_pages):
-            inode.has_pages = False
-            return min(start, offset)
-        if inode.kernel_size_min < min(start, inode.size):
-            return inode.kernel_size_min  # the kernel has replaced the bytes between its size and this write by zeros
-        if not inode.reader:
-            return -1
-        if direct:
-            notifier = self._kernel.notifier
-            return offset if late or (notifier is not None and not notifier.drops_overwritten) else -1
-        return offset if late or (first and inode.reader != handle) else -1
 
     async def write_held(self, inode: Inode, start: int, data: Buffer) -> int:
         """Writes the bytes in as many steps as there are runs of blocks. Returns how many were written: fewer than
@@ -353,7 +334,7 @@ class Content:
         # IO, because the kernel writes back no page of this file before it has the reply, and an invalidation waits for
         # the page.
         await volume.hold(inode, EX, IO)
-        while inode.size_notifications:
+        while inode.view.raising:
             # A notification with the old size may be under way. Wait for it, because the kernel would apply it after
             # the truncation.
             volume.drop(inode, EX)
@@ -366,9 +347,9 @@ class Content:
                 raise OSError(EINVAL, "not a regular file")
             if not 0 <= size <= SIZE_MAX:
                 raise OSError(EFBIG, "file too large")
-            inode.size_set += 1  # without waiting since the loop above
+            before = inode.size
+            inode.view.truncation_begun()  # without waiting since the loop above
             await self.before_change(inode)
-            inode.has_pages = True  # the kernel may have cached the page that is now the last one
             if size == inode.size:
                 pass
             elif inode.extents is None and size <= fmt.PAYLOAD:
@@ -381,7 +362,7 @@ class Content:
                 inode.size = size
             else:
                 await self.shrink(inode, size)
-            inode.kernel_size_min = inode.kernel_size_max = size
+            inode.view.truncation_sent(before, size, writers=inode.write_opens > 0)
             inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
             volume.touch(inode)
         finally:
@@ -401,6 +382,7 @@ class Content:
             if not cache.missing(size // BLOCK, 1):
                 cache.put(size, bytes(BLOCK - size % BLOCK), dirty=False)
         cache.cut(end_block)
+        inode.view.shrunk(inode.size, size)
         inode.size = size
         inode.flags |= fmt.TRUNCATING
         self.volume.touch(inode)

@@ -2,9 +2,9 @@
 
 `locks.py` starts a demotion when another node requests a conflicting lock, or when the cache must shrink.
 
-An open file needs no lock of its own while this node holds the inode's glock, because a node frees an inode only under
-that glock in EX. Before the inode's glock is given up, the iopen glock is taken in SH (`_publish_opens`). It shows the
-other nodes that the file is open here, and is kept until the last close.
+A file that is open, or that the kernel knows, needs no lock of its own while this node holds the inode's glock, because
+a node frees an inode only under that glock in EX. Before the inode's glock is given up, the iopen glock is taken in SH
+(`_publish_use`). It shows the other nodes that the file is in use here, and is kept until that ends (GFS-27).
 """
 
 from collections.abc import Callable, Coroutine
@@ -18,7 +18,7 @@ from corral.gfs.volume import Volume
 
 @final
 class Demotion:
-    """`reclaim(number, formal)` frees an inode if it has no names left and is not open."""
+    """`reclaim(number, formal)` frees an inode if it has no names left and is not in use."""
 
     def __init__(
         self, volume: Volume, records: RecordLocks, reclaim: Callable[[int, int], Coroutine[Any, Any, None]]
@@ -36,7 +36,7 @@ class Demotion:
                 if cached.write_opens:
                     target = UN  # pages of a file that is open for writing are cached under EX only
                 if target == UN:
-                    await self._publish_opens(cached)
+                    await self._publish_use(cached)
                     await volume.kernel.invalidate(cached)
             if glock.kind != IOPEN:
                 await locks.wait_drained(glock)  # reads are served until here, also on the way to SH
@@ -56,19 +56,19 @@ class Demotion:
             self._forget_cached(glock)
         locks.synced(glock, target)
         if glock.kind == IOPEN and target == UN:
-            # Another node wants to free an unlinked inode that was open here. The last node to release it tries again.
+            # Another node wants to free an unlinked inode that was used here. The last node to release it tries again.
             volume.world.spawn(self._reclaim(glock.number, 0), "gfs: reclaim")
 
-    async def _publish_opens(self, inode: Inode) -> None:
-        """From here on the iopen glock shows that the file is open on this node."""
-        if not inode.opens or inode.iopen is not None:
+    async def _publish_use(self, inode: Inode) -> None:
+        """From here on the iopen glock shows that the file is in use on this node."""
+        if not inode.in_use() or inode.iopen is not None or inode.number == self.volume.root:
             return
         locks = self.volume.locks
         glock = locks.table.get(IOPEN, inode.number)
         await locks.hold(glock, SH)
-        if inode.opens:
+        if inode.in_use():
             inode.iopen = glock
-        else:  # closed in the meantime
+        else:  # closed or forgotten in the meantime
             locks.drop(glock, SH)
 
     def _forget_cached(self, glock: Glock) -> None:
@@ -77,7 +77,7 @@ class Demotion:
             return
         if glock.kind == INODE:
             self.volume.inodes.unload(cached)
-            if not cached.lookups and not cached.opens:
+            if not cached.in_use():
                 self.volume.inodes.by_number.pop(cached.number, None)
                 glock.cached = None
                 # Otherwise the locks would stay in the table for ever.

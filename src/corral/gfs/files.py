@@ -1,9 +1,9 @@
 """Operations on one file or directory: open and close, attributes, fsync, fallocate."""
 
-from errno import EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
+from errno import EEXIST, EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
 from typing import Final, final
 
-from corral.api.gfs import O_ACCMODE, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
+from corral.api.gfs import O_ACCMODE, O_EXCL, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
 from corral.gfs.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.directory import Directory
 from corral.gfs.glock import EX, IO, SH
@@ -11,6 +11,7 @@ from corral.gfs.inode import S_IFREG, Inode
 from corral.gfs.names import Names
 from corral.gfs.reserve import FALLOC_KEEP_SIZE, reserve
 
+CREATE_TRIES: Final = 100  # while other nodes create the same name just before each, and remove it just after
 ID_MAX: Final = (1 << 32) - 1  # of users and groups
 TIME_MIN: Final = -(1 << 63)  # ns since 1970 that a dinode can hold: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
@@ -32,12 +33,7 @@ class Files:
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         inode = self.volume.inodes.known(ino)
-        try:
-            await self._open(inode, flags)
-        except OSError as error:
-            if error.errno == ESTALE:
-                self.names.retries.failed(caller.pid)
-            raise
+        await self._open(inode, flags)
         opened = self.handles.add(inode, flags)
         if flags & O_TRUNC:  # also with O_RDONLY: Linux has checked the permission to write
             try:
@@ -55,19 +51,36 @@ class Files:
         try:
             if inode.is_directory and writable:
                 raise OSError(EISDIR, "is a directory")
-            if not inode.nlink and not inode.opens:
+            if not inode.nlink and not inode.in_use():
                 raise OSError(ESTALE, "the file was removed")
             inode.opens += 1
         finally:
             volume.drop(inode, state)
 
     async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
+        names = self.names
+        for _ in range(CREATE_TRIES):
+            try:
+                inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
+            except FileExistsError:
+                if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
+                    raise
+            else:
+                return names.entry(inode), self.handles.add(inode, flags)
+        raise OSError(EEXIST, "file exists")
+
+    async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
+        """Without O_EXCL, the kernel looks the name up again and opens the file. False: it has been removed again."""
+        if not thread or self._kernel.notifier is None:
+            return True
         try:
-            inode = await self.names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
-        except FileExistsError:
-            self.names.retries.failed(caller.pid)  # without O_EXCL, the kernel looks the name up and opens the file
-            raise
-        return self.names.entry(inode), self.handles.add(inode, flags)
+            inode = await self.names.hold_child(parent, name)
+        except FileNotFoundError:
+            return False
+        if not inode.is_directory:
+            self.names.retries.expect(thread, (parent, name), inode)
+        self.volume.drop(inode, SH)
+        return True
 
     async def release(self, handle: int) -> None:
         """The end of an open file or directory, without its locks."""
@@ -76,8 +89,6 @@ class Files:
             await self.references.close_one(inode)
 
     async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened:
-        """If the directory is removed while it is open, it stays, without names. So a process that uses it receives
-        ENOENT, not ESTALE."""
         inode, _ = await self.names.hold_directory(ino, SH)
         inode.opens += 1
         self.volume.drop(inode, SH)
@@ -98,7 +109,7 @@ class Files:
             await self._compare_kept_names(inode, inode.directory, state)
         raising = None
         try:
-            if not inode.nlink and not inode.opens and inode.is_regular:
+            if not inode.nlink and not inode.in_use() and inode.is_regular:
                 raise OSError(ESTALE, "the file was removed")
             if kernel.size_too_small(inode):
                 raising = kernel.raise_size(inode)
@@ -135,7 +146,7 @@ class Files:
         # invalidation waits for the page.
         await volume.hold(inode, EX, IO)
         size_sent = -1
-        while kernel.size_too_small(inode) and inode.size != size_sent:
+        while kernel.raises_before_setattr(inode) and inode.size != size_sent:
             # Raise the kernel's size first. Otherwise the kernel overwrites appended bytes with zeros.
             size_sent = inode.size
             raising = kernel.raise_size(inode)
@@ -152,6 +163,9 @@ class Files:
     # --- durability --------------------------------------------------------------------------------------------------
 
     async def fsync(self, ino: int, handle: int, *, data_only: bool) -> None:
+        found = self.handles.by_number.get(handle)
+        if found is not None and not found.direct:  # the server also syncs a direct write, before its reply
+            found.inode.view.lock_passed()
         await self.volume.sync_inode(self._inode_of(ino, handle), data_only=data_only)
 
     async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None:

@@ -2,19 +2,19 @@
 
 An Inode stays in memory while it is in use (lookups of the kernel, open handles, changes that are not committed) or the
 table has room. Its content is valid only while its glock is held in SH or EX (`loaded`). When the glock is given up,
-`loaded` is cleared, but the references stay, so that their formal number can still be compared (ESTALE).
+`loaded` is cleared, but the references stay, and so does the kernel's view of the file (kernelview.py).
 """
 
 from typing import Any, Final, final
 
 from corral.api.gfs import Attributes
-from corral.base.time import Instant
 from corral.gfs import format as fmt
 from corral.gfs.data import FileData
 from corral.gfs.directory import Directory
 from corral.gfs.extent import END, ExtentTree, pack_items
 from corral.gfs.format import BlockDamaged
 from corral.gfs.glock import Glock
+from corral.gfs.kernelview import KernelView
 from corral.gfs.meta import Meta, Read
 
 S_IFMT: Final = 0o170000
@@ -25,8 +25,6 @@ S_IFBLK: Final = 0o060000
 S_IFDIR: Final = 0o040000
 S_IFCHR: Final = 0o020000
 S_IFIFO: Final = 0o010000
-SIZE_UNKNOWN: Final = 1 << 63
-SEVERAL: Final = -1
 KINDS: Final = frozenset((S_IFSOCK, S_IFLNK, S_IFREG, S_IFBLK, S_IFDIR, S_IFCHR, S_IFIFO))
 
 
@@ -40,48 +38,32 @@ class Inode(Meta):
         "ctime_ns",
         "data",
         "directory",
-        "earlier_lookups",
-        "earlier_replies",
         "extents",
-        "first_write",
         "flags",
         "formal",
         "gid",
         "goal_data",
         "goal_dinode",
-        "has_pages",
         "iopen",
-        "kernel_caches",
-        "kernel_size_max",
-        "kernel_size_min",
-        "last_name",
-        "lease_from",
         "loaded",
-        "lookups",
         "mappable",
         "metadata_transaction",
         "mode",
         "mtime_ns",
-        "named",
         "never_shared",
         "nlink",
-        "notifying",
         "opens",
         "parent",
         "parent_formal",
         "payload",
         "rdev",
-        "reader",
         "recent",
-        "replied",
-        "reported_size",
         "size",
-        "size_notifications",
-        "size_set",
         "transaction",
         "truncated_in",
         "uid",
         "version_at_grant",
+        "view",
         "write_opens",
         "wrote_last_time",
         "xattr",
@@ -105,34 +87,18 @@ class Inode(Meta):
         self.directory: Directory | None = None
         self.data: FileData | None = None
         self.loaded = False
-        self.lookups = 0
-        self.earlier_lookups = 0  # of these, the lookups of files to which the block belonged before
+        self.view = KernelView()
         self.mappable = 0  # opens through which a program may change the file by a mapping
-        self.named = False  # a reply has named this file to the kernel, so the kernel means it by this number
-        self.last_name: tuple[int, bytes] | None = None  # the parent and name by which the kernel has found it last
-        self.lease_from: Instant = 0  # of a directory: before this, the kernel may not keep its name
         self.recent = False  # looked up since the table last examined it
         self.opens = 0
         self.write_opens = 0
-        self.has_pages = False  # the kernel may have cached the last page since an append dropped it
-        self.kernel_caches = False  # the kernel may use its pages or attributes without a request
-        self.kernel_size_min = SIZE_UNKNOWN  # lower bound of the kernel's size
-        self.size_set = 0  # how often a truncation has set the size
-        self.kernel_size_max = 0  # upper bound; while the glock is held, `size` counts too
-        self.notifying = 0  # notifications under way, for which a demotion waits
-        self.size_notifications = 0  # of these, those that raise the kernel's size
         self.never_shared = False  # this node has kept the glock in EX since it made the file, so no other has it open
-        self.replied = False  # callers may still receive replies with its attributes
-        self.earlier_replies = False  # the same for replies made before this node last got the glock
-        self.iopen: Glock | None = None  # held in SH to show other nodes that the file is open here
+        self.iopen: Glock | None = None  # held in SH to show other nodes that the file is in use here
         self.transaction = 0  # newest transaction with a change of it
         self.metadata_transaction = 0  # the same without changes of times alone: fdatasync waits for this one
         self.truncated_in = 0  # the newest transaction that cut off a part of a block
         self.content_version = 0  # rises with every change of the content; a read-ahead under way is then dropped
         self.version_at_grant = 0  # the version when this node got the glock
-        self.reported_size = -1  # instead of the new size, while pages behind the old end are dropped after an append
-        self.reader = 0  # the handle that has read pages since this node got the glock, or SEVERAL
-        self.first_write = True  # none has been written through pages since then
         self.wrote_last_time = False  # this node changed the content when it had the glock the last time
 
     # --- bytes -------------------------------------------------------------------------------------------------------
@@ -219,6 +185,7 @@ class Inode(Meta):
         self._take_head(values)
         self.payload = payload if flags & fmt.STUFFED and directory is None else bytearray()
         self.extents, self.directory = extents, directory
+        self.view.glock_arrived(size)
         self.loaded = True
 
     def _take_head(self, values: tuple[Any, ...]) -> None:
@@ -231,12 +198,7 @@ class Inode(Meta):
         """The glock is about to be given up, so the cached content becomes invalid."""
         assert not self.dirty, "GFS-2"
         self.never_shared = False
-        self.earlier_replies |= self.replied
-        self.replied = False
-        self.reader, self.first_write = 0, True
-        self.reported_size = -1
-        self.kernel_size_max = max(self.kernel_size_max, self.size)
-        self.kernel_size_min = min(self.kernel_size_min, self.size)
+        self.view.glock_left(self.size)
         self.loaded = False
         self.payload = bytearray()
         self.extents = None
@@ -262,10 +224,14 @@ class Inode(Meta):
     def is_regular(self) -> bool:
         return self.mode & S_IFMT == S_IFREG
 
+    def in_use(self) -> bool:
+        """Whether a process on this node may use it, with or without a name."""
+        return bool(self.opens or self.view.lookups)
+
     @property
     def is_idle(self) -> bool:
         """Whether nothing refers to it, so that it may leave the table."""
-        return not (self.lookups or self.opens or self.dirty) and (self.data is None or self.data.is_clean)
+        return not (self.in_use() or self.dirty) and (self.data is None or self.data.is_clean)
 
     def attributes(self, ino: int) -> Attributes:
         return Attributes(
@@ -275,7 +241,7 @@ class Inode(Meta):
             self.uid,
             self.gid,
             self.rdev,
-            self.size if self.reported_size < 0 else self.reported_size,
+            self.view.shown(self.size),
             self.blocks * (fmt.BLOCK // 512),
             self.atime_ns,
             self.mtime_ns,

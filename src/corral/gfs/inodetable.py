@@ -7,8 +7,9 @@ from typing import Final, final
 from corral.api.gfs import ROOT
 from corral.gfs import format as fmt
 from corral.gfs.glock import INODE, IOPEN
-from corral.gfs.inode import SIZE_UNKNOWN, Inode
+from corral.gfs.inode import Inode
 from corral.gfs.kernelcaches import KernelCaches
+from corral.gfs.kernelview import KernelView, Place
 from corral.gfs.locks import Locks
 
 INODES_MAX: Final = 20_000  # above this number, an inode stays only while it is in use
@@ -22,6 +23,7 @@ class InodeTable:
 
     def __init__(self, locks: Locks, kernel: KernelCaches, blocks: int) -> None:
         self.by_number: OrderedDict[int, Inode] = OrderedDict()  # the inode to be examined next comes first
+        self._by_name: Final[dict[Place, Inode]] = {}  # the files that the kernel has found by these names last
         self._locks: Final = locks
         self._kernel: Final = kernel
         self._blocks: Final = blocks
@@ -46,16 +48,13 @@ class InodeTable:
         return inode
 
     def known(self, ino: int) -> Inode:
-        """The inode to which the kernel refers by a node id that it has received before. Raises ESTALE if that was an
-        earlier file in the same block, which a process still has as its working directory, or a container as a
-        mount."""
+        """The inode to which the kernel refers by a node id that it has received before, or has taken from a file
+        handle. No node frees a file that a kernel knows (GFS-27), so the block has not changed its file."""
         number = self._kernel.number_of(ino)
         inode = self.by_number.get(number)
-        if inode is not None and not (inode.loaded or inode.lookups or inode.opens or inode.glock.queue):
+        if inode is not None and not (inode.loaded or inode.in_use() or inode.glock.queue):
             inode = None  # nothing refers to the earlier file in this block: take the file that is there now
             del self.by_number[number]
-        if inode is not None and inode.earlier_lookups and not inode.named:
-            raise OSError(ESTALE, "stale file handle")
         if inode is None:
             if not fmt.SUPERBLOCK_AT < number < self._blocks:
                 raise OSError(ESTALE, "stale file handle")
@@ -68,9 +67,9 @@ class InodeTable:
         names: list[bytes] = []
         while ino != ROOT and len(names) < DEPTH_MAX:
             inode = self.by_number.get(self._kernel.number_of(ino))
-            if inode is None or inode.last_name is None:
+            if inode is None or inode.view.last_name is None:
                 return b"/".join(reversed(names))
-            ino, name = inode.last_name
+            ino, name = inode.view.last_name
             names.append(name)
         return b"/" + b"/".join(reversed(names))
 
@@ -84,21 +83,38 @@ class InodeTable:
         """Makes this the object for its block."""
         before = self.by_number.pop(inode.number, None)
         if before is not None and before is not inode:
-            # Open handles keep the old object, which stays stale.
-            inode.lookups, before.lookups = inode.lookups + before.lookups, 0
-            inode.named = inode.named or (before.named and inode.formal == before.formal)
-            inode.earlier_lookups = inode.lookups if inode.formal != before.formal else before.earlier_lookups
-            inode.kernel_caches = before.kernel_caches
-            inode.earlier_replies = before.earlier_replies or before.replied
-            if inode.formal == before.formal:
-                inode.kernel_size_max = max(before.kernel_size_max, before.size)
-                inode.kernel_size_min = min(before.kernel_size_min, before.size)
+            # The kernel knows an earlier file in this block only if the filesystem is damaged. Open handles keep the
+            # old object, which stays stale.
+            inode.view, before.view = before.view, KernelView()
             before.loaded = False
             before.freed = True
         self.by_number[inode.number] = inode
         inode.glock.cached = inode
         if len(self.by_number) > INODES_MAX:
             self._shed()
+
+    # --- names in the kernel -----------------------------------------------------------------------------------------
+
+    def name(self, inode: Inode, place: Place | None) -> None:
+        """The kernel knows the file by this name now. None: it has dropped its last name."""
+        before = inode.view.last_name
+        if before is not None and self._by_name.get(before) is inode:
+            del self._by_name[before]
+        if place is not None:
+            self._by_name[place] = inode
+        inode.view.named(place)
+
+    def name_asked(self, place: Place) -> None:
+        """The kernel looks this name up. It drops the name by itself unless the reply has the same file."""
+        self._by_name.pop(place, None)
+
+    def take_name(self, inode: Inode) -> Place | None:
+        """The name that the kernel may still have for this file and for no other. Each name is returned once."""
+        place = inode.view.last_name
+        if place is None or self._by_name.get(place) is not inode:
+            return None
+        self.name(inode, None)
+        return place
 
     # --- leaving -----------------------------------------------------------------------------------------------------
 
@@ -107,13 +123,10 @@ class InodeTable:
         inode = self.by_number.get(number)
         if inode is None:
             return None
-        inode.lookups = max(0, inode.lookups - lookups)
-        inode.earlier_lookups = min(inode.earlier_lookups, inode.lookups)
-        if inode.lookups:
+        inode.view.forgotten(lookups)
+        if inode.view.lookups:
             return None
-        inode.named = False
-        inode.last_name = None
-        inode.kernel_size_min, inode.kernel_size_max = SIZE_UNKNOWN, 0
+        self.name(inode, None)
         inode.recent = False
         if len(self.by_number) > INODES_MAX:
             self.by_number.move_to_end(number, last=False)
@@ -146,7 +159,7 @@ class InodeTable:
                 inode.recent = False
             elif busy or inode.opens:
                 continue
-            elif inode.lookups:
+            elif inode.view.lookups:
                 self._kernel.forget_later(number)
             elif inode.is_idle:
                 self.forget(number)

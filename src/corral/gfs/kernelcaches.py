@@ -9,6 +9,8 @@ A notification can raise the size; only a reply lowers it. Therefore
     before a process gets a lock on a file, all earlier replies are made void, and a wrong size is corrected
         (lockedreads.py)
 The size in a reply to SETATTR always counts. So the glock is kept until the kernel has applied it.
+
+`KernelView` has the state of each file. This file reports its notifications there.
 """
 
 from collections.abc import Coroutine, Sequence
@@ -22,6 +24,7 @@ from corral.gfs.format import BLOCK
 from corral.gfs.glock import EX, INVALIDATING
 from corral.gfs.inode import Inode
 from corral.gfs.keptnames import KeptNames
+from corral.gfs.kernelview import Place
 from corral.gfs.locks import Locks
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
@@ -60,59 +63,63 @@ class KernelCaches:
         they are invalidated before the glock is given up. The kernel must ask each time after the file has shrunk on
         another node, and while a file that is open for writing here is not held in EX: see `notify`. It must also
         ask before it uses a directory of which it may keep a wrong name."""
-        inode.replied = True
-        if inode.glock.phase == INVALIDATING or inode.reported_size >= 0:
-            return 0  # otherwise they would have to be invalidated again
-        if inode.directory is not None and self.names.in_doubt(inode.directory):
-            return 0
-        asks = inode.size < inode.kernel_size_max or (inode.write_opens and inode.glock.state != EX)
-        local = self._locks.table.local
-        if asks and inode.is_regular and not local:
-            return 0
-        inode.kernel_caches = True
-        return FOREVER_VALID if local or self.notifier is not None else 0
+        view, glock, local = inode.view, inode.glock, self._locks.table.local
+        if glock.phase == INVALIDATING or view.hides_size:
+            cached = False  # otherwise they would have to be invalidated again
+        elif inode.directory is not None:
+            cached = not self.names.in_doubt(inode.directory)
+        else:
+            cached = local or not (view.stays_too_large(inode.size) or (inode.write_opens > 0 and glock.state != EX))
+        view.attributes_sent(cached=cached)
+        return FOREVER_VALID if cached and (local or self.notifier is not None) else 0
 
     def size_too_small(self, inode: Inode) -> bool:
         """Whether the kernel's size may be too small, because the file has grown on another node since that size was
         last known. While the kernel learns the size, it can be read; a notification could wait for the same page."""
-        if inode.size <= inode.kernel_size_min or not inode.is_regular or self.notifier is None:
+        if not inode.view.too_small(inode.size) or not inode.is_regular or self.notifier is None:
             return False
         known = self.notifier.size_learned(self.ino_of(inode.number))
-        return known is None or known < inode.size
+        return known is None or known < inode.view.shown(inode.size)
+
+    def raises_before_setattr(self, inode: Inode) -> bool:
+        """Whether the kernel must know the size before a reply to SETATTR, which would zero cached bytes."""
+        return inode.view.too_small_to_set(inode.size) and inode.is_regular and self.notifier is not None
 
     def raise_size(self, inode: Inode, after: Any = None) -> Any:
         """To be called while the glock is held, as for `notify`. Returns a future that completes when the kernel knows
         the size. `after`: it may not know the size before this future is done."""
+        view = inode.view
         if after is None:
-            inode.size_notifications += 1
-        return self.notify(inode, self._raise_size(inode, inode.size, inode.content_version, inode.size_set, after))
+            view.raise_begun()
+        return self.notify(inode, self._raise_size(inode, view.shown(inode.size), view.epoch, view.truncations, after))
 
-    async def _raise_size(self, inode: Inode, size: int, version: int, size_set: int, after: Any) -> None:
+    async def _raise_size(self, inode: Inode, size: int, epoch: int, truncations: int, after: Any) -> None:
         assert self.notifier is not None
         assert size > 0, "a STORE of the last byte raises the size"
+        view = inode.view
         if after is not None:
             while not after.done():  # not awaited itself, because its request may be cancelled
                 await self._next_end(inode)
-            if inode.size_set != size_set:
+            if view.truncations != truncations:
                 return  # a truncation does not wait for what waits for dirty pages
-            inode.size_notifications += 1
+            view.raise_begun()
         try:
+            if view.raise_needs_voiding(size):
+                await self.void_replies(inode)
             await self.notifier.raise_size(self.ino_of(inode.number), size)
-            if inode.content_version == version:
-                inode.kernel_size_min = size
+            view.size_raised(epoch, size)
         finally:
-            inode.size_notifications -= 1
+            view.raise_ended()
 
     def learn_size(self, inode: Inode, path: bytes) -> Coroutine[Any, Any, None]:
         """To be called while the glock is held, and awaited without it: makes the kernel learn a size that is smaller
         than the one it knows. Raises OSError if the file cannot be reached."""
-        return self._learn_size(inode, path, inode.size, inode.content_version)
+        return self._learn_size(inode, path, inode.size, inode.view.epoch)
 
-    async def _learn_size(self, inode: Inode, path: bytes, size: int, version: int) -> None:
+    async def _learn_size(self, inode: Inode, path: bytes, size: int, epoch: int) -> None:
         assert self.notifier is not None
         await self.notifier.learn_size(self.ino_of(inode.number), inode.formal, path)
-        if inode.content_version == version:
-            inode.kernel_size_max = size
+        inode.view.size_learned(epoch, size)
 
     # --- invalidation ------------------------------------------------------------------------------------------------
 
@@ -120,28 +127,26 @@ class KernelCaches:
         """Before the glock is given up. On return, the kernel caches nothing that it received under this glock, and has
         applied all replies to SETATTR. A read that is served during one pass can bring an old page back, so another
         pass follows. Replies that the kernel has not applied are void, but for those that are made during a pass."""
-        notifier, glock = self.notifier, inode.glock
+        notifier, glock, view = self.notifier, inode.glock, inode.view
         waits = 0 if notifier is None or notifier.waits_for_writes else RECEIVED_MAX
         if notifier is not None:
             await notifier.setattr_applied(self.ino_of(inode.number))
-            if inode.replied and not inode.kernel_caches and (inode.lookups or inode.opens):
+            if view.replied and not view.caches and inode.in_use():
                 await self.void_replies(inode)
         while True:
             known = True
-            if notifier is not None and inode.kernel_caches and (inode.lookups or inode.opens):
-                inode.kernel_caches = inode.replied = False  # a reply that is made from here on sets them again
+            if notifier is not None and view.caches and inode.in_use():
+                view.invalidation_begun()
                 known = await notifier.invalidate_inode(self.ino_of(inode.number))
             await self._locks.wait_drained(glock)
-            if inode.notifying:
+            if view.notifying:
                 await self._notified(inode)
-            elif not known and inode.lookups > inode.earlier_lookups:
-                # The process that looked this inode up has not run yet, and would still cache our reply. Pause, then
-                # invalidate again.
-                inode.kernel_caches = True
+            elif not known and view.lookups:
+                view.invalidation_missed()
                 await self._world.sleep_until(self._world.now() + REPLY_PAUSE)
             elif notifier is None:
                 return
-            elif not inode.kernel_caches or not (inode.lookups or inode.opens):
+            elif not view.caches or not inode.in_use():
                 served = glock.io_served
                 await notifier.setattr_applied(self.ino_of(inode.number))  # of truncations served in the meantime
                 if inode.mappable and waits:
@@ -149,13 +154,13 @@ class KernelCaches:
                     # that programs here always use the file in the meantime, which would repeat it for ever.
                     waits -= 1
                     await notifier.requests_received()
-                if glock.io_served == served and not inode.notifying:
+                if glock.io_served == served and not view.notifying:
                     return
 
     async def take_mapped(self, inode: Inode, offset: int, length: int = 0) -> None:
         """Before a direct read or a search for holes: a program may have written through a mapping, and only the kernel
         has these pages. An invalidation writes them back. `length` 0: up to the end of the file."""
-        if inode.kernel_caches and inode.glock.state == EX and self.notifier is not None:
+        if inode.view.caches and inode.glock.state == EX and self.notifier is not None:
             first = max(0, offset) // BLOCK * BLOCK
             length = length and offset + length - first
             await self.notify(inode, self.notifier.invalidate_inode(self.ino_of(inode.number), first, length))
@@ -165,11 +170,11 @@ class KernelCaches:
         and waits for them."""
         if self.notifier is None:
             return
-        version, ino = inode.content_version, self.ino_of(inode.number)
-        inode.replied = False
+        view, ino = inode.view, self.ino_of(inode.number)
+        epoch = view.epoch
+        view.voiding_begun()
         await (self.notifier.void_answers(ino) if pages else self.notifier.invalidate_inode(ino, -1))
-        if inode.content_version == version:  # otherwise this node may have made replies and given the glock up
-            inode.earlier_replies = False
+        view.replies_voided(epoch)
 
     def notify(self, inode: Inode, notification: Coroutine[Any, Any, Any]) -> Any:
         """A notification that is right only while this node keeps the glock, so a demotion waits for its end. If the
@@ -177,7 +182,7 @@ class KernelCaches:
         of that page waits for EX. Returns a future that completes at the end of the notification. It has a task of its
         own, because the kernel carries it out even if the waiting request is cancelled."""
         ended = self._world.future()
-        inode.notifying += 1
+        inode.view.notification_begun()
         self._world.spawn(self._notify(inode, notification, ended), "gfs: notify the kernel")
         return ended
 
@@ -186,20 +191,20 @@ class KernelCaches:
             with suppress(OSError):
                 await notification
         finally:
-            inode.notifying -= 1
+            inode.view.notification_ended()
             for waiting in (ended, *self._waiting.pop(inode.number, ())):
                 if not waiting.done():
                     waiting.set_result(None)
 
     async def _notified(self, inode: Inode) -> None:
         """Waits for the notifications under way."""
-        while inode.notifying:
+        while inode.view.notifying:
             await self._next_end(inode)
 
     async def size_raised(self, inode: Inode) -> None:
         """Waits until no size is on its way to the kernel. The caller does not hold the glock, because the notification
         waits for the last page, and reads of this page wait for the glock."""
-        while inode.size_notifications:
+        while inode.view.raising:
             await self._next_end(inode)
 
     def _next_end(self, inode: Inode) -> Any:
@@ -217,13 +222,16 @@ class KernelCaches:
         self._unwanted.append(number)
         if len(self._unwanted) >= UNWANTED_MAX:
             unwanted, self._unwanted = self._unwanted, []
-            self._world.spawn(self._forget_unused(self.notifier, unwanted), "gfs: ask the kernel to forget files")
+            self._world.spawn(self.forget_unused(unwanted), "gfs: ask the kernel to forget files")
 
-    async def _forget_unused(self, notifier: Notifier, numbers: list[int]) -> None:
-        with suppress(OSError):
-            self._forgets = await notifier.forget_unused(numbers)
+    async def forget_unused(self, numbers: list[int]) -> None:
+        """Asks the kernel to forget those of these inodes that it does not use. Before Linux 6.18 this does nothing."""
+        for first in range(0, len(numbers), UNWANTED_MAX):
+            if self.notifier is not None and self._forgets:
+                with suppress(OSError):
+                    self._forgets = await self.notifier.forget_unused(numbers[first : first + UNWANTED_MAX])
 
-    async def forget_name(self, place: tuple[int, bytes]) -> None:
+    async def forget_name(self, place: Place) -> None:
         """Invalidates a cached name. Waits while a process holds the kernel's lock of the parent directory."""
         if self.notifier is not None:
             with suppress(OSError):

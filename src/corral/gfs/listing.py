@@ -85,8 +85,8 @@ class Listing:
                 inode = await volume.hold_named(one.number, one.formal, SH)
                 if inode.nlink:
                     entry = self.names.entry(inode)
-                    if inode.last_name is None:
-                        inode.last_name = (parent, one.name)
+                    if inode.view.last_name is None:
+                        volume.inodes.name(inode, (parent, one.name))
                 volume.drop(inode, SH)
             except OSError as error:
                 if error.errno not in (ESTALE, EIO) or volume.refusal is not None:

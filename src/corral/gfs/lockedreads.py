@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final, final
 
 from corral.gfs.glock import EX, SH
-from corral.gfs.inode import SIZE_UNKNOWN, Inode
+from corral.gfs.inode import Inode
 from corral.gfs.volume import Volume
 
 
@@ -46,10 +46,9 @@ class LockedReads:
 
     async def _prepare(self, inode: Inode) -> None:
         with suppress(OSError):
-            if inode.earlier_replies:
+            if inode.view.earlier_replies:
                 await self._volume.kernel.void_replies(inode, pages=True)
-            if inode.kernel_size_min != SIZE_UNKNOWN:
-                await self._teach_size(inode)
+            await self._teach_size(inode)
 
     async def _teach_size(self, inode: Inode) -> None:
         """A node that changed the file in its last turn takes the glock in EX at once. If programs use nothing but the
@@ -59,7 +58,7 @@ class LockedReads:
         raising = learning = None
         if volume.kernel.size_too_small(inode):
             raising = volume.kernel.raise_size(inode)
-        if inode.is_regular and inode.size < inode.kernel_size_max:
+        if inode.is_regular and inode.view.too_large(inode.size):
             learning = volume.kernel.learn_size(inode, volume.inodes.path_of(volume.kernel.ino_of(inode.number)))
         volume.drop(inode, state)
         if raising is not None:
@@ -70,4 +69,4 @@ class LockedReads:
 
 def _is_known(inode: Inode) -> bool:
     """Whether the kernel's size is already correct."""
-    return inode.loaded and not inode.earlier_replies and inode.kernel_size_max <= inode.size <= inode.kernel_size_min
+    return inode.loaded and inode.view.is_exact(inode.size)

@@ -8,7 +8,7 @@ from corral.api.dlm import EUNLOCK, QUERY_ALL, QUEUE_CONVERT, QUEUE_GRANT, Compl
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Timer, World
-from corral.gfs.glock import EX, IDLE, INVALIDATING, JOURNAL, NOEXP, REQUEST, TRY, UN, Glock, GlockTable, Holder
+from corral.gfs.glock import EX, IDLE, INVALIDATING, IOPEN, JOURNAL, NOEXP, REQUEST, TRY, UN, Glock, GlockTable, Holder
 
 # demote(glock, target): writes back and drops what the glock protects, then calls `Locks.synced` (demotion.py).
 Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
@@ -17,7 +17,7 @@ Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
 @final
 class Locks:
     """The glocks of a mount. `lockspace` None: no other node can mount the filesystem, so every mode is granted at once
-    (table.local). `demote` and `withdraw` must be set before the first lock is requested."""
+    (table.local). `demote`, `removed` and `withdraw` must be set before the first lock is requested."""
 
     __slots__ = (
         "_armed_at",
@@ -29,6 +29,7 @@ class Locks:
         "_timer",
         "demote",
         "recovering",
+        "removed",
         "stopped",
         "table",
         "try_hold",
@@ -43,6 +44,7 @@ class Locks:
         self.try_hold: Final = self.table.try_hold  # at once from the cached mode, or not at all
         self.try_hold_io: Final = self.table.try_hold_io
         self.demote: Demote
+        self.removed: Callable[[int], None]  # another node wants to free this inode, which is in use here
         self.withdraw: Callable[[str], None]
         self.stopped = False  # the mount has withdrawn or ended: no lock is requested or given up any more
         self.recovering: list[Glock] = []  # requested by recovery, with NOEXP
@@ -232,6 +234,8 @@ class Locks:
         if glock is None or self.stopped:
             return
         self.table.blocking(self.world.now(), glock, mode)
+        if glock.kind == IOPEN and glock.holders > 0 and glock.demote == UN:
+            self.removed(glock.number)
         self.pump()
 
     def _arm(self) -> None:

@@ -134,7 +134,7 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     volume.rgrps = await read_rindex(volume)
     volume.rgrp_starts = [rgrp.number for rgrp in volume.rgrps]
     root = volume.inodes.inode(superblock.root, 0)
-    root.lookups = 1  # the kernel never forgets it
+    root.view.entry_sent(0)  # the kernel never forgets it
 
 
 def make_journal(filesystem: GfsFilesystem, ring: Ring, state: JournalState) -> Journal:

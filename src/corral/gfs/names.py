@@ -25,6 +25,7 @@ from corral.gfs.format import BlockDamaged, name_hash
 from corral.gfs.glock import EX, INODE, SH, can_read
 from corral.gfs.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
 from corral.gfs.keptnames import LATE
+from corral.gfs.kernelview import Place
 from corral.gfs.prefetch import Prefetch
 from corral.gfs.references import References
 from corral.gfs.retries import Retries
@@ -91,14 +92,10 @@ class Names:
 
         If other nodes can mount the filesystem, the kernel may not keep the name, because nothing makes it forget a
         name without side effects (fuse/notify.py). `_lease` makes the exception for directories."""
-        inode.lookups += 1
-        inode.recent = inode.named = True
+        inode.view.entry_sent(inode.size)
+        inode.recent = True
         ino = self._ino_of(inode.number)
         valid = self._attributes_valid(inode)
-        if inode.earlier_lookups and not self._local:
-            # The kernel may still have an earlier file of this number. An invalidation would find that file, and would
-            # not show whether this reply has been applied.
-            valid = 0
         # The kernel knows the root by generation 0.
         generation = 0 if ino == ROOT else inode.formal
         return Entry(ino, generation, inode.attributes(ino), valid if self._local else 0, valid)
@@ -167,8 +164,6 @@ class Names:
         above = by_number.get(self._number_of(parent))
         if above is None or not above.loaded or above.directory is None or not can_read(above.glock):
             return None
-        if above.earlier_lookups and not above.named:
-            return None
         directory = above.directory
         directory.searches += 1
         found = directory.seen.get(name)
@@ -177,10 +172,13 @@ class Names:
         inode = by_number.get(found.number)
         if inode is None or not inode.loaded or inode.formal != found.formal or not can_read(inode.glock):
             return None
-        if not inode.nlink or (inode.directory is not None and inode.last_name != (parent, name)):
+        if not inode.nlink or self.volume.refusal is not None:
             return None
-        if self.volume.refusal is not None:
-            return None
+        last_name = inode.view.last_name
+        if last_name is None or last_name[0] != parent or last_name[1] != name:
+            if inode.directory is not None:
+                return None
+            self.volume.inodes.name(inode, (parent, name))
         entry = self.entry(inode)
         if inode.directory is not None and not self._local:
             entry.entry_valid_ns = self._lease(directory, name, inode, inode.directory.searches, thread)
@@ -190,11 +188,13 @@ class Names:
         """How long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""
         volume = self.volume
         self._kept.found(directory, name, inode.formal)
-        if searches < MUCH_USED or volume.kernel.notifier is None or volume.world.now() < inode.lease_from:
+        if searches < MUCH_USED or volume.kernel.notifier is None or volume.world.now() < inode.view.lease_from:
+            return 0
+        if not volume.options.keep_names:
             return 0
         if not thread:
             return 0  # it is in a pid namespace that this process cannot see
-        if inode.lookups == 1:
+        if inode.view.lookups == 1:
             return 0  # the kernel makes a new inode, so the thread may sleep for memory before it applies the reply
         if not volume.device.may_write():
             return 0  # replies are held back, for any length of time
@@ -202,10 +202,25 @@ class Names:
 
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry:
         self._kept.thread_ran(caller.pid)
-        entry = self._known(parent, name, caller.pid) or await self._look_up(parent, name)
         if self.retries.expected:
-            self.retries.looked_up(caller.pid, self._by_number.get(self._number_of(entry.ino)))
-        return entry
+            return await self._look_up_again(parent, name, caller.pid)
+        return self._known(parent, name, caller.pid) or await self._look_up(parent, name)
+
+    async def _look_up_again(self, parent: int, name: bytes, thread: int) -> Entry:
+        """The thread may repeat an open() that has met a file of this name (retries.py)."""
+        met = self.retries.take(thread, (parent, name))
+        try:
+            return self._known(parent, name, thread) or await self._look_up(parent, name)
+        except FileNotFoundError:
+            if met is None:
+                raise
+            await self.volume.hold(met, SH)
+            entry = self.entry(met)
+            self.volume.drop(met, SH)
+            return entry
+        finally:
+            if met is not None:
+                self.retries.release(met)
 
     async def _look_up_handle(self, ino: int, name: bytes) -> Entry:
         """The kernel asks for "." of a file of which it has nothing but a file handle (open_by_handle_at, NFS), and for
@@ -244,7 +259,7 @@ class Names:
                 if error.errno != ESTALE or current is None or current is inode:
                     raise
                 # Another operation has read the same file in the meantime: use the object in the table.
-        if inode.flags & fmt.SYSTEM or not (inode.nlink or inode.opens):
+        if inode.flags & fmt.SYSTEM or not (inode.nlink or inode.in_use()):
             volume.drop(inode, SH)
             raise OSError(ESTALE, "stale file handle")
         return inode
@@ -266,36 +281,62 @@ class Names:
         if len(name) > fmt.NAME_MAX:
             raise OSError(ENAMETOOLONG, "file name too long")
         volume = self.volume
-        for _ in range(100):
-            found = await self._find(parent, name)
+        volume.inodes.name_asked((parent, name))
+        forgotten = False
+        while True:
+            inode = await self.hold_child(parent, name)
             try:
-                inode = await volume.hold_named(found.number, found.formal, SH)
-            except OSError as error:
-                if error.errno == ESTALE:
-                    continue  # removed after the directory was read: read it again
-                raise
-            moved = None
-            try:
-                if inode.nlink:
-                    moved = self._moved_from(inode, parent, name)
-                    if moved is None:
-                        return self.entry(inode)
+                moved = self._moved_from(inode, parent, name)
+                if moved is None or forgotten:
+                    return self.entry(inode)
             finally:
                 volume.drop(inode, SH)
-            if moved is not None:
-                await self._forget_last_name(moved)
-        raise volume.damage(BlockDamaged(found.number, f"is not the file that {name!r} names"), "directory entry")
+            await self._forget_last_name(moved)
+            forgotten = True
 
-    def _moved_from(self, inode: Inode, parent: int, name: bytes) -> tuple[int, bytes] | None:
+    async def hold_child(self, parent: int, name: bytes) -> Inode:
+        """The file of this name, held in SH. At first the directory is not held while this waits for the file, so that
+        other nodes can change it. If one of them removes the name in that time, it is held."""
+        volume = self.volume
+        inode = await self._hold_linked(await self._find(parent, name))
+        if inode is not None:
+            return inode
+        above, directory = await self.hold_directory(parent, SH)
+        try:
+            found = await self.find_in(directory, name, name_hash(name))
+            if found is None:
+                raise OSError(ENOENT, "no such file or directory")
+            self._kept.found(directory, name, found.formal)
+            inode = None if found.number == above.number else await self._hold_linked(found)
+        finally:
+            volume.drop(above, SH)
+        if inode is None:
+            raise volume.damage(BlockDamaged(found.number, f"is not the file that {name!r} names"), "directory entry")
+        return inode
+
+    async def _hold_linked(self, found: Found) -> Inode | None:
+        """None if the file has no name any more."""
+        try:
+            inode = await self.volume.hold_named(found.number, found.formal, SH)
+        except OSError as error:
+            if error.errno == ESTALE:
+                return None
+            raise
+        if inode.nlink:
+            return inode
+        self.volume.drop(inode, SH)
+        return None
+
+    def _moved_from(self, inode: Inode, parent: int, name: bytes) -> Place | None:
         """The place where the kernel still knows a directory that another node has since moved to this parent."""
-        before, inode.last_name = inode.last_name, (parent, name)
+        before = inode.view.last_name
+        self.volume.inodes.name(inode, (parent, name))
         if not inode.is_directory or before is None or before == (parent, name) or self.volume.kernel.notifier is None:
             return None
-        # A reply with the old name may be applied late. It would take a new validity back to that name.
-        inode.lease_from = self.volume.world.now() + LATE
+        inode.view.found_elsewhere(self.volume.world.now() + LATE)
         return before if before[0] != parent else None
 
-    async def _forget_last_name(self, place: tuple[int, bytes]) -> None:
+    async def _forget_last_name(self, place: Place) -> None:
         """The kernel keeps one name for a directory. While a rename is under way, it does not replace a name that lies
         in another parent, and the lookup would fail with ESTALE. So the old name is invalidated first. The kernel may
         hold the lock of the old parent until this very lookup ends, so the wait is short. The kernel sends the lookup a
@@ -343,7 +384,7 @@ class Names:
                 # The group is not held during this pause, so a node that is freeing one of the inodes can finish.
                 await volume.world.sleep_until(volume.world.now() + BUSY_PAUSE)
                 made = await self._try_make(inode, directory, new)
-            made.last_name = (parent, name)
+            volume.inodes.name(made, (parent, name))
             return made
         finally:
             volume.drop(inode, EX)
@@ -512,7 +553,7 @@ class Names:
         child.ctime_ns = volume.world.wall_ns()
         child.nlink = 0 if child.is_directory else child.nlink - 1
         if not child.nlink:
-            child.last_name = None
+            volume.inodes.name(child, None)
             rgrp = volume.rgrp_of(child.number)
             assert rgrp in space.rgrps
             rgrp.unlink_dinode(child.number)

@@ -7,7 +7,7 @@ from corral.gfs.data import FileData
 from corral.gfs.format import BLOCK
 from corral.gfs.glock import EX, IDLE, SH
 from corral.gfs.handles import Handles
-from corral.gfs.inode import SEVERAL, Inode
+from corral.gfs.inode import Inode
 from corral.gfs.sizedreads import SizedReads
 from corral.gfs.volume import Volume
 
@@ -31,27 +31,30 @@ class Reading:
     async def read(self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False) -> list[memoryview]:
         found = self._handle(handle)
         inode = found.inode if found is not None else self.volume.inodes.known(ino)
-        glock = inode.glock
+        glock, view = inode.glock, inode.view
         direct = found is not None and found.direct and not paged
         if direct and inode.mappable:
             await self._kernel.take_mapped(inode, offset, size)
         state = EX if inode.write_opens else SH
-        if not self._try_hold_io(glock, state):
+        if direct:
+            state = await self.volume.hold_for_pages(
+                inode, 0
+            )  # it has locked no page, so a hand-over need not serve it
+        elif not self._try_hold_io(glock, state):
             state = await self.volume.hold_for_pages(inode)
         elif not inode.loaded:
             await self.volume.load_held(inode, state)
-        if not direct:
-            if inode.earlier_replies:
+        if direct:
+            view.read_directly()
+        else:
+            if view.earlier_replies:
                 await self._void_earlier_replies(inode, state)
             end = offset + size
-            if (inode.size < inode.kernel_size_max and end > inode.size) or (
-                inode.write_opens and inode.kernel_size_min < min(inode.size, end)
+            if (view.too_large(inode.size) and end > inode.size) or (
+                inode.write_opens and view.too_small(min(inode.size, end))
             ):
                 state = await self._sized_reads.prepare(inode, state)
-            inode.has_pages = True
-            if inode.reader != handle:
-                inode.reader = SEVERAL if inode.reader else handle
-        inode.kernel_caches = True  # also after a direct read, because a private mapping has pages
+            view.pages_sent(handle, end, inode.size)
         try:
             end = min(offset + size, inode.size)
             if offset >= end or offset < 0:
@@ -62,12 +65,7 @@ class Reading:
                 parts = [memoryview(bytes(inode.payload[offset:end]).ljust(end - offset, b"\0"))]
             else:
                 parts = await self._read_blocks(inode, offset, end)
-            if (
-                not direct
-                and glock.phase == IDLE
-                and not inode.size_notifications
-                and self._kernel.size_too_small(inode)
-            ):
+            if not direct and glock.phase == IDLE and not view.raising and self._kernel.size_too_small(inode):
                 self._kernel.raise_size(inode)  # after this reply, which unlocks the page
             return parts
         finally:

@@ -1,16 +1,21 @@
-"""Frees an inode when it has no name and no node has it open.
+"""Frees an inode when it has no name and no node uses it.
 
-To free an inode, a node holds its glock in EX and then requests its iopen glock in EX. A node on which the file is open
-prevents that: it has the inode's glock, or holds the iopen glock in SH (demotion.py).
+The kernel does not report every use of a file: working directories, bind mounts, O_PATH, pipes and devices send no
+OPEN, and a system call uses each file of its path between two requests. So a file is in use from the reply that names
+it until the kernel has forgotten it, and lingering.py makes the kernel forget a removed file that no process uses.
 
-The kernel does not report opens of pipes, sockets, devices and working directories. After it has looked one of them up,
-and until it has forgotten it, a process may be using it, so this node does not free it. (Another node may. Then the
-process here receives ESTALE.)
+To free an inode, a node holds its glock in EX and then requests its iopen glock in EX. A node that uses the file
+prevents that: it has the inode's glock, or holds the iopen glock in SH (demotion.py). The request shows such a node
+that the file was removed, and the last node that releases the iopen glock frees the file.
+
+Invariant:
+  GFS-27  No node frees an inode that a kernel knows. So a node id names one file for as long as the kernel has it.
 """
 
+from collections import deque
 from contextlib import suppress
 from errno import EAGAIN, ESTALE
-from typing import Final, final
+from typing import Any, Final, final
 
 from corral.base.time import SECOND
 from corral.gfs import format as fmt
@@ -19,9 +24,11 @@ from corral.gfs.format import BlockDamaged
 from corral.gfs.freeing import Freeing
 from corral.gfs.glock import EX, IOPEN, SH, TRY, TRY_CALLBACK
 from corral.gfs.inode import Inode
+from corral.gfs.lingering import Lingering
 from corral.gfs.volume import Volume
 
 FREEING_MAX: Final = 256  # inodes freed in the background at a time
+PAUSE_MAX: Final = 32 * SECOND  # between two looks at a removed file that another node uses
 
 
 @final
@@ -32,67 +39,94 @@ class References:
         self.volume: Final = volume
         self.allocation: Final = allocation
         self.freeing: Final = freeing
-        self._lingering: set[int] = set()  # inodes without names that the kernel has not forgotten yet
+        self.lingering: Final = Lingering(volume)
+        self._due: Final[deque[tuple[int, int]]] = deque()  # inodes to be freed, with their formal numbers
+        self._watched: Final[set[int]] = set()  # formal numbers of removed files that other nodes use
+        volume.locks.removed = self._removed_elsewhere
 
     async def close_one(self, inode: Inode) -> None:
-        """Ends one open. The last close of a file without names frees it."""
+        """Ends one open. The last close of a file without names frees it, unless the kernel still knows the file."""
         inode.opens -= 1
-        if inode.opens:
-            return
-        glock, inode.iopen = inode.iopen, None
-        if glock is not None:
-            self.volume.locks.drop(glock, SH)
-        if inode.loaded and not inode.nlink:
+        if self._ends(inode):
             await self.reclaim(inode)
 
     def forget(self, ino: int, lookups: int) -> None:
         volume = self.volume
         inode = volume.inodes.drop_lookups(volume.kernel.number_of(ino), lookups)
-        if inode is not None and inode.number in self._lingering:
-            self._lingering.discard(inode.number)
-            volume.world.spawn(self.reclaim_quietly(inode.number, inode.formal), "gfs: reclaim")
+        if inode is not None:
+            self.dropped(inode)
+
+    def dropped(self, inode: Inode) -> None:
+        """A reference has ended. After the last one, a file without names is freed in the background."""
+        if self._ends(inode):
+            self._reclaim_soon(inode)
+
+    def _ends(self, inode: Inode) -> bool:
+        """Whether a file that is known to have no name has lost its last reference."""
+        if inode.in_use():
+            return False
+        removed = self.lingering.discard(inode) or (inode.loaded and not inode.nlink)
+        glock, inode.iopen = inode.iopen, None
+        if glock is not None:
+            self.volume.locks.drop(glock, SH)
+        return removed
+
+    def _removed_elsewhere(self, number: int) -> None:
+        inode = self.volume.inodes.by_number.get(number)
+        if inode is not None and inode.iopen is not None:
+            self.lingering.add(inode, here=False)
 
     async def forget_lingering(self) -> None:
         """At unmount: the kernel drops its references without sending FORGET."""
-        for number in sorted(self._lingering):
-            inode = self.volume.inodes.by_number.get(number)
-            if inode is not None:
-                inode.lookups = 0
-                await self.reclaim_quietly(number, inode.formal)
+        for inode in self.lingering.files():
+            self.forget(inode.number, inode.view.lookups)
+        while self.volume.freeing:
+            await self.volume.wait_freed(SECOND)
 
     async def end(self, inode: Inode) -> None:
-        """An inode has lost its last name. If other nodes may have it open, it is freed in the background, so that the
+        """An inode has lost its last name. If other nodes may use it, it is freed in the background, so that the
         program that removed it does not wait for the lock manager."""
-        freeing = self.volume.freeing
-        if inode.never_shared or self.volume.locks.table.local or len(freeing) >= FREEING_MAX:
+        volume = self.volume
+        if inode.in_use():
+            self.lingering.add(inode, here=True)
+        elif inode.never_shared or volume.locks.table.local:
             await self.reclaim(inode)
-            return
-        task = self.volume.world.spawn(self.reclaim_quietly(inode.number, inode.formal), "gfs: reclaim")
-        freeing[task] = None
-        task.add_done_callback(lambda _task: freeing.pop(task))
+        else:
+            self._reclaim_soon(inode)
+        if self._due:
+            await volume.wait_freed(SECOND)  # a program removes files faster than they are freed
 
-    async def reclaim_quietly(self, number: int, formal: int, *, again: bool = True) -> None:
+    def _reclaim_soon(self, inode: Inode) -> None:
+        self._due.append((inode.number, inode.formal))
+        self._begin_reclaims()
+
+    def _begin_reclaims(self) -> None:
+        volume = self.volume
+        while self._due and len(volume.freeing) < FREEING_MAX and not volume.refuses():
+            number, formal = self._due.popleft()
+            task = volume.world.spawn(self.reclaim_quietly(number, formal), "gfs: reclaim")
+            volume.freeing[task] = None
+            task.add_done_callback(self._reclaim_ended)
+
+    def _reclaim_ended(self, task: Any) -> None:
+        del self.volume.freeing[task]
+        self._begin_reclaims()
+
+    async def reclaim_quietly(self, number: int, formal: int) -> None:
         """For calls in the background. A failure is counted; the next recovery finds the inode again."""
         counts = self.volume.counts
         try:
-            await self.reclaim(self.volume.inodes.inode(number, formal), again=again)
+            await self.reclaim(self.volume.inodes.inode(number, formal))
         except OSError as error:
             if error.errno not in (ESTALE, EAGAIN):
                 counts["reclaim_failed"] = counts.get("reclaim_failed", 0) + 1
 
-    async def reclaim(self, inode: Inode, *, again: bool = True) -> None:
-        """Frees an inode if it has no names and no node has it open. Does nothing otherwise. A read-only mount leaves
+    async def reclaim(self, inode: Inode) -> None:
+        """Frees an inode if it has no names and no node uses it. Does nothing otherwise. A read-only mount leaves
         the inode to the next mount that looks for unlinked inodes (`scan_unlinked`)."""
         volume = self.volume
         locks = volume.locks
-        if inode.opens or volume.refuses() or volume.options.read_only:
-            return
-        if inode.lookups and not inode.is_regular:
-            self._lingering.add(inode.number)
-            if inode.is_directory and inode.last_name is not None and volume.kernel.notifier is not None:
-                # Another node has removed the directory. The kernel does not know that, and could keep its name for
-                # ever.
-                volume.world.spawn(volume.kernel.forget_name(inode.last_name), "gfs: forget a removed name")
+        if volume.refuses() or volume.options.read_only:
             return
         await volume.throttle()
         try:
@@ -102,17 +136,18 @@ class References:
                 return  # another node has freed it
             raise
         try:
-            if inode.nlink or inode.opens or volume.refuses():
+            if inode.nlink or volume.refuses():
+                return
+            if inode.in_use():
+                self.lingering.add(inode, here=False)
                 return
             if inode.never_shared:
                 await self._free_inode(inode)
                 return
             glock = locks.table.get(IOPEN, inode.number)
             if not await locks.hold(glock, EX, TRY | TRY_CALLBACK):
-                # It is open on another node, which tries again after its last close. But if that node is just
-                # forgetting the file, it does not, so this one tries once more.
-                if again:
-                    self._reclaim_later(inode.number, inode.formal)
+                if inode.formal not in self._watched:
+                    self._watch(inode.number, inode.formal, SECOND)
                 return
             try:
                 await self._free_inode(inode)
@@ -124,23 +159,43 @@ class References:
         finally:
             volume.drop(inode, EX)
 
-    def _reclaim_later(self, number: int, formal: int) -> None:
+    def _watch(self, number: int, formal: int, pause: int) -> None:
+        """Another node uses a removed file, and frees it afterwards. It does not if it is read-only, is being
+        unmounted, or is just dropping the iopen glock. So this node looks at the file until it is free."""
         world = self.volume.world
+        self._watched.add(formal)
 
-        def reclaim() -> None:
-            world.spawn(self._reclaim_again(number, formal), "gfs: reclaim")
+        def look() -> None:
+            if not self.volume.refuses():
+                world.spawn(self._look(number, formal, pause), "gfs: reclaim")
 
-        world.call_at(world.now() + SECOND, reclaim)
+        world.call_at(world.now() + pause, look)
 
-    async def _reclaim_again(self, number: int, formal: int) -> None:
-        """The other node may have freed the file by now, and used its block for data."""
-        locks, rgrp = self.volume.locks, self.volume.rgrp_of(number)
+    async def _look(self, number: int, formal: int, pause: int) -> None:
+        """This requests the inode's glock only if the file is unused, because the other node would lose its caches."""
+        locks = self.volume.locks
+        self._watched.discard(formal)
         with suppress(OSError):
-            if await self.allocation.hold_sound(rgrp, SH):
-                unlinked = rgrp.state(number) == fmt.UNLINKED
-                locks.drop(rgrp.glock, SH)
-                if unlinked:
-                    await self.reclaim_quietly(number, formal, again=False)
+            if not await self._is_unlinked(number):
+                return
+            glock = locks.table.get(IOPEN, number)
+            unused = await locks.hold(glock, EX, TRY)
+            if unused:
+                locks.drop(glock, EX)
+            locks.discard_idle(glock)
+            if unused:
+                await self.reclaim_quietly(number, formal)
+            elif formal not in self._watched:
+                self._watch(number, formal, min(2 * pause, PAUSE_MAX))
+
+    async def _is_unlinked(self, number: int) -> bool:
+        """Another node may have freed the file by now, and used its block for data."""
+        rgrp = self.volume.rgrp_of(number)
+        if not await self.allocation.hold_sound(rgrp, SH):
+            return False
+        unlinked = rgrp.state(number) == fmt.UNLINKED
+        self.volume.locks.drop(rgrp.glock, SH)
+        return unlinked
 
     async def _free_inode(self, inode: Inode) -> None:
         """Frees the content, in one or more steps, and then the dinode. The glock is held in EX."""
@@ -168,7 +223,7 @@ class References:
             space.done()
 
     async def scan_unlinked(self) -> int:
-        """After a recovery: frees inodes without names that only failed nodes had open. Returns how many inodes without
+        """After a recovery: frees inodes without names that only failed nodes used. Returns how many inodes without
         names there were."""
         volume = self.volume
         found = 0

@@ -210,8 +210,8 @@ class Renames:
             self.names.directory_changed(inode, inode.directory)
 
     def _moved(self, child: Inode, source: Inode, target: Inode, name: bytes) -> None:
-        if child.last_name is not None:
-            child.last_name = (self.volume.kernel.ino_of(target.number), name)
+        if child.view.last_name is not None:
+            self.volume.inodes.name(child, (self.volume.kernel.ino_of(target.number), name))
         if child.is_directory and source is not target:
             child.parent, child.parent_formal = target.number, target.formal
             source.nlink -= 1

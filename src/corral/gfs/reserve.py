@@ -41,6 +41,8 @@ async def reserve(content: Content, inode: Inode, offset: int, end: int, *, keep
             undo = undo and inode.content_version == version
             at = await _step(content, inode, at, end, keep_size=keep_size)
             version = inode.content_version
+            if at >= end and not keep_size:
+                inode.view.extension_sent(before.size if undo else inode.size, inode.size, end)
         except OSError as error:
             if error.errno == ENOSPC and undo:
                 await _give_back(content, inode, before)

@@ -1,20 +1,20 @@
-"""open() of a file that is replaced again and again, as programs do that save a file by rename.
+"""open() with O_CREAT of a name that other nodes create and remove again and again.
 
-The kernel looks the name up, then opens the file. If the file is removed between these two requests, the second one
-gets ESTALE, and the kernel sends both once more. If this fails too, the process gets "Stale file handle", which a local
-filesystem never returns. So the file that it looks up the second time is kept as if it were open, until the request to
-open it has certainly come.
+The kernel looks the name up, and then creates the file. If another node creates it between these two requests, the
+second one gets ESTALE, because only the kernel can check the permissions of that file. The kernel sends both once more.
+If the same happened again, the process would get "Stale file handle", which a local filesystem never returns. So the
+file that the first attempt has met is kept, and the second LOOKUP finds it even if it has lost its name since.
 """
 
 from typing import Final, final
 
 from corral.base.time import SECOND, Instant
 from corral.gfs.inode import Inode
+from corral.gfs.kernelview import Place
 from corral.gfs.references import References
 from corral.gfs.volume import Volume
 
-RETRY_MAX: Final = SECOND  # until the kernel has sent the two requests again
-PROCESSES_MAX: Final = 1024
+RETRY_MAX: Final = SECOND  # until the kernel has sent the LOOKUP again
 
 
 @final
@@ -22,29 +22,33 @@ class Retries:
     def __init__(self, volume: Volume, references: References) -> None:
         self._volume: Final = volume
         self._references: Final = references
-        self.expected: Final[dict[int, Instant]] = {}  # processes whose open() has failed -> until when
+        self.expected: Final[dict[int, tuple[Place, Inode, Instant]]] = {}  # by thread: what it has met, until when
 
-    def failed(self, pid: int) -> None:
-        if len(self.expected) >= PROCESSES_MAX:
-            del self.expected[next(iter(self.expected))]
+    def expect(self, thread: int, place: Place, inode: Inode) -> None:
+        """`inode` is held. It counts as open until `release`."""
         world = self._volume.world
-        until = self.expected[pid] = world.now() + RETRY_MAX
-        world.call_at(until, lambda: self._expire(pid, until))
-
-    def _expire(self, pid: int, until: Instant) -> None:
-        """Each LOOKUP costs more while `expected` is not empty."""
-        if self.expected.get(pid) == until:
-            del self.expected[pid]
-
-    def looked_up(self, pid: int, inode: Inode | None) -> None:
-        """To be called in the step that replies to a LOOKUP."""
-        until = self.expected.get(pid)
-        if until is None or inode is None or inode.is_directory:
-            return  # a directory above the file
-        del self.expected[pid]
+        before = self.expected.get(thread)
+        if before is not None:
+            self.release(before[1])
         inode.opens += 1
-        self._volume.world.call_at(until, lambda: self._release(inode))
+        until = world.now() + RETRY_MAX
+        self.expected[thread] = place, inode, until
+        world.call_at(until, lambda: self._expire(thread, until))
 
-    def _release(self, inode: Inode) -> None:
-        if self._volume.refusal is None:
-            self._volume.world.spawn(self._references.close_one(inode), "gfs: end an expected open")
+    def _expire(self, thread: int, until: Instant) -> None:
+        met = self.expected.get(thread)
+        if met is not None and met[2] == until:
+            del self.expected[thread]
+            self.release(met[1])
+
+    def take(self, thread: int, place: Place) -> Inode | None:
+        """The file that this thread has just met by this name. The caller releases it."""
+        met = self.expected.get(thread)
+        if met is None or met[0] != place:
+            return None
+        del self.expected[thread]
+        return met[1]
+
+    def release(self, inode: Inode) -> None:
+        inode.opens -= 1
+        self._references.dropped(inode)

@@ -41,7 +41,7 @@ class SizedReads:
         asked, end = None, world.now() + PATIENCE
         while inode.is_regular and world.now() < end:
             known = notifier.size_learned(ino)
-            too_large = inode.size < inode.kernel_size_max and (known is None or known > inode.size)
+            too_large = inode.view.too_large(inode.size) and (known is None or known > inode.size)
             if not too_large and not (inode.write_opens and kernel.size_too_small(inode)):
                 break
             # For each state of the file anew, because an earlier call may wait for the pages of this read.

@@ -42,7 +42,8 @@ def _never() -> bool:
 class VolumeOptions:
     """`commit_ns`: the longest time until an acknowledged change of names is durable without fsync.
     `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is. It only
-    replays the journals of members that failed, because other nodes wait for that."""
+    replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may keep
+    the names of much used directories for a moment (keptnames.py)."""
 
     def __init__(
         self,
@@ -51,11 +52,13 @@ class VolumeOptions:
         min_hold_ns: int | None = None,
         withdrawn: Callable[[str], None] | None = None,
         read_only: bool = False,
+        keep_names: bool = True,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
         self.withdrawn = withdrawn
         self.read_only = read_only
+        self.keep_names = keep_names
 
 
 @final
@@ -227,12 +230,12 @@ class Volume:
         await self.hold(inode, EX, flags)
         return EX
 
-    async def hold_for_pages(self, inode: Inode) -> int:
+    async def hold_for_pages(self, inode: Inode, flags: int = IO) -> int:
         """Holds the inode for a read that the kernel caches. Returns the state: EX if the file is open for writing
         here, also if it was opened while this call waited."""
         while True:
             state = EX if inode.write_opens else SH
-            await self.hold(inode, state, IO)
+            await self.hold(inode, state, flags)
             if inode.glock.state == EX or not inode.write_opens:
                 return state
             self.drop(inode, state)

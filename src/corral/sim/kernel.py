@@ -6,6 +6,7 @@ EXPLICIT_INVAL_DATA and without the writeback cache:
 
     dentries    valid for `entry_valid_ns`; negative ones too. A directory has one, which moves to each new name. An
                 outdated one is looked up again without the lock of its parent.
+    inodes      forgotten when their last dentry is gone and no process uses them
     attributes  valid for `attr_valid_ns`, the size included; those of a directory are needed for each use of it
     pages       filled by READ (with read-ahead) and by WRITE; dropped by notifications, opens without `keep`, and where
                 the size shrinks; dirtied without any request by `map_write`
@@ -157,7 +158,7 @@ class KernelInode:
         self.attr_until: Instant = 0
         self.attr_version = 0  # raised by every change that makes answers under way outdated
         self.lookups = 0
-        self.bad = False  # its node id now belongs to another file
+        self.holders = 0  # descriptors of the kind O_PATH, bind mounts, working directories
         self.size = entry.attributes.size
         self.resizing = 0  # system calls under way that change the size (FUSE_I_SIZE_UNSTABLE)
         self.filled_to = 0  # the end of the write() under way, whose bytes are in the pages already
@@ -209,7 +210,10 @@ class SimKernel:
         self._scheduler = process.simulation.scheduler
         self._rng = Random(process.simulation.rng.getrandbits(64))
         self._version = 0  # grows with every invalidation
-        self._calls = 0  # system calls under way; each may be about to use an inode without any other reference
+        # System calls under way, by their numbers. Each may be about to use an inode without any other reference.
+        self._calls: dict[int, None] = {}
+        self._calls_begun = 0
+        self._nameless: dict[KernelInode, int] = {}  # with the last call that can have found them
         self._looking_up: list[int] = []  # threads that have not applied the answer to a LOOKUP
         self._now = process.machine.clock.local
         root = Attributes(ROOT, 0o040755, 2, 0, 0, 0, 0, 0, 0, 0, 0)
@@ -234,10 +238,12 @@ class SimKernel:
         """Runs to its end even if the caller is cancelled, paused or killed."""
         outer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
-        self._calls += 1
+        call = self._calls_begun = self._calls_begun + 1
+        self._calls[call] = None
 
         def done(inner: asyncio.Task[T]) -> None:
-            self._calls -= 1
+            del self._calls[call]
+            self._evict_nameless()
             error = inner.exception()
             if error is not None and not isinstance(error, OSError):
                 self._scheduler.fail(error)
@@ -301,11 +307,12 @@ class SimKernel:
         """An answer has carried an entry: counts one more lookup, and keeps the attributes unless they are outdated."""
         inode = self.inodes.get(entry.ino)
         if inode is not None and inode.generation != entry.generation and entry.ino != ROOT:
-            inode.bad = True
-            inode = None
+            raise AssertionError(f"GFS-27 node id {entry.ino} names a new file, and the kernel still knows the old one")
         if inode is None:
             inode = self.inodes[entry.ino] = KernelInode(entry)
         inode.lookups += 1
+        if inode in self._nameless:
+            self._nameless[inode] = self._calls_begun
         self.keep_attributes(
             inode, entry.attributes, entry.attr_valid_ns, inode.attr_version if version < 0 else version
         )
@@ -348,7 +355,7 @@ class SimKernel:
                 known.until = self.now() + entry.entry_valid_ns
                 return inode
         if parent.children.get(name) is known:
-            del parent.children[name]
+            self.forget_name(parent, name)
         return None
 
     async def _ask(self, parent: KernelInode, name: bytes, caller: Any) -> KernelInode | None:
@@ -358,7 +365,7 @@ class SimKernel:
         try:
             entry = await self._request_lookup(parent, name, caller)
         except FileNotFoundError:
-            parent.children.pop(name, None)
+            self.forget_name(parent, name)
             return None
         finally:
             del parent.asked[name]
@@ -382,23 +389,43 @@ class SimKernel:
         inode = self.adopt(entry, version) if entry.ino else None
         dentry = (inode and inode.dentry) or Dentry(entry.ino, 0)
         dentry.until = self.now() + entry.entry_valid_ns
+        if name in parent.children and parent.children[name].ino != entry.ino:
+            self.forget_name(parent, name)
         dentry.move(parent.children, name)
         return inode
 
     def forget_name(self, parent: KernelInode, name: bytes) -> None:
-        parent.children.pop(name, None)
+        dentry = parent.children.pop(name, None)
+        if dentry is not None and dentry.ino in self.inodes:
+            self._nameless[self.inodes[dentry.ino]] = self._calls_begun
+
+    def _evict_nameless(self) -> None:
+        """Forgets the inodes that have lost their last name in the kernel, and that no process uses."""
+        oldest = next(iter(self._calls), self._calls_begun + 1)
+        for inode, found_by in list(self._nameless.items()):
+            if found_by >= oldest or inode.handles or inode.holders:
+                continue
+            del self._nameless[inode]
+            named = any(each.ino == inode.ino for parent in self.inodes.values() for each in parent.children.values())
+            if not named and self.inodes.get(inode.ino) is inode:
+                for name in list(inode.children):
+                    self.forget_name(inode, name)
+                self._evict(inode)
+
+    def _evict(self, inode: KernelInode) -> None:
+        del self.inodes[inode.ino]
+        if self._filesystem is not None and self.process.alive and not self.withdrawn:
+            self.process.loop.deliver(self._scheduler.now, self._filesystem.forget, inode.ino, inode.lookups)
 
     def drop_caches(self) -> None:
         """Memory is short: forgets everything clean that is neither open nor in use."""
         for inode in list(self.inodes.values()):
             for index in [index for index, page in inode.pages.items() if not page.dirty and not page.locked]:
                 del inode.pages[index]
-            inode.children.clear()
-            unused = not self._calls and not inode.handles and not inode.pages
-            if unused and inode.ino != ROOT and self._filesystem is not None:
-                del self.inodes[inode.ino]
-                if self.process.alive and not self.withdrawn:
-                    self.process.loop.deliver(self._scheduler.now, self._filesystem.forget, inode.ino, inode.lookups)
+            for name in list(inode.children):
+                self.forget_name(inode, name)
+            if not (self._calls or inode.handles or inode.holders or inode.pages) and inode.ino != ROOT:
+                self._evict(inode)
 
     # --- attributes ---
 
@@ -421,8 +448,6 @@ class SimKernel:
         inode.attr_until = 0
 
     async def getattr(self, inode: KernelInode, handle: int | None = None, *, fresh: bool = False) -> Attributes:
-        if inode.bad:
-            raise fail(errno.ESTALE)
         if fresh or inode.attr_until <= self.now():
             version = self.version
             attributes, valid_ns = await self.request("getattr", lambda fs: fs.getattr(inode.ino, handle))
@@ -525,7 +550,7 @@ class SimKernel:
         inode = self.inodes.get(parent)
         if inode is not None and not self.withdrawn:
             async with inode.names.held(exclusive=True):
-                inode.children.pop(name, None)
+                self.forget_name(inode, name)
                 self.outdate(inode)
 
     async def requests_received(self) -> None:

@@ -123,6 +123,26 @@ class Syscalls:
     async def listdir(self, path: bytes | str) -> list[bytes]:
         return await self._call(self._again_if_stale(lambda: self._listdir(path)))
 
+    async def hold(self, path: bytes | str) -> KernelInode:
+        """Keeps a file without a request, as O_PATH, a bind mount and a working directory do."""
+        return await self._call(self._hold(path))
+
+    async def _hold(self, path: bytes | str) -> KernelInode:
+        inode = await self._walk(path, follow=True)
+        inode.holders += 1
+        return inode
+
+    async def reopen(self, inode: KernelInode, flags: int = os.O_RDONLY) -> OpenFile:
+        """Opens a file that `hold` has returned."""
+        return await self._call(self._open_inode(inode, flags))
+
+    async def let_go(self, inode: KernelInode) -> None:
+        """Ends a `hold`."""
+        await self._call(self._let_go(inode))
+
+    async def _let_go(self, inode: KernelInode) -> None:
+        inode.holders -= 1
+
     async def _again_if_stale(self, attempt: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """As in the VFS: after ESTALE from a cached name, every name of the path is looked up again, once."""
         try:
@@ -131,7 +151,8 @@ class Syscalls:
             if error.errno != errno.ESTALE:
                 raise
             for inode in self._kernel.inodes.values():
-                inode.children.clear()
+                for name in list(inode.children):
+                    self._kernel.forget_name(inode, name)
             return await attempt()
 
     async def _walk(self, path: bytes | str, *, follow: bool, links: int = 0) -> KernelInode:
@@ -192,11 +213,12 @@ class Syscalls:
             if flags & os.O_NOFOLLOW:
                 raise fail(errno.ELOOP)
             inode = await self._walk(path, follow=True)
-        if inode.bad:
-            raise fail(errno.ESTALE)
+        return await self._open_inode(inode, flags)
+
+    async def _open_inode(self, inode: KernelInode, flags: int) -> OpenFile:
         if stat.S_ISDIR(inode.attributes.mode):
             raise fail(errno.EISDIR)
-        ino = inode.ino
+        kernel, ino = self._kernel, inode.ino
         opened = await kernel.request("open", lambda fs: fs.open(ino, flags & ~CREATING, self._caller))
         file = self._opened(inode, opened.handle, flags, opened.direct)
         if not opened.keep and not opened.direct:
@@ -211,9 +233,7 @@ class Syscalls:
         try:
             entry, opened = await kernel.request(
                 "create",
-                lambda fs: fs.create(
-                    parent.ino, name, stat.S_IFREG | mode & ~self._caller.umask, flags & ~os.O_EXCL, self._caller
-                ),
+                lambda fs: fs.create(parent.ino, name, stat.S_IFREG | mode & ~self._caller.umask, flags, self._caller),
             )
         except FileExistsError:
             if flags & os.O_EXCL:
@@ -460,8 +480,6 @@ class Syscalls:
 
     async def _read_cached(self, file: OpenFile, size: int, offset: int) -> bytes:
         inode = file.inode
-        if inode.bad:
-            raise fail(errno.ESTALE)
         if offset + size > inode.size:
             await self._kernel.getattr(inode, file.handle)
         parts: list[bytes] = []
@@ -480,8 +498,6 @@ class Syscalls:
         if not file.writable:
             raise fail(errno.EBADF)
         inode = file.inode
-        if inode.bad:
-            raise fail(errno.ESTALE)
         async with inode.writing.held(exclusive=True):
             if file.append:
                 offset = inode.size  # perhaps not the real end; the filesystem finds the right offset itself

@@ -673,6 +673,13 @@ def test_a_socket_file_without_a_process_is_not_served(tmp_path):
 # --- options of mounts -----------------------------------------------------------------------------------------------
 
 
+def test_a_mount_option_turns_the_keeping_of_names_off():
+    options = mountoptions.parse(["nokeepnames"])
+    assert not mountoptions.parse([str(options)]).keep_names
+    assert "keepnames" not in options.flags, "the kernel does not know it"
+    assert mountoptions.parse(["nokeepnames,keepnames"]) == mountoptions.MountOptions()
+
+
 def test_mount_options_are_those_of_mount_8():
     given = ["suid,dev", "defaults,ro,nosuid,noexec,nofail,_netdev,x-systemd.requires=corrald.service", "socket=/s"]
     options = mountoptions.parse(given)

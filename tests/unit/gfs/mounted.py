@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from tests.sim.gfs_crash import forget_removed
 from tests.unit.gfs.world import MemoryDisk, World
 
 from corral.api.gfs import ROOT, Caller, Changes
@@ -98,13 +99,16 @@ class Mounted:
     def rm(self, path: str) -> None:
         parent, name = self.parent(path)
         self.run(self.fs.unlink(parent, name, ME))
+        self.run(forget_removed(self.fs))
 
     def rmdir(self, path: str) -> None:
         parent, name = self.parent(path)
         self.run(self.fs.rmdir(parent, name, ME))
+        self.run(forget_removed(self.fs))
 
     def mv(self, old: str, new: str, flags: int = 0) -> None:
         self.run(self.fs.rename(*self.parent(old), *self.parent(new), flags, ME))
+        self.run(forget_removed(self.fs))
 
     def stat(self, path: str) -> Any:
         return self.run(self.fs.getattr(self.ino(path), None))[0]

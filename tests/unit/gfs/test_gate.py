@@ -51,7 +51,9 @@ def test_a_replay_reads_no_bitmap_that_another_dead_node_had_last(monkeypatch: p
     first, second, survivor = cluster.nodes
     made = world.run(first.filesystem.mknod(ROOT, b"file", 0o100644, 0, CALLER)).ino
     world.run(first.filesystem.volume.journal.commit())
+    first.filesystem.forget(made, 1)
     world.run(second.filesystem.lookup(ROOT, b"file", CALLER))
+    second.filesystem.forget(made, 1)
     world.run(second.filesystem.unlink(ROOT, b"file", CALLER))
     world.run(second.filesystem.volume.journal.commit())
     world.run(cluster.recover(cluster.kill(first) + cluster.kill(second), joined=[]))
@@ -136,6 +138,7 @@ def test_a_removed_file_that_only_a_dead_reader_had_open_is_freed() -> None:
     entry = world.run(first.filesystem.mknod(ROOT, b"file", 0o100644, 0, CALLER))
     world.run(victim.filesystem.lookup(ROOT, b"file", CALLER))
     world.run(victim.filesystem.open(entry.ino, 0, CALLER))
+    first.filesystem.forget(entry.ino, 1)
     world.run(first.filesystem.unlink(ROOT, b"file", CALLER))
     world.run(first.filesystem.sync())
     rgrp = first.filesystem.volume.rgrp_of(entry.ino)
@@ -156,6 +159,7 @@ def test_a_removed_file_that_another_node_freed_meanwhile_is_no_damage() -> None
     world.run(cluster.begin(2))
     first, second = (node.filesystem for node in cluster.nodes)
     number = world.run(first.mknod(ROOT, b"file", 0o100644, 0, CALLER)).ino
+    first.forget(number, 1)
     world.run(first.unlink(ROOT, b"file", CALLER))
     world.run(first.sync())
     assert first.volume.rgrp_of(number).state(number) == fmt.FREE

@@ -4,7 +4,6 @@ Two mounts share a disk. Requests of the second take the locks of the first, and
 kernel.
 """
 
-from errno import ENOENT, ESTALE
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import O_APPEND, O_RDONLY, O_RDWR, O_WRONLY, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT, Changes
+from corral.base.time import SECOND
 from corral.gfs.glock import EX, INODE, INVALIDATING, IOPEN, SH, UN
 from corral.gfs.kernelcaches import FOREVER_VALID, RECEIVED_MAX
 
@@ -144,6 +144,22 @@ def test_a_pass_that_met_a_read_is_repeated(pair: Pair) -> None:
     assert b"".join(bytes(p) for p in pair.run(pair.one.read(ino, opened.handle, 0, 100))) == b"new"
 
 
+def test_a_direct_read_does_not_prolong_a_hand_over(pair: Pair) -> None:
+    ino = pair.file(b"old")
+    direct = pair.run(pair.one.open(ino, O_RDONLY | O_DIRECT, ME)).handle
+    reads: list[Any] = []
+
+    async def read_during() -> None:
+        reads.append(pair.world.spawn(pair.one.read(ino, direct, 0, 100), "read"))
+        await pair.world.sleep_until(pair.world.now() + SECOND)
+        assert not reads[0].done()
+
+    pair.kernel.during = [read_during]
+    pair.truncate_by_two(1)
+    pair.run(until(reads[0]))
+    assert pair.kernel.inodes.count(ino) == 1
+
+
 def test_attributes_on_their_way_to_a_caller_are_dropped_when_they_have_arrived(pair: Pair) -> None:
     ino = pair.file(b"old")
     pair.kernel.unknown = {ino}
@@ -170,43 +186,17 @@ def test_a_file_stays_until_replies_to_setattr_are_applied_and_its_attributes_ca
     pair.world.run(until(elsewhere))
 
 
-def test_attributes_of_a_file_are_not_kept_while_the_kernel_may_have_an_earlier_one_of_its_number(pair: Pair) -> None:
-    """An invalidation would find the earlier one, although the reply about the new file is still on its way."""
-    ino = pair.file(b"old")
-    pair.run(pair.two.unlink(ROOT, b"file", ME))
-    pair.run(pair.two.sync())
-    for number in range(1000):
-        entry = pair.run(pair.one.mknod(ROOT, b"%d" % number, 0o100644, 0, ME))
-        if entry.ino == ino:
-            break
-    assert (entry.ino, entry.attr_valid_ns) == (ino, 0)
-
-
-def test_a_working_directory_that_was_removed_is_not_the_next_one_in_its_block(pair: Pair) -> None:
-    """A process of one node is in it. Another node removes it, and makes others, of which one gets the same block."""
+def test_a_working_directory_that_another_node_has_removed_keeps_its_number(pair: Pair) -> None:
+    """GFS-27: the other node makes many directories, and one of them would get the same block."""
     gone = pair.run(pair.one.mkdir(ROOT, b"gone", 0o755, ME)).ino
     pair.run(pair.two.rmdir(ROOT, b"gone", ME))
+    pair.run(pair.two.volume.wait_freed(SECOND))
     pair.run(pair.two.sync())
-    for number in range(1000):
-        entry = pair.run(pair.two.mkdir(ROOT, b"%d" % number, 0o755, ME))
-        if entry.ino == gone:
-            break
-    assert entry.ino == gone
-    for name in (b"a", b"b", b"c"):  # so that a listing also reads the inodes
-        pair.run(pair.two.mkdir(ROOT, name, 0o755, ME))
-    pair.run(pair.two.mknod(gone, b"foreign", 0o100644, 0, ME))
-    listing = pair.run(pair.one.opendir(ROOT, 0, ME))
-    pair.run(pair.one.readdir(ROOT, listing.handle, 0, 1 << 20, plus=True))
-    for call in (
-        lambda: pair.one.lookup(gone, b"foreign", ME),
-        lambda: pair.one.opendir(gone, 0, ME),
-        lambda: pair.one.unlink(gone, b"foreign", ME),
-    ):
-        with pytest.raises(OSError) as caught:
-            pair.run(call())
-        assert caught.value.errno in (ESTALE, ENOENT)
-    assert pair.run(pair.one.lookup(ROOT, b"%d" % number, ME)).ino == gone
-    assert pair.run(pair.one.lookup(gone, b"foreign", ME)).ino
+    assert gone not in [pair.run(pair.two.mkdir(ROOT, b"%d" % number, 0o755, ME)).ino for number in range(100)]
+    assert pair.run(pair.one.getattr(gone, None))[0].nlink == 0
+    for call in (pair.one.lookup(gone, b"x", ME), pair.one.mkdir(gone, b"x", 0o755, ME)):
+        with pytest.raises(FileNotFoundError):
+            pair.run(call)
 
 
 def test_a_direct_read_sees_what_a_mapping_has_changed(pair: Pair) -> None:
@@ -545,6 +535,7 @@ def test_the_last_to_close_an_unlinked_file_frees_it_wherever_it_was_unlinked(pa
     content = b"".join(bytes(part) for part in pair.run(pair.one.read(ino, opened.handle, 0, 100)))
     assert content == b"x" * 100
     pair.run(pair.one.release(ino, opened.handle, None))
+    pair.one.forget(ino, 1)
     for _ in range(200):
         pair.world.step()
     assert pair.one.volume.counts["reclaimed"] + pair.two.volume.counts["reclaimed"] == 1
@@ -561,7 +552,6 @@ def test_nothing_is_in_a_directory_that_another_node_has_removed(pair: Pair) -> 
     pair.run(pair.two.rmdir(ROOT, b"d", ME))
     pair.two.forget(above, 1)
     pair.world.settle()
-    assert pair.two.volume.counts["reclaimed"] == 1
     for call in (
         pair.one.lookup(above, b"x", ME),
         pair.one.mkdir(above, b"x", 0o755, ME),
@@ -576,6 +566,7 @@ def test_a_node_that_only_cached_the_open_lets_go_of_it(pair: Pair) -> None:
     ino = pair.file(b"x" * 50_000)
     pair.read(pair.two, ino)  # opened and closed there: its iopen stays cached
     pair.run(pair.one.unlink(ROOT, b"file", ME))
+    pair.one.forget(ino, 1)
     for _ in range(400):
         pair.world.step()
     assert pair.one.volume.counts["reclaimed"] + pair.two.volume.counts["reclaimed"] == 1
@@ -596,6 +587,8 @@ def test_an_open_file_is_shown_to_others_only_when_its_glock_goes(pair: Pair) ->
     pair.run(pair.one.release(ino, opened.handle, None))
     assert iopen.holders == 1
     pair.run(pair.one.release(ino, again.handle, None))
+    assert iopen.holders == 1
+    pair.one.forget(ino, 1)
     assert iopen.holders == 0
     pair.run(pair.cluster.unmount())
     pair.run(pair.cluster.check())
@@ -608,6 +601,7 @@ def test_a_file_closed_while_its_glock_goes_is_shown_no_longer(pair: Pair) -> No
     pair.world.spawn(pair.two.unlink(ROOT, b"file", ME), "unlink")
     while not iopen.queue:
         pair.world.step()
+    pair.one.forget(ino, 1)
     pair.run(pair.one.release(ino, opened.handle, None))
     pair.world.settle()
     for _ in range(400):

@@ -74,6 +74,12 @@ def test_no_name_is_kept_for_an_unknown_thread_or_while_replies_are_held_back() 
     assert site.lease(site.top, b"a") == 0
 
 
+def test_no_name_is_kept_if_the_mount_has_turned_that_off() -> None:
+    site = Site()
+    site.one.volume.options.keep_names = False
+    assert site.lease(site.top, b"a") == 0
+
+
 def test_a_change_beside_a_kept_name_causes_no_wait() -> None:
     site = Site()
     site.lease(site.top, b"a")

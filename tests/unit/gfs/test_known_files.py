@@ -36,7 +36,7 @@ class Kernel:
         self.asked.extend(inos)
         for ino in inos if self.forgets else ():
             if ino not in self.used:
-                self.m.fs.forget(ino, self.m.volume.inodes.by_number[ino].lookups)
+                self.m.fs.forget(ino, self.m.volume.inodes.by_number[ino].view.lookups)
         return self.forgets
 
 

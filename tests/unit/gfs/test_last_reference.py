@@ -39,7 +39,7 @@ def test_the_lock_of_a_freed_inode_leaves_only_after_the_commit_that_freed_it() 
     m.touch("file")
     number = m.ino("file")
     opened = m.run(m.fs.open(number, O_RDONLY, ME))
-    m.run(m.fs.unlink(1, b"file", ME))
+    m.rm("file")
     m.run(m.fs.sync())
     m.run(m.volume.journal.checkpoint())
     m.run(m.volume.journal.checkpoint())
@@ -58,7 +58,7 @@ def test_a_process_in_a_removed_directory_receives_enoent() -> None:
     m.mkdir("d")
     ino = m.ino("d")
     handle = m.run(m.fs.opendir(ino, O_RDONLY, ME)).handle
-    m.rmdir("d")
+    m.run(m.fs.rmdir(ROOT, b"d", ME))
     m.sync()
     for call in (m.fs.unlink(ino, b"x", ME), m.fs.lookup(ino, b"x", ME), m.fs.mknod(ino, b"x", 0o100644, 0, ME)):
         with pytest.raises(FileNotFoundError):
@@ -105,7 +105,7 @@ def test_a_listing_that_ends_halfway_counts_no_lookups(monkeypatch: pytest.Monke
     m = Mounted()
     numbers = [m.touch(name) for name in "abc"]
     last = m.ino(m.ls("/")[-1])
-    before = [m.volume.inodes.by_number[number].lookups for number in numbers]
+    before = [m.volume.inodes.by_number[number].view.lookups for number in numbers]
     hold_named = m.volume.hold_named
 
     async def killed(number: int, *arguments: int) -> Inode:
@@ -116,21 +116,21 @@ def test_a_listing_that_ends_halfway_counts_no_lookups(monkeypatch: pytest.Monke
     monkeypatch.setattr(m.volume, "hold_named", killed)
     with pytest.raises(KeyboardInterrupt):
         m.run(m.fs.readdir(1, 0, 0, 4096, plus=True))
-    assert [m.volume.inodes.by_number[number].lookups for number in numbers] == before
+    assert [m.volume.inodes.by_number[number].view.lookups for number in numbers] == before
 
 
 def test_a_removed_pipe_stays_while_a_process_may_have_it_open() -> None:
     # The kernel does not report its opens: `exec 3<>pipe; rm pipe; cat <&3` requests its attributes.
     m = Mounted()
     ino = m.run(m.fs.mknod(1, b"pipe", 0o010644, 0, ME)).ino
-    m.rm("pipe")
+    m.run(m.fs.unlink(ROOT, b"pipe", ME))
     assert m.run(m.fs.getattr(ino, None))[0].nlink == 0
     assert m.volume.counts["reclaimed"] == 0
     m.run(m.fs.mknod(1, b"other", 0o010644, 0, ME))
     m.fs.forget(ino, 1)
     m.world.settle()
     assert m.volume.counts["reclaimed"] == 1
-    m.rm("other")  # never forgotten: the kernel goes without a word
+    m.run(m.fs.unlink(ROOT, b"other", ME))  # never forgotten: the kernel goes without a word
     m.unmount_clean()
 
 

@@ -537,7 +537,7 @@ def test_two_lookups_of_a_handle_at_the_same_time(m: Mounted) -> None:
     m.remount()
     for each in [m.world.spawn(m.fs.lookup(ino, b".", ME), "lookup") for _ in range(3)]:
         m.run(until(each))
-    assert m.volume.inodes.by_number[ino].lookups == 3
+    assert m.volume.inodes.by_number[ino].view.lookups == 3
     m.fs.forget(ino, 3)
 
 

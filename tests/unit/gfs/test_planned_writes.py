@@ -92,6 +92,7 @@ def test_a_freed_file_is_not_given_up_before_that_is_durable(monkeypatch: pytest
     s = Stopped(monkeypatch)
     pair = s.pair
     pair.run(pair.one.unlink(ROOT, b"file", ME))
+    pair.one.forget(s.ino, 1)
     pair.world.settle()
     journal = pair.one.volume.journal
     s.stop({number for _, first, count in journal.ring.extents for number in range(first, first + count)})

@@ -1,50 +1,42 @@
-"""open() beside a program that saves the file by rename: the kernel tries it twice."""
-
-import errno
+"""open() with O_CREAT beside another node that creates and removes the same name: the kernel tries it twice."""
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
+from tests.unit.gfs.pair import O_RDWR, Pair
 
-from corral.api.gfs import ROOT, Caller
+from corral.api.gfs import O_EXCL, ROOT, Caller
 from corral.gfs.retries import RETRY_MAX
 
-O_RDONLY = 0
+ME, OTHER = Caller(0, 0, 1), Caller(0, 0, 2)
 
 
-def saved(m: Mounted, content: bytes) -> None:
-    m.write("new", content)
-    m.mv("new", "file")
+def met_and_removed(flags):
+    pair = Pair()
+    ino = pair.run(pair.two.mknod(ROOT, b"file", 0o100644, 0, ME)).ino
+    with pytest.raises(FileExistsError):
+        pair.run(pair.one.create(ROOT, b"file", 0o644, flags, ME))
+    pair.two.forget(ino, 1)
+    pair.run(pair.two.unlink(ROOT, b"file", ME))
+    return pair, ino
 
 
-def test_the_second_attempt_opens_the_file_that_was_looked_up() -> None:
-    m = Mounted()
-    saved(m, b"one")
-    first = m.run(m.fs.lookup(ROOT, b"file", ME))
-    saved(m, b"two")
-    m.world.settle()
-    with pytest.raises(OSError, match="stale") as refusal:
-        m.run(m.fs.open(first.ino, O_RDONLY, ME))
-    assert refusal.value.errno == errno.ESTALE
-    second = m.run(m.fs.lookup(ROOT, b"file", ME))
-    saved(m, b"three")
-    m.world.settle()
-    opened = m.run(m.fs.open(second.ino, O_RDONLY, ME))
-    assert m.get(opened.handle) == b"two"
-    m.run(m.fs.release(second.ino, opened.handle, None))
-    m.run(m.world.sleep_until(m.world.now() + 2 * RETRY_MAX))
-    m.unmount_clean()
+def test_the_second_attempt_opens_the_file_that_the_first_has_met():
+    pair, ino = met_and_removed(O_RDWR)
+    with pytest.raises(FileNotFoundError):
+        pair.run(pair.one.lookup(ROOT, b"file", OTHER))
+    assert pair.run(pair.one.lookup(ROOT, b"file", ME)).ino == ino
+    pair.run(pair.one.open(ino, O_RDWR, ME))
+    with pytest.raises(FileNotFoundError):
+        pair.run(pair.one.lookup(ROOT, b"file", ME))
 
 
-def test_only_a_process_whose_open_has_failed_keeps_what_it_looks_up() -> None:
-    m = Mounted()
-    saved(m, b"one")
-    entry = m.run(m.fs.lookup(ROOT, b"file", ME))
-    saved(m, b"two")
-    m.world.settle()
-    with pytest.raises(OSError, match="stale"):
-        m.run(m.fs.open(entry.ino, O_RDONLY, ME))
-    other = m.run(m.fs.lookup(ROOT, b"file", Caller(0, 0, ME.pid + 1)))
-    assert not m.volume.inodes.known(other.ino).opens
-    m.run(m.world.sleep_until(m.world.now() + 2 * RETRY_MAX))
-    assert not m.fs.names.retries.expected, "each lookup would look there"
-    m.unmount_clean()
+def test_an_exclusive_open_has_no_second_attempt():
+    pair, _ = met_and_removed(O_RDWR | O_EXCL)
+    with pytest.raises(FileNotFoundError):
+        pair.run(pair.one.lookup(ROOT, b"file", ME))
+
+
+def test_the_file_is_freed_if_the_second_attempt_does_not_come():
+    pair, _ = met_and_removed(O_RDWR)
+    pair.run(pair.world.sleep_until(pair.world.now() + 2 * RETRY_MAX))
+    assert not pair.one.names.retries.expected, "each lookup would look there"
+    assert pair.one.volume.counts["reclaimed"] + pair.two.volume.counts["reclaimed"] == 1

@@ -1,0 +1,112 @@
+"""GFS-27: a removed file stays while a kernel knows it, and its space comes back afterwards."""
+
+import pytest
+from tests.sim.gfs_nodes import ME
+from tests.unit.gfs.pair import Pair
+
+from corral.api.gfs import ROOT, Changes
+from corral.base.time import SECOND
+from corral.gfs.glock import IOPEN
+from corral.gfs.lingering import PAUSE_MIN
+from corral.gfs.references import FREEING_MAX, PAUSE_MAX
+
+
+class Site(Pair):
+    def __init__(self):
+        super().__init__()
+        self.pruned = []
+        self.kernel.forget_unused = self.prune
+
+    async def prune(self, inos):
+        self.pruned += inos
+        return True
+
+    def sleep(self, time):
+        self.run(self.world.sleep_until(self.world.now() + time))
+
+    @property
+    def freed(self):
+        return self.one.volume.counts["reclaimed"] + self.two.volume.counts["reclaimed"]
+
+    def unmount_clean(self):
+        self.run(self.cluster.unmount())
+        self.run(self.cluster.check())
+
+
+@pytest.mark.parametrize("remover", ["one", "two"])
+def test_a_file_that_only_the_kernel_holds_stays_usable_until_it_is_forgotten(remover):
+    site = Site()
+    ino = site.file(b"x" * 50_000)
+    site.run(getattr(site, remover).unlink(ROOT, b"file", ME))
+    site.sleep(10 * SECOND)
+    assert site.read(site.one, ino) == b"x" * 50_000
+    assert site.run(site.one.setattr(ino, Changes(mode=0o600), None, ME))[0].nlink == 0
+    assert site.freed == 0
+    site.one.forget(ino, 1)
+    site.sleep(PAUSE_MIN)
+    assert site.freed == 1
+    site.unmount_clean()
+
+
+def test_the_kernel_is_asked_to_forget_a_file_that_another_node_has_removed():
+    site = Site()
+    ino = site.file(b"x")
+    site.run(site.two.unlink(ROOT, b"file", ME))
+    site.sleep(PAUSE_MIN // 2)
+    assert (site.pruned, site.kernel.names) == ([ino], [])
+    site.sleep(PAUSE_MIN)
+    assert site.kernel.names == [(ROOT, b"file")]
+    asked = len(site.pruned)
+    site.sleep(10 * SECOND)
+    assert asked < len(site.pruned) < asked + 8, "again, after pauses that grow"
+
+
+def test_the_name_of_a_new_file_is_not_dropped_for_the_old_one():
+    """That would unmount what is mounted on it."""
+    site = Site()
+    site.file(b"x")
+    site.run(site.two.unlink(ROOT, b"file", ME))
+    site.run(site.two.mkdir(ROOT, b"file", 0o755, ME))
+    site.run(site.one.lookup(ROOT, b"file", ME))
+    site.sleep(SECOND)
+    assert site.kernel.names == []
+
+
+def test_the_remover_frees_a_file_that_a_read_only_mount_has_used_last():
+    site = Site()
+    ino = site.file(b"x")
+    site.run(site.two.unlink(ROOT, b"file", ME))
+    site.one.volume.options.read_only = True
+    site.sleep(10 * SECOND)
+    site.one.forget(ino, 1)
+    site.sleep(PAUSE_MAX)
+    assert site.two.volume.counts["reclaimed"] == 1
+
+
+def test_an_unmount_frees_the_files_that_the_kernel_has_not_forgotten():
+    site = Site()
+    site.file(b"x")
+    site.run(site.two.unlink(ROOT, b"file", ME))
+    site.sleep(PAUSE_MIN)
+    site.unmount_clean()
+    assert site.freed == 1
+
+
+def test_a_lookup_takes_no_lock_but_that_of_the_file():
+    site = Site()
+    ino = site.run(site.two.mknod(ROOT, b"file", 0o100644, 0, ME)).ino
+    site.run(site.one.lookup(ROOT, b"file", ME))
+    site.run(site.one.getattr(ino, None))
+    assert all((IOPEN, ino) not in node.volume.locks.table.glocks for node in (site.one, site.two))
+
+
+def test_files_that_are_forgotten_together_are_freed_a_limited_number_at_a_time():
+    site = Site()
+    inos = [site.run(site.one.mknod(ROOT, b"%d" % each, 0o100644, 0, ME)).ino for each in range(FREEING_MAX + 10)]
+    for each in range(len(inos)):
+        site.run(site.one.unlink(ROOT, b"%d" % each, ME))
+    for ino in inos:
+        site.one.forget(ino, 1)
+    assert len(site.one.volume.freeing) == FREEING_MAX
+    site.unmount_clean()
+    assert site.freed == len(inos)
