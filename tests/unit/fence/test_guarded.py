@@ -57,6 +57,7 @@ def test_another_disk_is_refused_with_the_next_step():
         ("/dev/a /dev/b", "/dev/vg/striped", "mounted"),
         ("/dev/gone", "/dev/a", UNGUARDED),
         ("/dev/a", "/srv/image", "is an image file, which no key guards"),
+        ("/dev/a,/srv/image", "/srv/image", "mounted"),
         ("", "/dev/a", UNGUARDED),
     ],
 )

@@ -82,6 +82,8 @@ class GuardedDisks:
 
     async def _compare(self, disk: MountedDisk, method: Method, where: str, paths: list[str]) -> None:
         cause = f"method {method.name} fences this node only by keys on {', '.join(paths) or 'no disk'}"
+        if not disk.number and disk.path in paths:
+            return  # fence_scsi refuses to register on an image, so only an agent that can guard one gets further
         if not disk.number:
             raise FenceError(
                 f"{disk.path} is an image file, which no key guards, and {cause}: keep the filesystem on a guarded "
