@@ -12,7 +12,9 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-NAME_MAX: Final = 64  # bytes in the name of a group
+from corral.base import limits
+
+NAME_MAX: Final = limits.NAME_MAX  # bytes in the name of a group
 MESSAGE_MAX: Final = 1 << 20  # bytes in one message
 
 # Why a member is in `GroupChange.left` or `joined`.
