@@ -18,15 +18,20 @@ import tracemalloc
 import weakref
 import zipfile
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from types import NoneType
 from typing import Any
 
 import fsspec
+import tooz
 
 import corral
 from corral import sync
 from corral.files.streams import finished
+from corral.recipes import blocking
 from corral.sync.finalizers import deferred
 from tests.integration import public_objects
 from tests.integration.public_objects import CLEAR, CLOSERS, RELEASES, faults, in_time
@@ -132,8 +137,28 @@ def closed() -> None:
     sync.local().close()  # the first event loop of a process opens descriptors that all later ones share
     gc.disable()
     before = resources()
+    for failing in (partial(sync.connect, "missing"), partial(sync.open_filesystem, "missing", SOCKET)):
+        with suppress(corral.ClusterError):
+            failing()
     objects = blocking_objects()
-    close(objects)
+    of = {type(one): one for one in objects}
+    of[sync.File].flock()
+    waits = [
+        partial(of[sync.Space].lock, "held"),
+        partial(list, of[sync.Space].watch()),
+        partial(list, of[sync.Group]),
+        of[sync.Subscription].receive,
+        of[sync.Files].open("file").flock,
+        of[blocking.Queue].take,
+        objects[1].acquire,
+    ]
+    with ThreadPoolExecutor(len(waits)) as pool:
+        waiting = [pool.submit(wait) for wait in waits]
+        for _ in range(20):  # the calls can begin meanwhile; a later one must end too
+            of[sync.Files].listdir()
+        close(objects)
+    errors = (*CLEAR, tooz.ToozError, NoneType)
+    report([repr(wait.exception()) for wait in waiting if not isinstance(wait.exception(), errors)])
     report(left_since(before))
     report(finished(faults(objects[:-2], CLOSERS)))
     report(finished(faults(objects[-2:-1], set())))  # tooz itself refuses a second `stop`
@@ -177,6 +202,7 @@ def finalizing() -> None:
 
 def forked() -> None:
     objects = blocking_objects()
+    of = {type(one): one for one in objects}
     held = [one for one in objects if hasattr(one, "valid")]
 
     def child() -> None:
@@ -187,9 +213,9 @@ def forked() -> None:
     in_child(child)
     report([f"{one} was lost" for one in held if not one.valid])
     with suppress(corral.WouldBlock):
-        objects[-5].lock("held", wait=False)
+        of[sync.Space].lock("held", wait=False)
         report(["the child has released a lock"])
-    alive.extend(unfinished_files(objects[-6]))
+    alive.extend(unfinished_files(of[sync.Files]))
     in_child(lambda: setattr(sys, "unraisablehook", id))  # the finalizer of the archive is refused there
 
 
@@ -213,7 +239,8 @@ def forked_in_asyncio() -> None:
 
 def collected() -> None:
     objects = blocking_objects()
-    space, files = objects[-5], objects[-6]
+    of = {type(one): one for one in objects}
+    space, files = of[sync.Space], of[sync.Files]
     gc.disable()
     alive.extend(unfinished_files(files))
     weakref.finalize(Cycle(None), alive.clear)
@@ -264,9 +291,19 @@ def late() -> None:
     threading.Thread(target=after_main).start()
 
 
+def first_use_at_exit() -> None:
+    atexit.register(lambda: alive.extend(unfinished_files(sync.open_filesystem(DEVICE, SOCKET))))
+
+
 def worker() -> None:
     def work() -> None:
-        alive.extend(unfinished_files(sync.open_filesystem(DEVICE, SOCKET)))
+        files = sync.open_filesystem(DEVICE, SOCKET)
+
+        def after_main() -> None:
+            threading.main_thread().join()
+            alive.extend(unfinished_files(files))
+
+        threading.Thread(target=after_main).start()
 
     process = multiprocessing.get_context("fork").Process(target=work)
     process.start()

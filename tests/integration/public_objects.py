@@ -74,7 +74,7 @@ TABLE: list[tuple[type, type, Callable[[Any], Any]]] = [
 # These classes for asyncio have further methods for corral itself. A program uses those of the class for threads.
 PARTLY_PUBLIC = {HeldLock: sync.Held, Group: sync.Group, Subscription: sync.Subscription, LockSpace: sync.Space}
 FOR_CORRAL = {"guarded", "told", "read_value", "update_value", "changed", "check", "newer", "carry_through", "call"}
-CLOSERS = {"close", "aclose", "stop"}
+CLOSERS = {"close", "aclose", "stop", "Group.leave"}
 RELEASES = {"unlock", "resign", "give_back"}
 
 # By the name of a parameter.
@@ -171,8 +171,11 @@ async def faults(
                 await bounded(call(getattr(one, name)))
             except Exception as error:
                 cause = error.__cause__ if isinstance(error.__cause__, StopIteration) else error
-                if name in quiet or not (isinstance(cause, clear) or type(error).__module__.startswith("tooz")):
-                    found.append(f"{type(one).__name__}.{name}: {error!r}")
+                called = f"{type(one).__name__}.{name}"
+                if {name, called} & quiet or not (
+                    isinstance(cause, clear) or type(error).__module__.startswith("tooz")
+                ):
+                    found.append(f"{called}: {error!r}")
     return found
 
 

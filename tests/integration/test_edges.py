@@ -18,6 +18,7 @@ from tests.integration.localdisk import cluster_with_disk
 from tests.integration.public_objects import TABLE
 
 SLOW = pytest.mark.slow
+NEW_THREADS = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="Python 3.12 starts no thread at exit")
 
 
 @pytest.fixture(scope="module")
@@ -50,11 +51,12 @@ def words(name: str, content: bytes) -> str:
         ("closed_in_asyncio", (), ""),
         ("finalizing", (), "finished\n"),
         ("left_open", WRAPPED, ""),
-        ("forked_in_asyncio", ("sync",), ""),
+        pytest.param("forked_in_asyncio", ("sync",), "", marks=SLOW),
         pytest.param("forked", WRAPPED, "", marks=SLOW),
         pytest.param("collected", WRAPPED, "", marks=SLOW),
         pytest.param("late", WRAPPED, "", marks=SLOW),
-        pytest.param("worker", WRAPPED, "", marks=SLOW),
+        pytest.param("worker", WRAPPED, "", marks=[SLOW, NEW_THREADS]),
+        pytest.param("first_use_at_exit", WRAPPED, "", marks=[SLOW, NEW_THREADS]),
         pytest.param("dropped", ("sync",), "", marks=SLOW),
         pytest.param("cancelled", (), "", marks=SLOW),
         pytest.param("memory", (), "", marks=SLOW),

@@ -51,6 +51,8 @@ class Opening:
         self._gate: Gate | None = None
         self._closing: asyncio.Task[None] | None = None
         self._guard: AsyncGenerator[None, None] | None = None
+        self._ending: asyncio.Task[None] | None = None  # closes it at the end of `asyncio.run`
+        self._loop: asyncio.AbstractEventLoop
         self._forked = False
 
     def __await__(self) -> Generator[Any, Any, Files]:
@@ -60,8 +62,9 @@ class Opening:
         async with connect(self._socket) as cluster:
             paths: dict[str, Any] = await cluster.ask("paths")
         credentials = load_certificate(paths["certificates"], paths["node"])
+        self._loop = asyncio.get_running_loop()
         # It keeps no state. Its tasks outlast those of the program, so that it can be closed after them.
-        self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True, lasting=True)
+        self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True, loop_ends=self._loop_ends)
         self._participant = Participant(
             self._world, self._socket, paths["participants"], native_endpoint, purpose=f"files of {self._device}"
         )
@@ -102,8 +105,22 @@ class Opening:
         try:
             yield
         except GeneratorExit:
-            if self._closing is None:
+            if self._ending is not None:
+                await self._ending
+            elif self._closing is None:
                 await self.close()
+
+    def _loop_ends(self) -> None:
+        """`asyncio.run` has cancelled the tasks of the program, and waits for them and for those of the filesystem."""
+        if self._ending is None and not self._forked:
+            self._ending = self._loop.create_task(self._close_after_tasks())
+
+    async def _close_after_tasks(self) -> None:
+        """A cancelled task of the program may still write."""
+        if cancelled := [task for task in asyncio.all_tasks() if task.cancelling()]:
+            await asyncio.wait(cancelled)
+        if self._guard is not None and self._closing is None:
+            await self.close()
 
     def _disown(self) -> None:
         self._forked = True
@@ -136,7 +153,7 @@ class Opening:
     async def _close(self) -> None:
         """Makes everything durable, leaves a clean journal, and leaves the groups."""
         try:
-            if self._guard is not None and not self._guard.ag_running:  # type: ignore[attr-defined]
+            if self._guard is not None and self._ending is None and not self._guard.ag_running:  # type: ignore[attr-defined]
                 await anext(self._guard, None)
             assert self._native is not None
             await self._native.close()

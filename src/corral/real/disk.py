@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple, final
 from corral.base.world import Buffer, Write, always
 from corral.real import claim
 from corral.real.aio import DirectReads, open_reads
+from corral.real.fork import owned_by
 from corral.real.workers import Ended, Workers
 
 BLOCK: Final = 4096
@@ -350,6 +351,11 @@ class OpenDisks:
     def __init__(self) -> None:
         self._open: dict[RealDisk, None] = {}
         self._then: list[Callable[[], None]] = []
+        owned_by(self)
+
+    def own_descriptors(self) -> list[int]:
+        """A forked child would keep the marks of claim.py after this process has ended."""
+        return [fd for disk in self._open for fd in (disk._fd, disk._claimed) if fd is not None]
 
     def add(self, disk: RealDisk) -> None:
         self._open[disk] = None

@@ -93,8 +93,17 @@ class RealTimer:
 class _LastingTask(asyncio.Task[Any]):
     """A task that the end of `asyncio.run` waits for. That function cancels all tasks while the loop stands still."""
 
+    def __init__(
+        self, loop_ends: Callable[[], None], coroutine: Coroutine[Any, Any, Any], *, name: str | None = None
+    ) -> None:
+        super().__init__(coroutine, name=name)
+        self._loop_ends = loop_ends
+
     def cancel(self, msg: Any | None = None) -> bool:
-        return self.get_loop().is_running() and super().cancel(msg)
+        if self.get_loop().is_running():
+            return super().cancel(msg)
+        self._loop_ends()
+        return False
 
 
 @final
@@ -113,8 +122,8 @@ class _Bugs:
 
 @final
 class RealWorld:
-    """Must be created while the loop runs. `guest`: the loop belongs to an application. `lasting`: the end of
-    `asyncio.run` does not cancel the tasks of `spawn`, so each must end by itself. `certificate` (of
+    """Must be created while the loop runs. `guest`: the loop belongs to an application. `loop_ends`: the end
+    of `asyncio.run` calls it instead of cancelling a task of `spawn`, and it must lead to `close`. `certificate` (of
     `load_certificate`) is needed for network connections only."""
 
     def __init__(
@@ -124,12 +133,12 @@ class RealWorld:
         *,
         fatal: Callable[[BaseException, str], None] = end_process,
         guest: bool = False,
-        lasting: bool = False,
+        loop_ends: Callable[[], None] | None = None,
     ) -> None:
         self.pulse: Pulse | None = None  # set by run.run
         self._loop = asyncio.get_running_loop()
         self._bugs = _Bugs(fatal)
-        self._new_task = partial(_LastingTask, loop=self._loop) if lasting else self._loop.create_task
+        self._new_task = self._loop.create_task if loop_ends is None else partial(_LastingTask, loop_ends)
         self._state_directory = state_directory
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stores: dict[str, RealStore] = {}
