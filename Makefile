@@ -57,17 +57,15 @@ test-engines: $(STAMP)
 	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow" $(ENGINES) > $(LOG) 2>&1; \
 	status=$$?; cat $(LOG); exit $$status
 
-# One process runs a whole file, so the longest files begin first. This list only orders them.
-LONGEST := $(patsubst %,tests/integration/test_%.py,cluster programs messages stories fuse_posix operating file_locks)
 test-nodes: $(STAMP)
-	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(LONGEST) $(PROCESSES)
+	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES)
 
 test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing, new seeds
 	$(PYTEST) -n 2 --dist worksteal -m slow $(ENGINES)
 	$(BIN)/python -m tests.sim.campaign --fresh --seconds 15 $(foreach body,cman recovery dlm fence comm gfs.crash gfs.power nodes.locks,--body $(body))
 
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
-	$(PYTEST) -n 2 --dist loadfile -m slow $(PROCESSES)
+	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
 
 test-tools:  ## install every package that a test needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt

@@ -21,6 +21,20 @@ settings.load_profile("corral")
 
 SKIPS = Path(__file__).parent / "ci-skips.txt"
 
+# One process runs a whole file of tests with real nodes, so the longest files begin first.
+LONGEST = [
+    *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored")),
+    *(
+        f"tests/integration/test_{name}.py"
+        for name in ("ssh", "partitions", "over", "cluster", "programs", "messages", "docs", "stories", "fuse_posix")
+    ),
+]
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    places = {file: place for place, file in enumerate(LONGEST)}
+    items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))
+
 
 def accepted_skips() -> list[re.Pattern[str]]:
     lines = (line.partition("#")[0].strip() for line in SKIPS.read_text().splitlines())
