@@ -60,14 +60,16 @@ def decoder(name: str, make: Make, decode: Decode, refusals: tuple[type[Exceptio
 # --- message families ------------------------------------------------------------------------------------------------
 
 VALUES = Values()
+# For a message with so many bounded fields that one of them would always be refused.
+SMALL = Values({int: lambda random: random.randrange(3), float: Random.random, str: lambda random: "a"}, sane=0.95)
 
 
-def messages(name: str, codec: Codec[Any]) -> Target:
+def messages(name: str, codec: Codec[Any], values: Values = VALUES) -> Target:
     """Values of the family, half of them damaged; an accepted value must be encoded to the same bytes."""
 
     def make(random: Random) -> bytes:
         for _ in range(10):
-            data = encode(VALUES.of(random.choice(codec.types), random))
+            data = encode(values.of(random.choice(codec.types), random))
             if data is not None:
                 return data if random.random() < 0.5 else damage(data, random)
         return b""
@@ -321,7 +323,7 @@ def targets() -> list[Target]:
         messages("group-to-corrald", group_wire.TO_GROUPS),
         messages("group-from-corrald", group_wire.FROM_GROUPS),
         messages("event-messages", event_messages.CODEC),
-        messages("event-snapshots", event_messages.SNAPSHOT),
+        messages("event-snapshots", event_messages.SNAPSHOT, SMALL),
         messages("event-to-corrald", event_wire.TO_EVENTS),
         messages("event-from-corrald", event_wire.FROM_EVENTS),
         decoder("fence-metadata", metadata_document, read_metadata, operator),

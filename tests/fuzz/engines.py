@@ -50,7 +50,6 @@ from corral.dlm.events import Start as DlmStart
 from corral.dlm.events import Stop as DlmStop
 from corral.event import engine as event_engine
 from corral.event import wire as event_wire
-from corral.event.channel import Channel
 from corral.event.takeover import Takeover
 from corral.fence import wire as fence_wire
 from corral.fence.engine import FenceEngine
@@ -606,7 +605,7 @@ def event_case(random: Random) -> str:
 
 
 def event_canary(random: Random) -> str:
-    with mock.patch.object(Channel, "trim", return_value=None):
+    with mock.patch.object(event_engine.EventEngine, "_bound", return_value=None):
         return event_case(random)
 
 
