@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from corral.api.gfs import Filesystem, Notifier
 from corral.base.errors import ClusterError
+from corral.base.text import encodable
 from corral.cli import standalone
 from corral.cli.asking import ask
 from corral.cli.mountoptions import MountOptions
@@ -159,7 +160,7 @@ def _start_guardian() -> "subprocess.Popen[bytes]":
 def _report(session: Session, mountpoint: str, world: RealWorld, native: NativeMount, participant: Participant) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     native.file_uses = session.file_uses
-    participant.figures["fuse"] = lambda: {"mountpoint": mountpoint, **session.statistics()._asdict()}
+    participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
     participant.figures["loop"] = world.loop_figures
 
 
