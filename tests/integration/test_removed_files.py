@@ -72,11 +72,15 @@ def test_a_held_directory_that_another_node_removes_is_empty(mounted):
     here, there = (mounted.mount(node) / "entered" for node in (1, 2))
     here.mkdir()
     held, handle = os.open(here, os.O_PATH), handle_of(here)
+    end = time.monotonic() + 60
     try:
         there.rmdir()
         there.mkdir()
         (there / "foreign").touch()
         assert os.fstat(held).st_nlink == 0
+        while not os.readlink(f"/proc/self/fd/{held}").endswith("(deleted)"):
+            assert time.monotonic() < end, "the kernel keeps the old name"
+            time.sleep(0.05)
         for call in (lambda: os.stat("foreign", dir_fd=held), lambda: os.mkdir("new", dir_fd=held)):
             with pytest.raises(FileNotFoundError):
                 call()

@@ -15,10 +15,12 @@ from typing import Final, final
 
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.inode import Inode
+from corral.gfs.kernelview import Place
 from corral.gfs.volume import Volume
 
 PAUSE_MIN: Final = 200 * MILLISECOND
 PAUSE_MAX: Final = 30 * SECOND
+MISSED_MAX: Final = 1024  # further names stay in the kernel until it needs memory
 
 
 @final
@@ -31,7 +33,8 @@ class Lingering:
         self._unpruned: list[int] = []  # that other nodes have just removed
         self._young: list[int] = []  # that were added since the last pause began
         self._old: set[int] = set()  # that were still in use after PAUSE_MIN
-        self._pruning = self._dropping = self._repeating = False
+        self._missed: Final[dict[Place, None]] = {}  # names that were looked up in removed directories
+        self._pruning = self._dropping = self._repeating = self._clearing = False
         self._pause = PAUSE_MIN
 
     def add(self, inode: Inode, *, here: bool) -> None:
@@ -59,6 +62,21 @@ class Lingering:
 
     def files(self) -> list[Inode]:
         return [self._inodes[number] for number in sorted(self._inodes)]
+
+    def missed(self, place: Place) -> None:
+        """A process has looked a name up in a removed directory. The kernel caches that the name is missing, and keeps
+        the directory for as long as it does."""
+        if self._volume.kernel.notifier is None or len(self._missed) >= MISSED_MAX:
+            return
+        self._missed[place] = None
+        if not self._clearing:
+            self._clearing = True
+            self._volume.world.spawn(self._drop_missed(), "gfs: drop the names in removed directories")
+
+    async def _drop_missed(self) -> None:
+        while self._missed:
+            await self._volume.kernel.forget_name(self._missed.popitem()[0])
+        self._clearing = False
 
     async def _prune(self) -> None:
         while self._unpruned:

@@ -146,6 +146,8 @@ class Names:
             if not directory.ready(hashed):
                 await self.prepare(directory, hashed)
             found = directory.find(name, hashed)
+            if not inode.nlink:
+                self.references.lingering.missed((parent, name))
             if found is not None and not self._local:
                 self._kept.found(directory, name, found.formal)
                 if found.number not in self._by_number:

@@ -72,6 +72,17 @@ def test_the_name_of_a_new_file_is_not_dropped_for_the_old_one():
     assert site.kernel.names == []
 
 
+def test_a_name_that_is_missing_in_a_removed_directory_does_not_keep_it():
+    site = Site()
+    ino = site.run(site.one.mkdir(ROOT, b"gone", 0o755, ME)).ino
+    site.run(site.two.rmdir(ROOT, b"gone", ME))
+    site.sleep(SECOND)
+    with pytest.raises(FileNotFoundError):
+        site.run(site.one.lookup(ino, b"missing", ME))
+    site.sleep(PAUSE_MIN)
+    assert site.kernel.names == [(ROOT, b"gone"), (ino, b"missing")]
+
+
 def test_the_remover_frees_a_file_that_a_read_only_mount_has_used_last():
     site = Site()
     ino = site.file(b"x")
