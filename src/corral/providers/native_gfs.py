@@ -284,7 +284,8 @@ class NativeMount:
                 async with asyncio.timeout(limit):
                     if self._proof is not None:
                         await self._proof.leave()
-                    await self._native.close()
+                    # The backend first ends the locks of the admission, for which the lockspace would wait.
+                    await (self._backend if hasattr(self, "_backend") else self._native).close()
         finally:
             self._participant.leave_nowait(self._native.group)
 
