@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[1]
 CHANGELOG = """\
 corral ({version}) {release}; urgency=medium
 
-  * corral {upstream}, built from its sources. The file changelog.gz has the changes.
+  * corral {upstream}. The file changelog.gz has the changes.
 
  -- {maintainer}  {date}
 """
@@ -29,13 +29,14 @@ def git(*arguments: str) -> str:
 
 
 def changelog() -> str:
-    """A package from a later commit has a higher version, and so has one for a later release of Debian."""
+    """A package from a later commit has a higher version, and so has one for a later release of Debian. A development
+    version comes before its release, which Debian writes with a tilde."""
     upstream = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     system = platform.freedesktop_os_release()
     day = git("log", "-1", "--format=%cd", "--date=format-local:%Y%m%d.%H%M%S")
     control = (ROOT / "debian/control").read_text()
     return CHANGELOG.format(
-        version=f"{upstream}-{day}+{system['ID']}{system.get('VERSION_ID', '')}",
+        version=f"{upstream.replace('.dev', '~dev')}-{day}+{system['ID']}{system.get('VERSION_ID', '')}",
         release=system.get("VERSION_CODENAME", "unstable"),
         upstream=upstream,
         maintainer=control.partition("Maintainer: ")[2].partition("\n")[0],

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from corral.files import File, Files, open_filesystem
     from corral.node.node import Node
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 __all__ = [
     "CR",

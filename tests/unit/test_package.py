@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import corral_build
+from packaging.version import Version
 
 import corral
 from corral.base.errors import ClusterError
@@ -64,7 +65,10 @@ def test_a_wheel_is_compiled_with_versions_that_corral_accepts() -> None:
 def test_package_project_and_changes_name_one_version() -> None:
     newest = re.search(r"^## ([\d.]+)", (ROOT / "CHANGELOG.md").read_text(), flags=re.M)
     assert newest is not None
-    assert newest[1] == PROJECT["version"] == corral.__version__
+    assert PROJECT["version"] == corral.__version__
+    version, listed = Version(corral.__version__), Version(newest[1])
+    # A development version may have no changes yet.
+    assert listed == Version(version.base_version) or (version.is_devrelease and listed < version)
 
 
 def _leaves_unless_none(statement: ast.AST) -> list[str]:
