@@ -4,6 +4,7 @@ All corralds apply the same publications in the same order, so each has the same
 `channel.py`, EVENT-2 in `subscriber.py`.
 """
 
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, final
 
 from corral.base.time import Instant
@@ -29,6 +30,8 @@ class EventEngine:
         # Channels with kept events. The one that has had no event for the longest time comes first.
         self._full: Final[dict[Channel, None]] = {}
         self._side = 1  # the lowest of the nodes that are together
+        # A heap of (used_until, name) for all channels; a time may have risen since. Empty until it is needed.
+        self._by_use: Final[list[tuple[float, str]]] = []
 
     def nodes_changed(self, lowest: int, *, parted: bool) -> None:
         """To be called in the order of the events. `parted`: nodes were lost, and the remaining ones have no quorum."""
@@ -55,6 +58,8 @@ class EventEngine:
             if len(self.channels) >= CHANNELS_MAX and not self._remove_idle(ordered.at):
                 return None
             channel = self.channels[ordered.channel] = Channel(ordered.channel)
+            if self._by_use:
+                heappush(self._by_use, (channel.used_until, channel.name))
             for subscriber in subscribers:
                 if subscriber.after is None:
                     self._begin(now, channel, subscriber)
@@ -145,6 +150,7 @@ class EventEngine:
         """Adds a channel of another node that was not known here. `again`: this node has taken part before, so its
         subscribers may have missed what was published in the meantime."""
         self.channels[channel.name] = channel
+        self._by_use.clear()
         self._bound(now, channel)
         for subscriber in self._subscribers.get(channel.name, ()):
             if again and subscriber.after is None and not subscriber.begun:
@@ -157,6 +163,7 @@ class EventEngine:
         channel = self.channels[snapshot.channel]
         subscribers = self._subscribers.get(snapshot.channel, {})
         self._kept -= channel.size
+        self._by_use.clear()
         changed = channel.restore(now, snapshot)
         if changed is None:
             self._full.pop(channel, None)
@@ -181,15 +188,22 @@ class EventEngine:
 
     def keep_only(self, names: set[str]) -> None:
         """Removes all channels except these, which the other side has."""
+        self._by_use.clear()
         for name in self.channels.keys() - names:
             self._remove(name)
 
     def _remove_idle(self, at: float) -> bool:
         """Every node removes the same channel, because this depends only on what was published."""
-        idle = min(self.channels.values(), key=lambda channel: (channel.used_until, channel.name))
-        if idle.used_until + IDLE_S > at:
+        heap = self._by_use
+        if not heap:
+            heap.extend((channel.used_until, name) for name, channel in self.channels.items())
+            heapify(heap)
+        while (used_until := self.channels[name := heap[0][1]].used_until) != heap[0][0]:
+            heapreplace(heap, (used_until, name))
+        if used_until + IDLE_S > at:
             return False
-        self._remove(idle.name)
+        heappop(heap)
+        self._remove(name)
         return True
 
     def _remove(self, name: str) -> None:

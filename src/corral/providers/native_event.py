@@ -11,7 +11,7 @@ from typing import Final, final
 
 import msgspec
 
-from corral.api.event import NORMAL
+from corral.api.event import DATA_MAX, NORMAL
 from corral.api.group import GroupMessage
 from corral.base.errors import ClusterError, PeerError
 from corral.base.ids import NodeIncarnation
@@ -19,10 +19,11 @@ from corral.base.time import SECOND
 from corral.base.world import Connection, ConnectionHandler, Credentials, World
 from corral.event.channel import Frozen
 from corral.event.engine import CHANNELS_MAX, EventEngine
+from corral.event.outbox import WAITING_BYTES, WAITING_MAX, Answer, Outbox, Request, RequestQueue, unanswered
 from corral.event.takeover import Takeover
 from corral.event.wire import CODEC, SNAPSHOT, Clear, Publish, Snapshot
 from corral.providers import event_wire as wire
-from corral.providers.event_subscribers import Subscribers, Subscription
+from corral.providers.event_subscribers import AHEAD_BYTES, Subscribers, Subscription
 from corral.providers.groups import Connect, Group, Groups
 from corral.providers.pipe import join
 
@@ -30,11 +31,9 @@ GROUP: Final = "corral:events"
 CALLERS_MAX: Final = 512
 SUBSCRIPTIONS_MAX: Final = 256  # of one connection
 NOTES_MAX: Final = 512  # of this node, kept until the service runs
-WAITING_MAX: Final = 1024  # requests of one connection without an answer
-WAITING_BYTES: Final = 16 << 20  # their data
+NOTES_WAITING_MAX: Final = 16_384  # kept while it runs and the order does not advance
+UNREAD_BYTES: Final = 16 << 20  # that a program may leave unread, in addition to the windows of its subscriptions
 LOST: Final = "corrald lost its place in the order of events, so this request may or may not have taken effect"
-
-Answer = Callable[[int | None, str], None]  # the id of a published event, and the error
 
 
 @final
@@ -51,8 +50,9 @@ class EventService:
         self._log = log
         self._group: Group | None = None
         self._serial = 0
-        self._answers: deque[tuple[int, Answer]] = deque()  # by serial, for requests that are not applied yet
-        self._outbox: deque[Publish | Clear] = deque()
+        self._answers: deque[tuple[int, Answer]] = deque()  # by serial, for requests that are sent and not applied yet
+        self._outbox = Outbox()
+        self._own = RequestQueue()  # the requests of the service itself
         self._posted = asyncio.Event()
         self._has_state = False
         self._ahead: list[Subscription] = []  # they name an event that this node does not know yet
@@ -95,20 +95,29 @@ class EventService:
                 await self.world.sleep_until(self.world.now() + SECOND)
 
     async def _post(self) -> None:
-        """Sends the events to the group one after the other, so that the events of a program keep their order."""
+        """Sends the requests to the group one after the other, so that the events of a program keep their order."""
+        data = b""  # of the request that is being sent
         while True:
-            while self._group is not None and self._outbox:
+            while self._group is not None and (data or self._outbox):
+                data = data or self._next_request()
                 try:
                     # Safe, because an id that a publisher knows must not stand for another event if this node is lost.
-                    await self._group.post(CODEC.encode(self._outbox[0]), safe=True)
+                    await self._group.post(data, safe=True)
                 except ClusterError:
                     break  # `_run` joins again
-                self._outbox.popleft()
+                data = b""
             self._posted.clear()
             await self._posted.wait()
 
-    def _order(self, ordered: Publish | Clear) -> None:
-        self._outbox.append(ordered)
+    def _next_request(self) -> bytes:
+        """Gives the request its serial only now, because serials must rise in the order of sending."""
+        ordered, answer = self._outbox.take()
+        self._serial += 1
+        self._answers.append((self._serial, answer))
+        return CODEC.encode(msgspec.structs.replace(ordered, serial=self._serial))
+
+    def _order(self, queue: RequestQueue, ordered: Publish | Clear, answer: Answer) -> None:
+        self._outbox.add(queue, Request(ordered, answer))
         self._posted.set()
 
     def _apply(self, data: bytes, *, alone: bool) -> None:
@@ -175,43 +184,39 @@ class EventService:
     def _settle(self) -> None:
         """Orders an item that changes nothing. When it is applied, the requests before it have their answers."""
         if self._answers:
-            self._serial += 1
-            self._order(Clear(self._me.node, self._me.incarnation, self._serial, GROUP, 0))
+            self.clear(self._own, GROUP, 0, unanswered)
 
     # --- publishing --------------------------------------------------------------------------------------------------
 
-    def publish(self, message: wire.PublishEvent, pid: int, answer: Answer) -> None:
-        published = self._named(
+    def publish(self, queue: RequestQueue, message: wire.PublishEvent, pid: int, answer: Answer) -> None:
+        published = self._event(
             message.channel, message.topic, message.data, message.priority, message.retain_ms, pid=pid
         )
-        self._answers.append((published.serial, answer))
-        self._order(published)
+        self._order(queue, published, answer)
 
-    def clear(self, channel: str, id: int, answer: Answer) -> None:
+    def clear(self, queue: RequestQueue, channel: str, id: int, answer: Answer) -> None:
         """Id 0: nothing is cleared. The answer then shows that this node has applied all that was ordered before."""
-        self._serial += 1
-        self._answers.append((self._serial, answer))
-        self._order(Clear(self._me.node, self._me.incarnation, self._serial, channel, id))
+        self._order(queue, Clear(self._me.node, self._me.incarnation, 0, channel, id), answer)
+
+    def abandon(self, queue: RequestQueue) -> None:
+        """The program of this queue has disconnected."""
+        self._outbox.abandon(queue)
 
     def note(self, channel: str, topic: str, data: bytes, retain_ms: int) -> None:
         """Publishes an event of this node itself. While the service does not run, the first NOTES_MAX are kept."""
-        published = self._named(channel, topic, data, NORMAL, retain_ms, pid=0)
-        if self._group is not None or len(self._outbox) < NOTES_MAX:
-            self._order_note(published)
+        if len(self._own.requests) < (NOTES_MAX if self._group is None else NOTES_WAITING_MAX):
+            self._order_note(self._event(channel, topic, data, NORMAL, retain_ms, pid=0))
 
     def _order_note(self, published: Publish) -> None:
         def answer(_id: int | None, error: str) -> None:
             if error == LOST:
-                self._serial += 1
-                self._order_note(msgspec.structs.replace(published, serial=self._serial))
+                self._order_note(published)
 
-        self._answers.append((published.serial, answer))
-        self._order(published)
+        self._order(self._own, published, answer)
 
-    def _named(self, channel: str, topic: str, data: bytes, priority: int, retain_ms: int, *, pid: int) -> Publish:
-        self._serial += 1
+    def _event(self, channel: str, topic: str, data: bytes, priority: int, retain_ms: int, *, pid: int) -> Publish:
         me, at = self._me, float(self.world.wall_seconds())
-        return Publish(me.node, me.incarnation, self._serial, channel, topic, data, priority, retain_ms, pid, at)
+        return Publish(me.node, me.incarnation, 0, channel, topic, data, priority, retain_ms, pid, at)
 
     # --- programs ----------------------------------------------------------------------------------------------------
 
@@ -232,7 +237,7 @@ class EventService:
             if self._ahead:
                 self._order_begin()
 
-        self.clear(GROUP, 0, answer)
+        self.clear(self._own, GROUP, 0, answer)
 
     async def connect(self, handler: ConnectionHandler) -> Connection:
         """Connects a caller in this process."""
@@ -263,6 +268,8 @@ class Caller:
         self.connection: Final = connection
         self._service = service
         self._subscriptions: dict[int, Subscription] = {}
+        self._most_subscriptions = 0  # at the same time
+        self._queue = RequestQueue()
         self._waiting = 0  # requests without an answer
         self._waiting_bytes = 0
         self._closed = False
@@ -270,6 +277,9 @@ class Caller:
     def received(self, messages: list[bytes]) -> None:
         for payload in messages:
             if self._closed:
+                return
+            if self._does_not_read():
+                self.refuse(f"this program has not read {self.connection.pending} bytes of its answers; read them")
                 return
             try:
                 message = wire.TO_EVENTS.decode(payload)
@@ -280,8 +290,14 @@ class Caller:
                 return
             self._handle(message)
 
+    def _does_not_read(self) -> bool:
+        """A stopped program stays below this limit, because only further requests cause further answers."""
+        windows = self._most_subscriptions * (AHEAD_BYTES + DATA_MAX)
+        return self.connection.pending > UNREAD_BYTES + windows
+
     def broken(self, reason: str) -> None:
         self._closed = True
+        self._service.abandon(self._queue)
         self._service.callers.discard(self)
         for subscription in self._subscriptions.values():
             self._service.subscribers.unsubscribe(subscription)
@@ -326,10 +342,10 @@ class Caller:
             self._send(wire.Done(message.request, error, id, unknown=error == LOST))
 
         if isinstance(message, wire.ClearEvent):
-            self._service.clear(message.channel, message.id, answer)
+            self._service.clear(self._queue, message.channel, message.id, answer)
             return
         credentials = self.connection.credentials
-        self._service.publish(message, 0 if credentials is None else credentials.pid, answer)
+        self._service.publish(self._queue, message, 0 if credentials is None else credentials.pid, answer)
 
     def _subscribe(self, message: wire.Subscribe) -> None:
         if message.subscription in self._subscriptions or len(self._subscriptions) >= SUBSCRIPTIONS_MAX:
@@ -337,5 +353,6 @@ class Caller:
             return
         subscribers = self._service.subscribers
         subscription = self._subscriptions[message.subscription] = subscribers.subscribe(message, self._send)
+        self._most_subscriptions = max(self._most_subscriptions, len(self._subscriptions))
         if subscription.ahead:
             self._service.begin_later(subscription)

@@ -12,9 +12,10 @@ from corral.api.group import TOO_SLOW
 from corral.base.errors import ClusterError, NotMember, OutcomeUnknown
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.cluster import _guest_world
+from corral.event.outbox import WAITING_BYTES, WAITING_MAX
 from corral.group.events import Leave
 from corral.providers.events import Channels
-from corral.providers.native_event import SUBSCRIPTIONS_MAX, WAITING_BYTES, WAITING_MAX, EventService
+from corral.providers.native_event import SUBSCRIPTIONS_MAX, EventService
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 
