@@ -55,6 +55,7 @@ class RecordLocks:
         self._slot = slot
         self._number = 0  # of the last wait or change
         self._waits: dict[int, Waiting] = {}  # by number
+        self._waits_of: dict[int, list[Waiting]] = {}  # by owner
         self._used: dict[tuple[int, int], None] = {}  # files with a table, the most recently used at the end
 
     def started(self, round: Round) -> None:
@@ -89,6 +90,9 @@ class RecordLocks:
             if waiting is not None and waiting.table is not None:
                 waiting.table.waiting.remove(waiting)
                 del self._waits[waiting.number]
+                self._waits_of[owner].remove(waiting)
+                if not self._waits_of[owner]:
+                    del self._waits_of[owner]
 
     async def set_whole(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
         """For flock(2), which loses the lock if its mode cannot be changed at once."""
@@ -134,6 +138,7 @@ class RecordLocks:
         waiting.table, waiting.number = table, self._number
         waiting.since, waiting.began_ns = self._world.now(), self._world.wall_ns()
         self._waits[waiting.number] = waiting
+        self._waits_of.setdefault(waiting.owner, []).append(waiting)
         table.waiting.append(waiting)
         if not self._locks.table.local:
             self.began(waiting.number)
@@ -295,19 +300,16 @@ class RecordLocks:
 
     def _circle(self, owner: int, blocker: int) -> bool:
         """Whether `blocker` waits for `owner`, directly or through other owners on this node."""
-        waits = [
-            (waiting.owner, table.blocker(waiting.owner, waiting.lock))
-            for table in self._tables()
-            for waiting in table.waiting
-        ]
         seen = {blocker}
         frontier = [blocker]
         while frontier:
             current = frontier.pop()
             if current == owner:
                 return True
-            for waiter, found in waits:
-                if waiter == current and found and found[0] not in seen:
+            for waiting in self._waits_of.get(current, []):
+                assert waiting.table is not None, "it waits"
+                found = waiting.table.blocker(current, waiting.lock)
+                if found and found[0] not in seen:
                     seen.add(found[0])
                     frontier.append(found[0])
         return False

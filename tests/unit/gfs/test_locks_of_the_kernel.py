@@ -7,6 +7,7 @@ import os
 import random
 import struct
 import time
+from unittest import mock
 
 import pytest
 from tests.unit.gfs.world import World
@@ -14,6 +15,7 @@ from tests.unit.gfs.world import World
 from corral.api.gfs import LockRange
 from corral.gfs.glock import PLOCK
 from corral.gfs.locks import Locks
+from corral.gfs.locktable import Table
 from corral.gfs.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.recordlocks import RecordLocks
 
@@ -200,3 +202,13 @@ def test_the_kernel_refuses_the_same_circle(tmp_path):
         assert not kernel.has_answered(1)
     finally:
         kernel.end()
+
+
+def test_an_unlock_examines_each_waiting_request_only_a_few_times():
+    """The mount serves no other request during that time."""
+    ours, count = Ours(), 60
+    assert [ours.set(owner, 0, 0, F_WRLCK, True) for owner in range(1, count + 1)] == [0] + [WAITS] * (count - 1)
+    with mock.patch.object(Table, "blocker", autospec=True, side_effect=Table.blocker) as blocker:
+        ours.close(1)
+    assert list(ours.ended.values()) == [0]
+    assert blocker.call_count < 4 * count
