@@ -25,7 +25,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, final
 
 from corral.api.dlm import (
-    NL,
     VALUE_SIZE,
 )
 from corral.base.engine import Ready, Received, Tick
@@ -370,9 +369,8 @@ class LockspaceEngine:
         if not resource.complete:
             return
         resource.token = max(resource.token, self.space.base_token)
-        for lock in (*resource.granted, *resource.converting):
-            # Callbacks on their way were dropped with the old round, also those of requests that did not queue.
-            lock.highbast = NL
+        # Callbacks on their way were dropped with the old round, also those of requests that did not queue.
+        resource.forget_callbacks()
         if resource.converting or resource.waiting:
             self._ungranted.append(resource)
         if resource.unused or resource.recovered:  # its value need not stay for requests after the toss time

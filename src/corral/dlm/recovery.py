@@ -487,11 +487,15 @@ class Recovery:
             self.unclaimed.append(resource)
         floor = max((lock.token for lock in (*resource.granted, *resource.converting)), default=0)
         self._space.become_master(resource, floor)
-        holders = (*resource.granted, *resource.converting)
-        for at, lock in enumerate(holders):
-            for other in holders[:at]:
-                if not COMPATIBLE[lock.granted][other.granted] and overlap(lock.extent, other.extent):
-                    self._space.counters.conflicts += 1
+        earlier: dict[int, list[Lock]] = {}  # by mode, because thousands of locks may share a compatible one
+        for lock in (*resource.granted, *resource.converting):
+            for mode, others in earlier.items():
+                if COMPATIBLE[lock.granted][mode]:
+                    continue
+                for other in others:
+                    if overlap(lock.extent, other.extent):
+                        self._space.counters.conflicts += 1
+            earlier.setdefault(lock.granted, []).append(lock)
 
 
 def _record(lock: Lock, left: ResourceValue | None) -> RecoverLock:

@@ -72,6 +72,16 @@ _YES: Final = 1
 _NO: Final = 0
 _CYCLE: Final = -1
 
+CROWD: Final = 16  # granted locks above which a request consults `Resource.modes` before it examines each of them
+
+
+def _conflicting(mode: int) -> int:
+    """The bits of `Resource.modes` that conflict with this mode."""
+    return sum([1 << (held - IV) for held in range(IV, EX + 1) if not COMPATIBLE[mode][held]])
+
+
+_CONFLICTING: Final = tuple(map(_conflicting, range(NL, EX + 1)))
+
 
 @final
 class Lock:
@@ -187,6 +197,7 @@ class Resource:
     """The queues and the value of one name. `master` is the member that decides; None while it is being looked up."""
 
     __slots__ = (
+        "all_called",
         "complete",
         "confirmed",
         "converting",
@@ -194,6 +205,7 @@ class Resource:
         "granted",
         "looking",
         "master",
+        "modes",
         "name",
         "overtaking",
         "processes",
@@ -214,6 +226,8 @@ class Resource:
         self.granted = EMPTY
         self.converting = EMPTY
         self.waiting = EMPTY
+        self.modes = 0  # bit (mode - IV) for the mode of each lock in `granted`, and perhaps for others
+        self.all_called = False  # each lock in `granted` that is above NL has received a callback for EX
         self.value: bytes | None = None
         self.value_sequence = 0
         self.value_valid = True
@@ -332,8 +346,7 @@ class Resource:
         if lock.extent is not None or lock.wanted is not None:
             self.ranged = True
         if lock.requested == IV:
-            lock.status = GRANTED
-            self.granted = joined(self.granted, lock)
+            self._add_granted(lock)
         else:
             self._enqueue(lock, CONVERTING)
 
@@ -379,9 +392,20 @@ class Resource:
 
     def _back_to_granted(self, lock: Lock) -> None:
         self.converting.remove(lock)
-        self.granted = joined(self.granted, lock)
-        lock.status = GRANTED
+        self._add_granted(lock)
         lock.requested = IV
+
+    def _add_granted(self, lock: Lock) -> None:
+        lock.status = GRANTED
+        self.granted = joined(self.granted, lock)
+        self.modes |= 1 << (lock.granted - IV)
+        self.all_called = False
+
+    def forget_callbacks(self) -> None:
+        """Every holder that blocks a request receives its callback again."""
+        self.all_called = False
+        for lock in (*self.granted, *self.converting):
+            lock.highbast = NL
 
     @property
     def idle(self) -> bool:
@@ -432,6 +456,9 @@ class Resource:
         if self.ranged:
             self._call_overlapping(effects)
             return
+        if self.all_called:
+            return
+        self.all_called = high == EX
         for holder in self.granted:
             if not _needs_callback(holder, high, concurrent_write):
                 continue
@@ -505,13 +532,17 @@ class Resource:
         if flags & EXPEDITE:
             return True
         compatible = COMPATIBLE[lock.requested]
-        for other in self.granted:
-            if (
-                not compatible[other.granted]
-                and other is not lock
-                and not (self.ranged and not overlap(lock.wanted, other.extent))
-            ):
-                return False
+        crowded = len(self.granted) > CROWD and not self.ranged
+        if not crowded or self.modes & _CONFLICTING[lock.requested]:
+            for other in self.granted:
+                if (
+                    not compatible[other.granted]
+                    and other is not lock
+                    and not (self.ranged and not overlap(lock.wanted, other.extent))
+                ):
+                    return False
+            if crowded:
+                self.modes = sum({1 << (other.granted - IV) for other in self.granted})
         converting = self.converting
         for other in converting:
             if (
@@ -605,6 +636,8 @@ class Resource:
                 self.granted = [lock]
         lock.granted = lock.requested
         lock.requested = IV
+        self.modes |= 1 << (lock.granted - IV)
+        self.all_called = False
         if self.ranged:
             if lock.extent is not None and lock.value_sequence != self.value_sequence:
                 lock.current = False  # other locks could write outside this lock's extent
@@ -630,6 +663,8 @@ class Resource:
             self.waiting = queue
 
     def _call_blockers(self, queue: list[Lock], asking: Lock, effects: Effects) -> None:
+        if self.all_called and queue is self.granted:
+            return
         mode = asking.requested
         compatible = COMPATIBLE[mode]
         for holder in queue:
