@@ -683,7 +683,7 @@ def test_a_mount_option_turns_the_keeping_of_names_off():
 def test_mount_options_are_those_of_mount_8():
     given = ["suid,dev", "defaults,ro,nosuid,noexec,nofail,_netdev,x-systemd.requires=corrald.service", "socket=/s"]
     options = mountoptions.parse(given)
-    assert options == (True, False, True, False, False, "/s")
+    assert options == mountoptions.MountOptions(True, False, True, False, False, "/s")
     assert mountoptions.parse([str(options)]) == options._replace(socket="")
     assert mountoptions.parse(["sync"], sloppy=True) == mountoptions.MountOptions()
     with pytest.raises(ClusterError, match="no mount option 'sync'"):

@@ -286,7 +286,7 @@ def test_a_password_is_neither_in_argv_nor_in_messages() -> None:
     service = Service([PDU])
     service.program("/usr/sbin/fence_apc", talkative)
     answer = service.run(("pdu",))
-    assert answer.text == "fence_apc off: failed with status 1: login with *** refused?[31m"
+    assert answer.text == "fence_apc off: failed with status 1: login with *** refused\\x1b[31m"
     assert {argv for argv, _ in service.world.process.ran} == {"/usr/sbin/fence_apc"}
 
 

@@ -132,8 +132,9 @@ def test_a_truncation_across_a_damaged_node_changes_nothing(m: Mounted) -> None:
 
 def test_fsck_completes_a_removal_that_a_damaged_node_has_stopped(m: Mounted) -> None:
     damage_node(m, 3)
-    with pytest.raises(OSError, match="checksum does not match"):
-        m.rm("image")
+    m.rm("image")
+    assert m.volume.counts["reclaim_failed"] == 1
+    assert "checksum does not match" in str(m.volume.damaged)
     m.run(m.fs.destroy())
     assert m.check(repair=True).repaired
     m.mount()
