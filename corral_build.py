@@ -111,6 +111,7 @@ COMPILED = (
     "corral/gfs/ring.py",
     "corral/gfs/room.py",
     "corral/gfs/sizedreads.py",
+    "corral/gfs/sweep.py",
     "corral/gfs/totals.py",
     "corral/gfs/volume.py",
     "corral/providers/local.py",

@@ -1,7 +1,11 @@
 """Three nodes, three mounts, applications that make system calls through the kernel's caches."""
 
+import pytest
+
+from corral.gfs import kernelcaches
+from corral.gfs.sweep import Sweep
 from corral.sim import harness
-from tests.sim import mount_names, mount_views, mounts
+from tests.sim import mount_crowds, mount_names, mount_views, mounts
 
 
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
@@ -36,3 +40,39 @@ def test_a_call_by_path_gets_no_error_from_a_tree_that_is_rebuilt() -> None:
 def test_record_locks_exclude_processes_of_all_nodes() -> None:
     outcome = harness.run(1, mounts.calm_records)
     assert outcome.result["operations"] > 200
+
+
+def test_a_writer_gets_a_file_that_many_threads_keep_reading() -> None:
+    assert harness.run(1, mount_crowds.calm_crowds).result["writes"] > 15
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    "body", [mounts.calm, mounts.calm_lines, mounts.calm_polls, mount_views.calm_stripes, mount_crowds.calm_crowds]
+)
+def test_no_page_is_stale_if_every_hand_over_is_a_sweep(body, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernelcaches, "PASSES_MAX", 0)
+    assert harness.run(seed, body).result["operations"] > 20
+
+
+def never_sweep(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(kernelcaches, "PASSES_MAX", 1 << 30)
+    patch.setattr(kernelcaches, "SWEPT_SIZE", 1 << 60)
+
+
+def sweep_holds_nothing(patch: pytest.MonkeyPatch) -> None:
+    async def admit(*_arguments) -> None:
+        return
+
+    patch.setattr(Sweep, "admit", admit)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("plant", "invariant"), [(never_sweep, "GFS-30"), (sweep_holds_nothing, "GFS-26")])
+def test_a_bug_planted_in_a_sweep_is_caught(plant, invariant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    with pytest.raises(harness.Failed, match=invariant):
+        harness.run(1, mount_crowds.calm_crowds)

@@ -72,6 +72,8 @@ class Content:
                 await volume.throttle()
         if from_cache:
             self._refuse_late(inode)
+        elif view.sweeping and not direct:
+            await self._kernel.sweeps[inode.number].admit(offset, len(data))
         if direct and not from_cache:
             await volume.hold(inode, EX)  # it has locked no page, so a hand-over need not serve it
         elif not self._try_hold_io(glock, EX):

@@ -26,10 +26,13 @@ from corral.gfs.inode import Inode
 from corral.gfs.keptnames import KeptNames
 from corral.gfs.kernelview import Place
 from corral.gfs.locks import Locks
+from corral.gfs.sweep import Sweep
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
 REPLY_PAUSE: Final = MILLISECOND  # before the second invalidation of an inode that a reply has just named
 RECEIVED_MAX: Final = 8  # waits for the queued requests of the kernel before a file is given up
+PASSES_MAX: Final = 2  # invalidations of a whole file, after which sweeps follow
+SWEPT_SIZE: Final = 1 << 20  # a larger file is swept at once, because busy programs can prolong a single pass
 FOREVER_VALID: Final = 3600 * SECOND  # how long the kernel may use what a cached glock protects
 
 
@@ -41,6 +44,7 @@ class KernelCaches:
     def __init__(self, world: World, locks: Locks, notifier: Notifier | None, root: int) -> None:
         self.notifier = notifier
         self.names: Final = KeptNames(world, self._runnable)
+        self.sweeps: Final[dict[int, Sweep]] = {}  # under way, by the number of the inode
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root
@@ -126,18 +130,24 @@ class KernelCaches:
     async def invalidate(self, inode: Inode) -> None:
         """Before the glock is given up. On return, the kernel caches nothing that it received under this glock, and has
         applied all replies to SETATTR. A read that is served during one pass can bring an old page back, so another
-        pass follows. Replies that the kernel has not applied are void, but for those that are made during a pass."""
+        pass follows, and then a sweep. Replies that the kernel has not applied are void, but for those that are made
+        during a pass."""
         notifier, glock, view = self.notifier, inode.glock, inode.view
         waits = 0 if notifier is None or notifier.waits_for_writes else RECEIVED_MAX
         if notifier is not None:
             await notifier.setattr_applied(self.ino_of(inode.number))
             if view.replied and not view.caches and inode.in_use():
                 await self.void_replies(inode)
+        passes = 0
         while True:
             known = True
             if notifier is not None and view.caches and inode.in_use():
                 view.invalidation_begun()
-                known = await notifier.invalidate_inode(self.ino_of(inode.number))
+                passes += 1
+                if passes > PASSES_MAX or (view.was_used and inode.size > SWEPT_SIZE):
+                    known = await self._sweep(inode, notifier)
+                else:
+                    known = await notifier.invalidate_inode(self.ino_of(inode.number))
             await self._locks.wait_drained(glock)
             if view.notifying:
                 await self._notified(inode)
@@ -156,6 +166,15 @@ class KernelCaches:
                     await notifier.requests_received()
                 if glock.io_served == served and not view.notifying:
                     return
+
+    async def _sweep(self, inode: Inode, notifier: Notifier) -> bool:
+        sweep = self.sweeps[inode.number] = Sweep(self._world, notifier, self.ino_of(inode.number))
+        inode.view.sweep_begun()
+        try:
+            return await sweep.run(inode.size)
+        finally:
+            inode.view.sweep_ended()
+            del self.sweeps[inode.number]
 
     async def take_mapped(self, inode: Inode, offset: int, length: int = 0) -> None:
         """Before a direct read or a search for holes: a program may have written through a mapping, and only the kernel

@@ -62,6 +62,7 @@ class KernelView:
         "size_max_next",
         "size_min",
         "size_next",
+        "sweeping",
         "truncating",
         "truncations",
     )
@@ -88,6 +89,7 @@ class KernelView:
         # Notifications.
         self.notifying = 0  # under way; a demotion waits for them
         self.raising = 0  # of these, those that raise the size
+        self.sweeping = False  # the pages of the requests that are served are dropped without another pass (sweep.py)
         self.truncations = 0
         self.epoch = 0  # a notification proves nothing if this has changed since its beginning
 
@@ -96,6 +98,11 @@ class KernelView:
     @property
     def hides_size(self) -> bool:
         return self.hidden_from != NO_SIZE
+
+    @property
+    def was_used(self) -> bool:
+        """Whether programs have read pages or written since this node got the glock."""
+        return self.reader != 0 or not self.first_write
 
     def shown(self, size: int) -> int:
         """The size for a reply or a notification."""
@@ -170,7 +177,8 @@ class KernelView:
 
     def pages_sent(self, handle: int, end: int, size: int) -> None:
         """A READ fills pages up to byte `end`."""
-        self.caches = self.has_pages = True
+        self.caches |= not self.sweeping
+        self.has_pages = True
         if self.reader != handle:
             self.reader = SEVERAL if self.reader else handle
         if self.size_next < size and self.size_next < end:
@@ -193,7 +201,7 @@ class KernelView:
         self.size_due = 0
 
     def page_written_back(self) -> None:
-        self.caches = True
+        self.caches |= not self.sweeping
 
     def write_begun(
         self, handle: int, offset: int, start: int, size: int, *, append: bool, direct: bool, late: bool, drops: bool
@@ -204,7 +212,7 @@ class KernelView:
 
         The kernel copies the bytes of a write into its pages before it sends the request. If another node gets the file
         in between, these pages are dropped, and a read can bring them back without those bytes."""
-        self.caches |= not direct
+        self.caches |= not (direct or self.sweeping)
         if append or not direct:  # a direct write of libaio or io_uring can come when its caller has released the lock
             # This is no `lock_passed`: a large write() consists of several requests, and the kernel raises its size
             # only after the last.
@@ -303,6 +311,12 @@ class KernelView:
 
     def invalidation_begun(self) -> None:
         self.caches = self.replied = False  # a reply that is made from here on sets them again
+
+    def sweep_begun(self) -> None:
+        self.sweeping = True
+
+    def sweep_ended(self) -> None:
+        self.sweeping = False
 
     def invalidation_missed(self) -> None:
         """The kernel has no inode yet. The caller of the lookup has not run, and will cache the reply."""

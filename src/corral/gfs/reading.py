@@ -35,11 +35,11 @@ class Reading:
         direct = found is not None and found.direct and not paged
         if direct and inode.mappable:
             await self._kernel.take_mapped(inode, offset, size)
+        if view.sweeping and not direct:
+            await self._kernel.sweeps[inode.number].admit(offset, size)
         state = EX if inode.write_opens else SH
-        if direct:
-            state = await self.volume.hold_for_pages(
-                inode, 0
-            )  # it has locked no page, so a hand-over need not serve it
+        if direct:  # it has locked no page, so a hand-over need not serve it
+            state = await self.volume.hold_for_pages(inode, 0)
         elif not self._try_hold_io(glock, state):
             state = await self.volume.hold_for_pages(inode)
         elif not inode.loaded:
