@@ -21,7 +21,7 @@ import msgspec
 from corral.api.group import GroupChange, GroupMember, GroupMessage
 from corral.base.errors import ClusterError, NoQuorum, NotMember, OutcomeUnknown, TimedOut
 from corral.base.time import Seconds
-from corral.real.workers import OwnThread
+from corral.real.threads import OwnThread
 from corral.sync import Cluster
 
 

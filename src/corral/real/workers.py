@@ -16,13 +16,9 @@ from errno import EAGAIN
 from typing import Any, Final, TypeAlias, final
 
 from corral.real.polling import Polling
+from corral.real.threads import OwnThread
 
 Ended: TypeAlias = Callable[[BaseException | None, bool], None]
-
-
-@final
-class OwnThread(threading.Thread):
-    """A thread that corral has started, for which other threads may wait."""
 
 
 @final

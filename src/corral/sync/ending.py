@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from typing import Final, Protocol, final
 from weakref import WeakSet
 
-from corral.real.workers import OwnThread
+from corral.real.threads import OwnThread
 from corral.sync.finalizers import deferred
 from corral.sync.owners import Owners, finish
 

@@ -8,7 +8,7 @@ from typing import Any, final
 
 import uvloop
 
-from corral.real.workers import OwnThread
+from corral.real.threads import OwnThread
 
 
 @final

@@ -19,7 +19,7 @@ from functools import partial
 from types import FrameType
 from typing import Final, final
 
-from corral.real.workers import OwnThread
+from corral.real.threads import OwnThread
 
 log = logging.getLogger("corral")
 

@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Final, Protocol, Self, TypeVar, final
 from corral.base.errors import ClusterError
 from corral.files.opening import reported_beside
 from corral.real.fork import FORKED
-from corral.real.workers import OwnThread
+from corral.real.threads import OwnThread
 from corral.sync.ending import ending
 from corral.sync.eventloop import EventLoop
 from corral.sync.finalizers import deferred
