@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from corral.base.time import SECOND
-from corral.real import disk, local, network, page, participants, process, store, stream, world
+from corral.real import local, network, page, participants, process, store, stream, world
+from corral.real.opendisks import OpenDisks
 from tests.conformance import world_suite
 from tests.conformance.test_world import RealLaboratory
 
@@ -136,7 +137,7 @@ def no_survivor_is_found(patch: pytest.MonkeyPatch) -> None:
 
 @caught_by("a_process_with_an_open_disk_stays_on_the_list")
 def a_process_that_left_writes_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(disk.OpenDisks, "when_closed", lambda self, fn: fn())
+    patch.setattr(OpenDisks, "when_closed", lambda self, fn: fn())
 
 
 @caught_by("records_outlive_their_process_in_order")

@@ -105,3 +105,8 @@ def test_no_class_is_laid_out_so_that_the_garbage_collector_crashes() -> None:
             if isinstance(found, type) and found.__module__ == module.__name__:
                 assert not issubclass(found, ClusterError), f"{found}: put it into a module that is not compiled"
                 assert found.__weakrefoffset__ <= 0 or found.__weakrefoffset__ != found.__dictoffset__, found
+
+
+def test_no_compiled_module_registers_an_object_for_forks() -> None:
+    """That needs a weak reference, which the instances of compiled classes cannot have."""
+    assert not [path for path in corral_build.COMPILED if "owned_by(" in (SOURCE.parent / path).read_text()]

@@ -24,7 +24,7 @@ from corral.real.procstat import fields_of
 from corral.real.workers import Workers
 
 if TYPE_CHECKING:
-    from corral.real.disk import OpenDisks
+    from corral.real.opendisks import OpenDisks
 
 LOCK_RETRY_SECONDS: Final = 0.02
 
