@@ -37,7 +37,7 @@ WAIT = "wait"  # the result of a step that cannot run now
 VIEW_FIELDS = tuple(
     name
     for name, member in vars(KernelView).items()
-    if isdatadescriptor(member) and name != "hides_size" and not name.startswith("__")
+    if isdatadescriptor(member) and name not in ("hides_size", "was_used") and not name.startswith("__")
 )
 _view_state = attrgetter(*VIEW_FIELDS)
 
