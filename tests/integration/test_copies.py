@@ -133,3 +133,18 @@ def test_a_read_only_block_device(tmp_path: Path, loop: Callable[..., Path], mou
     assert "mount it with `-o ro`" in mount(device, "reading")
     assert not mount(device, "reading", "ro")
     assert not list((tmp_path / "reading").iterdir())
+
+
+@pytest.mark.slow
+def test_no_command_changes_an_image_that_is_mounted_through_a_loop_device(
+    tmp_path: Path, mount: Mount, loop: Callable[..., Path]
+) -> None:
+    image = tmp_path / "disk.img"
+    command("gfs", "mkfs", str(image), "--table", "local:loop", "--size", "64M", "--yes")
+    assert mount(loop(image), "mnt", LOCAL) == ""
+    write_synced(tmp_path / "mnt/before", "one")
+    refused = command("gfs", "tune", "--new-identity", str(image), check=False)
+    assert refused.returncode
+    assert "has it mounted" in refused.stderr
+    write_synced(tmp_path / "mnt/after", "two")
+    assert (tmp_path / "mnt/before").read_text() == "one"

@@ -22,6 +22,7 @@ from corral.gfs.mkfs import format as make
 from corral.gfs.overlay import Overlay
 from corral.gfs.replay import JournalDamaged
 from corral.gfs.superblock import MountRefused
+from corral.real.claim import may_have_writer
 from corral.real.disk import is_read_only, may_be_shared
 from corral.real.world import RealWorld
 
@@ -41,11 +42,12 @@ def _on_disk(path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[A
             read_only = is_read_only(str(path))
             if writes and read_only:
                 raise OSError(EROFS, "it cannot be written; make it writable, or work on a copy")
+            shared = writes and (may_be_shared(str(path)) or may_have_writer(str(path)))  # before it is opened here
             disk = await world.disk(str(path), alone=True, read_only=read_only)
             try:
                 if not writes:
                     return await work(world, Overlay(disk) if read_only else disk, None)  # it may refuse a flush too
-                if not may_be_shared(str(path)):
+                if not shared:
                     await close_record(world, disk)
                     return await work(world, disk, None)
                 claim = Claim(

@@ -16,6 +16,7 @@ import errno
 import fcntl
 import os
 import re
+import signal
 import stat
 import struct
 import time
@@ -150,3 +151,17 @@ def _runs_python(pid: int) -> bool:
         return os.path.basename(os.readlink(f"/proc/{pid}/exe")).startswith("python")
     except OSError:
         return False
+
+
+def may_have_writer(path: str) -> bool:
+    """Whether anything may have this image open for writing, as a loop device, an iSCSI target or a virtual machine
+    does. These set no mark. The kernel grants a read lease only if there is no such writer. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # a writer that comes now would cause SIGIO, which kills
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except OSError:
+        return True
+    finally:
+        os.close(fd)
+    return False
