@@ -48,7 +48,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "dlm.deadlocks": (test_dlm.search_only_once, "DLM-10"),
     "fence": (failure_is_success, "FENCE-1"),
     "comm": (repeats_are_delivered, "COMM-1"),
-    "group": (lambda patch: group_plants.skip_what_is_missing(patch.setattr), "GROUP-2"),
+    "group": (lambda patch: group_plants.skip_what_is_missing(patch.setattr), "GROUP-3"),
     "gfs.crash": (gfs_plants.commit_without_flush, "GFS-4"),
     "gfs.power": (gfs_plants.clean_before_durable, "GFS-7"),
     "gfs.busy": (gfs_plants.commit_without_flush, "GFS-6"),
