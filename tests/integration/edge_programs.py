@@ -274,6 +274,19 @@ def left_open() -> None:
     threading.Thread(target=busy, args=(cluster.lockspace(NAME), fs.open("busy", "w")), daemon=True).start()
 
 
+def suspended() -> None:
+    """A generator writes its batch when it is closed."""
+
+    def batch(file: Any) -> Any:
+        try:
+            yield
+        finally:
+            file.write(WORDS)
+
+    alive.append(batch(sync.open_filesystem(DEVICE, SOCKET).open(f"{NAME}-sync", "w")))
+    next(alive[-1])
+
+
 def late() -> None:
     """A thread that outlives the main thread opens the files. A handler that is older than corral's writes to them."""
     opened: list[sync.Files] = []

@@ -54,6 +54,7 @@ def words(name: str, content: bytes) -> str:
         pytest.param("forked_in_asyncio", ("sync",), "", marks=SLOW),
         pytest.param("forked", WRAPPED, "", marks=SLOW),
         pytest.param("collected", WRAPPED, "", marks=SLOW),
+        pytest.param("suspended", ("sync",), "", marks=SLOW),
         pytest.param("late", WRAPPED, "", marks=SLOW),
         pytest.param("worker", WRAPPED, "", marks=[SLOW, NEW_THREADS]),
         pytest.param("first_use_at_exit", WRAPPED, "", marks=[SLOW, NEW_THREADS]),

@@ -35,6 +35,8 @@ class Owners:
         objects = gc.get_objects()
         kinds = {one for one in set(map(type, objects)) if _has_finalizer(one) and issubclass(one, kind)}
         self._found = {id(one): one for one in objects if type(one) in kinds}
+        if kind is object:  # the finalizer of a generator runs its `finally` blocks
+            self._found |= {id(one): one for one in objects if type(one) is GeneratorType and one.gi_suspended}
         self._referrers: Edges = {}
         seen = {**self._found, **{id(target): target for target in targets}}  # it keeps each `id` in use
         for target in targets:
