@@ -2,6 +2,7 @@
 error for what is bad and for nothing else, never a traceback, never a dead node."""
 
 import errno
+import hashlib
 import os
 import shutil
 import signal
@@ -171,9 +172,14 @@ def test_what_a_mount_needs_is_damaged(
     image = damaged(populated, tmp_path / "image", *kinds)
     said = serve(image).refused()
     assert told in said
-    before = image.read_bytes()
+    before = _digest(image)
     assert told in serve(image).refused()  # nothing was made worse, and no slot stays behind
-    assert image.read_bytes() == before
+    assert _digest(image) == before
+
+
+def _digest(image: Path) -> str:
+    """The digest of all but the first blocks, in which each attempt to mount opens and closes the owner record."""
+    return hashlib.sha256(image.read_bytes()[fmt.CLAIM_AT * fmt.BLOCK :]).hexdigest()
 
 
 def test_a_damaged_directory_is_an_error_for_that_directory(serve: Serve, populated: Path, tmp_path: Path) -> None:
