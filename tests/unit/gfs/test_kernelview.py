@@ -41,7 +41,7 @@ def test_a_read_ends_where_another_node_has_cut_the_file(change):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=name)
 def test_any_read_beside_any_change_of_another_node(change):
-    assert explore(Bound(changes=((change,),), reads=((READS,),), remote=((REMOTE,),), sizes=(1, 3))) > 1000
+    assert explore(Bound(changes=((change,),), reads=((READS,),), remote=(REMOTE,), sizes=(1, 3))) > 1000
 
 
 LARGER = {
