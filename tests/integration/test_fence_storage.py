@@ -228,6 +228,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
                 cluster.kill(node)
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_fence_is_its_storage(cluster: Cluster) -> None:
     for node in (1, 2, 3):
         cluster.start(node, deny="3")

@@ -242,6 +242,7 @@ def test_names_up_to_255_bytes_of_anything(here: Path) -> None:
     assert set(os.listdir(os.fsencode(here))) == names
 
 
+@pytest.mark.slow
 def test_directory_of_two_thousand(here: Path) -> None:
     names = {f"file-{number:05d}" for number in range(2000)}
     for name in names:

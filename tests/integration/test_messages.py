@@ -325,6 +325,7 @@ def test_the_command_line(nodes: Nodes) -> None:
     assert "news" in call("event", "channels")
 
 
+@pytest.mark.slow
 def test_the_command_line_names_what_is_wrong(nodes: Nodes) -> None:
     command = [sys.executable, "-m", "corral.cli.main", "--socket", str(nodes.layout.node(1).socket)]
 

@@ -82,6 +82,7 @@ def test_sigint_ends_it_after_the_seed_at_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in BODIES if not BODIES[name].whole])
+@pytest.mark.slow
 def test_the_seeds_of_an_engine_that_once_failed_and_one_more(name: str) -> None:
     for seed in [*harness.kept_seeds(SEEDS, name), 7]:
         run = BODIES[name].run(seed)

@@ -16,6 +16,7 @@ SEEDS = range(150)
 PLANT_SEEDS = range(50)
 
 
+@pytest.mark.slow
 def test_no_violation() -> None:
     for seed in SEEDS:
         with explained("fence", seed):

@@ -10,6 +10,7 @@ SEEDS = range(100)
 PLANT_SEEDS = range(400)
 
 
+@pytest.mark.slow
 def test_no_violation() -> None:
     views = deliveries = transfers = 0
     for seed in SEEDS:

@@ -36,10 +36,12 @@ def test_lock_workers_under_faults() -> None:
         assert run.operations > 100
 
 
+@pytest.mark.slow
 def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> None:
     assert all(run.operations for run in run_seeds("nodes.visits", fresh=3))
 
 
+@pytest.mark.slow
 def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
     for seed in (2, 3):
         harness.run(seed, nodes.stalls)
@@ -66,6 +68,7 @@ async def asleep(sim: Simulation) -> None:
         assert min(cluster.oracle.last_act.values()) > sim.now - SECOND
 
 
+@pytest.mark.slow
 def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
     for seed in (1, 2):
         harness.run(seed, asleep)

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from msgspec.structs import replace
 
 from corral.api.fence import Device, FenceConfig, Method, NodeFencing
@@ -116,6 +117,7 @@ def test_nodes_that_hardly_get_the_processor_find_together() -> None:
         harness.run(seed, starved)
 
 
+@pytest.mark.slow
 def test_a_node_that_lives_again_in_the_same_process_is_not_killed_for_what_it_was() -> None:
     for seed in range(1, 4):
         harness.run(seed, back_before_it_is_fenced)

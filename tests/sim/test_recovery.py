@@ -10,6 +10,7 @@ SEEDS = range(100)
 PLANT_SEEDS = range(50)
 
 
+@pytest.mark.slow
 def test_no_violation() -> None:
     total: dict[str, int] = {}
     for seed in SEEDS:

@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+import pytest
+
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import Completed, World
@@ -51,6 +53,7 @@ async def back_before_its_fencing_began(sim: Simulation) -> None:
     assert cluster.settled()
 
 
+@pytest.mark.slow
 def test_a_node_is_not_fenced_after_it_was_agreed_to_let_it_in() -> None:
     for seed in range(1, 4):
         harness.run(seed, back_before_its_fencing_began)
@@ -93,6 +96,7 @@ async def hang_together(sim: Simulation) -> None:
     assert min(cluster.oracle.last_act.values()) > sim.now - DETECT
 
 
+@pytest.mark.slow
 def test_a_state_disk_that_hangs_does_not_stop_other_nodes_for_ever() -> None:
     for seed in range(1, 4):
         harness.run(seed, hangs_in_a_round)

@@ -16,6 +16,7 @@ from corral.real.stream import MESSAGE_LIMIT
 MEMBERS = 300
 
 
+@pytest.mark.slow
 def test_a_large_group_does_not_fill_a_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     given, turns, give = 0, [0], Caller.give
 

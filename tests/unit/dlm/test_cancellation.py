@@ -88,6 +88,7 @@ async def story(world, name, kind, by, cancel):
 
 @pytest.mark.parametrize("by", ["body", "unlock"])
 @pytest.mark.parametrize("kind", SCRIPTS)
+@pytest.mark.slow
 def test_a_script_cancelled_at_every_moment_leaks_nothing(kind, by):
     async def body(world):
         cancelled = 0

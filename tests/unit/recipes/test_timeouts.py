@@ -126,6 +126,7 @@ TRIES = [trying_to_lead, trying_a_mutex, trying_a_semaphore, trying_a_limit, try
 
 
 @pytest.mark.parametrize("recipe", [semaphore, election, counter, queue, barrier, *TRIES])
+@pytest.mark.slow
 def test_a_call_ends_within_its_timeout_at_whatever_step_the_lockspace_is_suspended(
     recipe: Callable[[LockSpace], Awaitable[Use]],
 ) -> None:
