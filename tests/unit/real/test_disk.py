@@ -504,6 +504,7 @@ def test_many_reads_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, a
 
 
 @pytest.mark.parametrize(("refusal", "attempts"), [(errno.EAGAIN, 3), (errno.EOPNOTSUPP, 1), (errno.EINVAL, 1)])
+@pytest.mark.interpreted
 def test_the_loop_submits_no_read_that_may_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int, attempts: int
 ) -> None:
