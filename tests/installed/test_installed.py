@@ -42,23 +42,23 @@ def check(commands: Path, directory: Path, *, compiled: bool) -> None:
 
 
 def commit() -> str:
-    """pip keeps the wheel that it has made of a commit. So two tests that install this one compile the engines once."""
     return f"git+file://{ROOT}@{run('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
 
 
-@pytest.mark.xdist_group("compiled")
+@pytest.mark.xdist_group("pure")
 def test_from_a_git_url(tmp_path: Path) -> None:
-    compiled = corral_build.may_compile()
-    check(install(tmp_path, commit()), tmp_path, compiled=compiled)
-    if not compiled:
-        pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
+    """The next test compiles the engines from the same URL. Without a cache, it does not find this wheel."""
+    check(install(tmp_path, commit(), CORRAL_PURE="1", PIP_NO_CACHE_DIR="1"), tmp_path, compiled=False)
 
 
 @pytest.mark.xdist_group("compiled")
 def test_from_a_wheel(tmp_path: Path) -> None:
     run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", commit(), cwd=tmp_path)
     (wheel,) = tmp_path.glob("corral-*.whl")
-    check(install(tmp_path, wheel), tmp_path, compiled=corral_build.may_compile())
+    compiled = corral_build.may_compile()
+    check(install(tmp_path, wheel), tmp_path, compiled=compiled)
+    if not compiled:
+        pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
 
 
 @pytest.fixture
