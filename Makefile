@@ -65,7 +65,7 @@ test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted
 	$(BIN)/python -m tests.sim.campaign --fresh --seconds 15 $(foreach body,cman recovery dlm fence comm gfs.crash gfs.power nodes.locks,--body $(body))
 
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
-	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
 
 test-tools:  ## install every package that a test needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt

@@ -10,6 +10,8 @@ from corral import sync
 from corral.cli import processes
 from tests.integration.commands import Local, command, local
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["local"]  # a fixture
 
 
@@ -49,7 +51,6 @@ def test_a_member_is_fenced_on_request_and_may_come_back(local: Local, asked: in
     assert local.wait(victim, [1, 2, 3])["incarnation"] > before
 
 
-@pytest.mark.slow
 def test_a_fence_request_that_cannot_be_is_refused_in_one_sentence(local: Local) -> None:
     def refusal(node: int) -> str:
         done = command("--socket", local.socket(1), "fence", "node", str(node), check=False)
@@ -85,7 +86,6 @@ def test_a_node_without_its_state_comes_back(local: Local) -> None:
     local.wait(1, [1, 2, 3])
 
 
-@pytest.mark.slow
 def test_of_two_nodes_either_continues_alone(tmp_path: Path) -> None:
     pair = Local(tmp_path / "pair")
     command("up", "--nodes=2", pair.dir)

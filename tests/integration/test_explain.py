@@ -15,6 +15,8 @@ from corral.cli.localcluster import LocalCluster
 from tests.integration.commands import Local, command
 from tests.integration.stories import until
 
+pytestmark = pytest.mark.slow
+
 HOLDER = """
 import asyncio, sys, corral
 from pathlib import Path

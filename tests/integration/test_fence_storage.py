@@ -26,6 +26,8 @@ from tests.integration.reservations import Storage, block_device, why_not_real
 from tests.integration.stories import until
 from tests.unit.real.support import Bench, on_loop
 
+pytestmark = pytest.mark.slow
+
 BIN = Path(sys.executable).parent
 PATIENT = 300.0  # seconds; an action of fence_scsi starts a dozen programs, each slow on a busy machine
 
@@ -228,7 +230,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
                 cluster.kill(node)
 
 
-@pytest.mark.slow
 def test_a_cluster_whose_fence_is_its_storage(cluster: Cluster) -> None:
     for node in (1, 2, 3):
         cluster.start(node, deny="3")

@@ -15,7 +15,7 @@ from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.locks_beside import TIMEOUT, WAITS, Beside
 from tests.integration.stories import Mounted, calm_cluster
 
-pytestmark = needs_fuse
+pytestmark = [pytest.mark.slow, *needs_fuse]
 
 
 @pytest.fixture(scope="module")

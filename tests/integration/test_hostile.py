@@ -37,6 +37,8 @@ from corral.real import pki
 from corral.real.stream import GREETING
 from tests.integration.stories import until
 
+pytestmark = pytest.mark.slow
+
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 RSS_GROWTH_MAX = 48 << 20
 

@@ -18,6 +18,8 @@ from corral.cli.localcluster import LocalCluster
 from corral.node.config import write
 from corral.providers import group_wire
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 CHILD = """
 import asyncio, sys, corral
@@ -325,7 +327,6 @@ def test_the_command_line(nodes: Nodes) -> None:
     assert "news" in call("event", "channels")
 
 
-@pytest.mark.slow
 def test_the_command_line_names_what_is_wrong(nodes: Nodes) -> None:
     command = [sys.executable, "-m", "corral.cli.main", "--socket", str(nodes.layout.node(1).socket)]
 

@@ -21,7 +21,10 @@ from corral.fuse.mounttable import mounted_at
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.stories import until
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be other users and to mount")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be other users and to mount"),
+]
 
 SERVICE = 6001  # a uid and gid without a name
 

@@ -20,6 +20,8 @@ from corral.cli import processes
 from corral.cli.localcluster import LocalCluster
 from tests.integration.commands import Local, command, local
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["local"]  # a fixture
 
 

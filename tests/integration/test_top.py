@@ -21,6 +21,8 @@ from corral.cli.localcluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.stories import until
 
+pytestmark = pytest.mark.slow
+
 LOAD = """
 import asyncio, sys, corral
 

@@ -20,6 +20,8 @@ from tests.sim import dlm_deadlocks, dlm_departures, dlm_values
 from tests.sim.dlm_cluster import run
 from tests.sim.replay import explained
 
+pytestmark = pytest.mark.slow
+
 SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "4"))
 PLANT_SEEDS = 150  # the rarest shows in one of thirty
 PLANT_FIRST = {"believe_old_answers": 125}  # a seed known to show it
@@ -292,7 +294,6 @@ FOUND_BY = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("plant", "invariants", "body"),

@@ -3,6 +3,8 @@ remedy."""
 
 import asyncio
 
+import pytest
+
 from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
@@ -14,6 +16,8 @@ from corral.providers.participant import Participant
 from tests.sim.by_hand import JOURNALS, MountsByHand, run
 from tests.sim.files import CALLER, SIZE
 from tests.sim.nodes import PATHS, RECOVER
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_mount_whose_own_journal_is_damaged_is_refused_and_the_others_go_on() -> None:

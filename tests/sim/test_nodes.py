@@ -25,6 +25,8 @@ from corral.sim.simulation import Simulation
 from tests.sim import nodes
 from tests.sim.replay import run_seeds
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_calm_cluster_forms_and_works() -> None:
     outcome = harness.run(1, nodes.calm)
@@ -36,12 +38,10 @@ def test_lock_workers_under_faults() -> None:
         assert run.operations > 100
 
 
-@pytest.mark.slow
 def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> None:
     assert all(run.operations for run in run_seeds("nodes.visits", fresh=3))
 
 
-@pytest.mark.slow
 def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
     for seed in (2, 3):
         harness.run(seed, nodes.stalls)
@@ -68,13 +68,11 @@ async def asleep(sim: Simulation) -> None:
         assert min(cluster.oracle.last_act.values()) > sim.now - SECOND
 
 
-@pytest.mark.slow
 def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
     for seed in (1, 2):
         harness.run(seed, asleep)
 
 
-@pytest.mark.slow
 def test_a_whole_cluster_replays() -> None:
     harness.replay(harness.fresh_seeds(1)[0], nodes.calm)
 

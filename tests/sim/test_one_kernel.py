@@ -14,6 +14,8 @@ from corral.sim.process import Process
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import DETECT, RECOVER, Cluster, lock_worker
 
+pytestmark = pytest.mark.slow
+
 PATIENT = 2  # the node that is fenced late
 
 
@@ -117,7 +119,6 @@ def test_nodes_that_hardly_get_the_processor_find_together() -> None:
         harness.run(seed, starved)
 
 
-@pytest.mark.slow
 def test_a_node_that_lives_again_in_the_same_process_is_not_killed_for_what_it_was() -> None:
     for seed in range(1, 4):
         harness.run(seed, back_before_it_is_fenced)

@@ -22,14 +22,14 @@ from tests.sim import nodes
 from tests.sim.pair import Pair, cut_after_a_restart
 from tests.sim.replay import run_seeds
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_lock_workers_under_faults() -> None:
     for run in run_seeds("nodes.pair", fresh=1):
         assert run.operations > 100
 
 
-@pytest.mark.slow
 def test_whichever_node_an_operator_lets_continue() -> None:
     for run in run_seeds("nodes.confirmed", fresh=2):
         assert run.operations > 100
@@ -227,7 +227,6 @@ async def others_than_these_two_vote(sim: Simulation) -> None:
         others_than_these_two_vote,
     ],
 )
-@pytest.mark.slow
 def test_the_right_node_continues(story: Callable[[Simulation], Coroutine[Any, Any, None]]) -> None:
     harness.run(1, story)
 

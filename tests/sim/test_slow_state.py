@@ -12,6 +12,8 @@ from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import DETECT, RECOVER, Cluster, lock_worker
 
+pytestmark = pytest.mark.slow
+
 
 class QuickSwitch(Cluster):
     """The power is off as soon as it is requested."""
@@ -53,7 +55,6 @@ async def back_before_its_fencing_began(sim: Simulation) -> None:
     assert cluster.settled()
 
 
-@pytest.mark.slow
 def test_a_node_is_not_fenced_after_it_was_agreed_to_let_it_in() -> None:
     for seed in range(1, 4):
         harness.run(seed, back_before_its_fencing_began)
@@ -96,7 +97,6 @@ async def hang_together(sim: Simulation) -> None:
     assert min(cluster.oracle.last_act.values()) > sim.now - DETECT
 
 
-@pytest.mark.slow
 def test_a_state_disk_that_hangs_does_not_stop_other_nodes_for_ever() -> None:
     for seed in range(1, 4):
         harness.run(seed, hangs_in_a_round)
