@@ -172,10 +172,7 @@ class Opening:
         self._participant.end_lease()
         if self._native is not None and self._native.filesystem is not None:
             # The parts of a filesystem refer to each other, so its cache would stay until a full collection.
-            cache = self._native.filesystem.volume.data
-            for (_, index), data in list(cache.lru.items()):
-                if index in data.chunks:
-                    cache.drop(data, index)
+            self._native.filesystem.volume.data.clear()
 
     def _withdrawn(self, reason: str) -> None:
         log.error("the filesystem has withdrawn: %s", reason)

@@ -347,6 +347,12 @@ class DataCache:
         if self.lru.get((data.inode.number, index)) is data:
             del self.lru[data.inode.number, index]
 
+    def clear(self) -> None:
+        """Drops all chunks, also dirty ones. The mount has ended."""
+        for (_, index), data in list(self.lru.items()):
+            if index in data.chunks:
+                self.drop(data, index)
+
     def shrink(self) -> None:
         """Drops the clean chunks used least recently while there is too much."""
         if self.bytes <= CLEAN_MAX:
