@@ -112,7 +112,7 @@ class Registry:
         return [agent for agent in self._built_in.values() if isinstance(agent, PacemakerAgent)]
 
     def program_paths(self) -> list[str]:
-        """Every place at which a program that the methods need may be."""
+        """Returns every path at which a program of the fence methods may be installed."""
         agents = sorted({self._config.device(use.device).agent for _node, _method, use in self._uses()})
         paths = [path for agent in agents if agent not in BUILT_IN_PROOF for path in self.program(agent).paths]
         return [*paths, PROGRAM, READER] if "pacemaker" in agents else paths
