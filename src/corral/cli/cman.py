@@ -6,10 +6,12 @@ from pathlib import Path
 import click
 
 from corral.base.errors import ClusterError
+from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.asking import ask, connected
 from corral.cli.commands import Commands
-from corral.cli.output import json_option, local_time, print_json, print_lines, print_table, since_boot, timestamp, yes
+from corral.cli.output import json_option, print_json, print_lines, print_table
+from corral.real.clock import local_time, since_boot, timestamp
 
 
 @click.group(cls=Commands)

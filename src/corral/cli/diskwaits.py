@@ -4,8 +4,8 @@ from typing import Any, Final
 
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
+from corral.base.words import count
 from corral.cli.lockwaits import FILESYSTEM, Ask
-from corral.cli.output import count
 
 SHOWN_NS: Final = 100 * MILLISECOND  # shorter waits are left out
 

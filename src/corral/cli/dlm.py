@@ -24,9 +24,10 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX
 from corral.base.limits import RECORDING_MAX
 from corral.base.text import quoted
+from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
-from corral.cli.output import json_option, print_json, print_lines, print_table, tell, yes
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cluster import connect
 from corral.dlm.modes import ENOTCONN
 from corral.dlm.replay import Malformed, Mismatch, Parting, replay, runs

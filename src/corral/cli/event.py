@@ -22,9 +22,9 @@ from corral.cli.output import (
     print_lines,
     print_payload,
     print_table,
-    timestamp,
 )
 from corral.cluster import connect
+from corral.real.clock import timestamp
 
 
 @click.group(cls=Commands)

@@ -51,7 +51,7 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, yes: bool) -
     cluster, _, name = table.partition(":")
     if device.exists() and not yes:
         confirm(f"All data on {device} will be lost. Continue?")
-    made = images.mkfs(device, size, cluster=cluster, name=name, journals=journals)
+    made = images.mkfs(device, size, cluster=cluster, name=name, journals=journals, tell=tell)
     print_lines(f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals")
     if made.partitions:
         tell(
@@ -164,7 +164,7 @@ def fsck(device: Path, repair: bool, as_json: bool) -> None:
             shown.add(stage)
             tell(f"checking {stage}")
 
-    report = images.check(device, repair=repair, progress=progress)
+    report = images.check(device, tell=tell, repair=repair, progress=progress)
     if as_json:
         print_json({**msgspec.to_builtins(report), "clean": report.clean})
     else:

@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.base.world import Disk, World
-from corral.cli.output import tell
 from corral.gfs import fsck
 from corral.gfs import tune as tuning
 from corral.gfs.claim import WATCH, Claim
@@ -31,7 +30,12 @@ WATCHING: Final = f"a journal is open: watching for {WATCH // SECOND} s whether 
 CLAIMED: Final = f"another mkfs or repair has not ended: watching for {WATCH // SECOND} s whether it still writes"
 
 
-def _on_disk(path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[Any, Any, T]], *, writes: bool) -> T:
+Tell = Callable[[str], None]  # shows what a command waits for
+
+
+def _on_disk(
+    path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[Any, Any, T]], tell: Tell, *, writes: bool
+) -> T:
     """Runs `work` on the opened device. Raises the errors of `work`, and OSError when the device cannot be opened or is
     in use on this machine. If `work` writes to it and other machines may have it, `work` gets a claim to take, which
     raises OSError if one of them uses it."""
@@ -65,7 +69,7 @@ def _on_disk(path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[A
     return asyncio.run(body())
 
 
-def mkfs(path: Path, size: int | None, *, cluster: str, name: str, journals: int) -> Made:
+def mkfs(path: Path, size: int | None, *, cluster: str, name: str, journals: int, tell: Tell) -> Made:
     """Creates a filesystem. If `path` does not exist, it becomes an image of `size` bytes. Raises ClusterError."""
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> Made:
@@ -73,7 +77,7 @@ def mkfs(path: Path, size: int | None, *, cluster: str, name: str, journals: int
 
     try:
         if path.exists():
-            return _on_disk(path, work, writes=True)
+            return _on_disk(path, work, tell, writes=True)
         if size is None:
             raise ClusterError(f"{path} does not exist; give --size to create an image")
         # It has another name until it is complete. Otherwise the next command would use half an image as a complete
@@ -83,7 +87,7 @@ def mkfs(path: Path, size: int | None, *, cluster: str, name: str, journals: int
         half.touch(exist_ok=False)
         try:
             os.truncate(half, size)
-            made = _on_disk(half, work, writes=False)
+            made = _on_disk(half, work, tell, writes=False)
             _rename_new(half, whole)
         finally:
             half.unlink(missing_ok=True)
@@ -102,14 +106,16 @@ def _rename_new(path: Path, new: Path) -> None:
         os.replace(path, new)
 
 
-def check(path: Path, *, repair: bool = False, progress: Callable[[str, int, int], None] | None = None) -> Report:
+def check(
+    path: Path, *, tell: Tell, repair: bool = False, progress: Callable[[str, int, int], None] | None = None
+) -> Report:
     """Checks a filesystem that is not mounted on any node. Raises ClusterError when it cannot be checked at all."""
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> Report:
         return await fsck.check(world, disk, repair=repair, progress=progress, claim=claim)
 
     try:
-        return _on_disk(path, work, writes=repair)
+        return _on_disk(path, work, tell, writes=repair)
     except (MountRefused, JournalDamaged) as error:
         raise ClusterError(f"{path}: {error}") from None
     except OSError as error:
@@ -119,7 +125,7 @@ def check(path: Path, *, repair: bool = False, progress: Callable[[str, int, int
         ) from None
 
 
-def tune(path: Path, *, new_identity: bool, table: str | None) -> tuning.Tuned:
+def tune(path: Path, *, new_identity: bool, table: str | None, tell: Tell) -> tuning.Tuned:
     """Releases a filesystem from its owner, and gives it a new identity if that is wanted. Raises ClusterError."""
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> tuning.Tuned:
@@ -128,7 +134,7 @@ def tune(path: Path, *, new_identity: bool, table: str | None) -> tuning.Tuned:
         return await tuning.recover(world, disk, claim)
 
     try:
-        return _on_disk(path, work, writes=True)
+        return _on_disk(path, work, tell, writes=True)
     except (MountRefused, JournalDamaged) as error:
         raise ClusterError(f"{path}: {error}") from None
     except OSError as error:

@@ -17,9 +17,10 @@ from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds
 from corral.base.toml import WrongSetting
+from corral.base.words import count
 from corral.cli import unit
 from corral.cli.archives import make
-from corral.cli.output import count, print_lines
+from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.ssh.survey import Asked
 from corral.node.config import PROVIDERS, ClusterConfig, CmanTable, NodeConfig, checked, load, read_document
 
@@ -155,7 +156,7 @@ def _roll_out(
     dry_run: bool,
     ssh_config: Path | None,
 ) -> None:
-    from corral.cli.ssh.rollout import roll_out
+    from corral.cli.ssh.rollout import Console, roll_out
     from corral.gfs.superblock import lock_table
 
     if (device is None) != (mount is None):
@@ -189,7 +190,7 @@ def _roll_out(
         mountpoint=mount or "",
         overwrite=yes,
     )
-    roll_out(asked, of_addresses, ssh_config, dry_run=dry_run)
+    roll_out(asked, of_addresses, ssh_config, Console(print_lines, tell, ask_secret), dry_run=dry_run)
 
 
 def _destination(number: NodeId, text: str) -> tuple[str, str]:

@@ -12,13 +12,14 @@ from click.core import ParameterSource
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds, to_seconds
+from corral.base.words import count, yes
 from corral.cli import nodes, nodestatus
 from corral.cli.commands import Commands
 from corral.cli.fencesetup import warnings_of
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
-from corral.cli.output import count, json_option, print_json, print_lines, print_table, tell, yes
-from corral.cli.underlay import over_option
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.over import over_option
 from corral.node.config import ClusterConfig
 
 DIRECTORY: Final = Path("corral-local")

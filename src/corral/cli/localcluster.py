@@ -17,13 +17,13 @@ from typing import Any, Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.words import count, without_times
 from corral.base.world import ProcessId
 from corral.cli import processes
 from corral.cli.asking import ask, is_served
 from corral.cli.layout import Layout, NodeFiles
 from corral.cli.mounts import Mounts
 from corral.cli.nodestatus import waits_at
-from corral.cli.output import count, without_times
 from corral.cli.remedies import remedy_of
 from corral.cli.underlay import Underlay
 from corral.node.config import ClusterConfig
@@ -54,7 +54,7 @@ class LocalCluster:
         self.layout: Final = layout
         self.config: Final = config
         self.mounts: Final = Mounts(layout, enter, progress)
-        self._progress = progress
+        self.progress = progress
         self._started: dict[NodeId, ProcessId] = {}  # the processes that this command started
         self._enter = enter
         self._underlay = Underlay.of(layout.underlay, config) if layout.underlay.exists() else None
@@ -145,7 +145,7 @@ class LocalCluster:
     def up(self) -> None:
         started = [node for node in self.config.node_ids if self.start(node)]
         if started:
-            self._progress(f"started corrald on node {', '.join(map(str, started))}")
+            self.progress(f"started corrald on node {', '.join(map(str, started))}")
         self.wait_ready(self.config.node_ids, READY_SECONDS + READY_SECONDS_EACH * len(self.config.nodes))
 
     def wait_ready(self, nodes: Iterable[NodeId], seconds: float = READY_SECONDS) -> None:
@@ -164,7 +164,7 @@ class LocalCluster:
                 return
             if without_times(waits_for) != reported:
                 reported = without_times(waits_for)
-                self._progress(f"waiting for {waits_for}")
+                self.progress(f"waiting for {waits_for}")
             if time.monotonic() > deadline:
                 raise ClusterError(
                     f"after {seconds:g} s still waiting for {waits_for}; see {self.layout.root}/node*/log"
@@ -183,7 +183,7 @@ class LocalCluster:
                 f"this machine is too busy to send heartbeats in time; try fewer nodes, or a larger --detect"
             )
         why = "has ended" if process is None else "was too slow and has been fenced"
-        self._progress(f"node {node} {why}; starting it again")
+        self.progress(f"node {node} {why}; starting it again")
         self.start(node)
 
     def _not_ready(self, wanted: list[NodeId]) -> str:
@@ -213,8 +213,10 @@ class LocalCluster:
                 nodes = len(self.config.nodes)
                 # Programs that use `corral.open_filesystem` need journals in addition to those of the mounts.
                 journals = nodes + max(0, min(SPARE_JOURNALS, size // SIZE_EACH_JOURNAL - nodes))
-                self._progress(f"creating a filesystem for {count(nodes, 'node')} on {self.layout.disk}")
-                images.mkfs(self.layout.disk, size, cluster=self.config.name, name="home", journals=journals)
+                self.progress(f"creating a filesystem for {count(nodes, 'node')} on {self.layout.disk}")
+                images.mkfs(
+                    self.layout.disk, size, cluster=self.config.name, name="home", journals=journals, tell=self.progress
+                )
         for node in self.config.node_ids:
             self.mounts.mount(node)
 
@@ -223,7 +225,7 @@ class LocalCluster:
         problem."""
         from corral.cli import images
 
-        report = images.check(self.layout.disk)
+        report = images.check(self.layout.disk, tell=self.progress)
         if not report.clean:
             first = report.findings[0]
             raise ClusterError(f"fsck of {self.layout.disk}: {images.summary(report)}; first: {first.message}")
@@ -240,7 +242,7 @@ class LocalCluster:
         # One after the other, so that as many nodes as possible leave in good order while there is a quorum.
         seconds = len(self.config.nodes) * self.config.detect_ns / 1e9
         if seconds > LONG_SECONDS:
-            self._progress(f"the nodes leave one after the other, which takes about {seconds:.0f} seconds")
+            self.progress(f"the nodes leave one after the other, which takes about {seconds:.0f} seconds")
         for node in reversed(self.config.node_ids):
             corrald = self.corrald(node)
             if corrald is not None:

@@ -15,12 +15,12 @@ from typing import Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.words import without_times
 from corral.base.world import ProcessId
 from corral.cli import callers, processes, servers
 from corral.cli.asking import ask
 from corral.cli.layout import Layout
 from corral.cli.mountresult import Watched
-from corral.cli.output import without_times
 from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at, namespaces_with
 from corral.fuse.users import named, users_of

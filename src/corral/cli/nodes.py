@@ -8,8 +8,8 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.words import yes
 from corral.cli.asking import ask
-from corral.cli.output import yes
 from corral.node.names import NodeNames, find
 
 __all__ = ["ask_for", "complete", "find", "matching", "names_at", "names_in", "summary"]

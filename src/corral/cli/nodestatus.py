@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from corral.base.errors import ClusterError
+from corral.base.words import yes
 from corral.cli import nodes, servers
 from corral.cli.asking import ask
 from corral.cli.diskwaits import disk_waits
 from corral.cli.fencesetup import warnings_of
 from corral.cli.layout import Layout, NodeFiles
-from corral.cli.output import print_json, print_lines, print_table, yes
+from corral.cli.output import print_json, print_lines, print_table
 from corral.cli.remedies import remedy_of
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts

@@ -6,12 +6,9 @@ Commands write only through this module; ruff enforces that. Its functions take 
 
 import asyncio
 import json
-import re
 import sys
-import time
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -133,32 +130,3 @@ def confirm(question: str) -> None:
 
 def ask_secret(question: str) -> str:
     return str(click.prompt(printable(question), hide_input=True, err=True))
-
-
-def without_times(sentence: str) -> str:
-    """The cause of a wait without its seconds, because a change of the seconds alone is not worth a message."""
-    return re.sub(r"\b\d+(\.\d+)? s\b", "", sentence)
-
-
-def count(number: int, thing: str) -> str:
-    """1 node, 3 nodes."""
-    return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
-
-
-def since_boot(at_ns: int) -> float:
-    """Converts a time of CLOCK_BOOTTIME on this machine to Unix seconds."""
-    return time.time() - (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - at_ns) / 1e9
-
-
-def timestamp(unix: float) -> str:
-    """The only form of times in --json: ISO 8601 in UTC. Empty for 0, which means never."""
-    return datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds") if unix else ""
-
-
-def local_time(unix: float) -> str:
-    """The form of times in tables."""
-    return datetime.fromtimestamp(unix).astimezone().strftime("%F %T.%f")[:-3]
-
-
-def yes(condition: object) -> str:
-    return "yes" if condition else "no"

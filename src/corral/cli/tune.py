@@ -5,7 +5,7 @@ from uuid import UUID
 
 import click
 
-from corral.cli.output import print_lines
+from corral.cli.output import print_lines, tell
 from corral.gfs.superblock import lock_table
 
 
@@ -30,7 +30,7 @@ def tune(device: Path, new_identity: bool, table: str | None, owner_is_off: bool
         raise click.UsageError("give --new-identity, with or without --table, or give --owner-is-off")
     if table is not None:
         lock_table(table)  # raises an error before the disk is opened
-    superblock, replayed = images.tune(device, new_identity=new_identity, table=table)
+    superblock, replayed = images.tune(device, new_identity=new_identity, table=table, tell=tell)
     journals = f"; {len(replayed)} of its journals were replayed" if replayed else ""
     if new_identity:
         print_lines(f"{device} is now {superblock.table}, with the uuid {UUID(bytes=superblock.uuid)}{journals}")

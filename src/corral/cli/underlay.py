@@ -18,8 +18,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
-import click
-
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
@@ -128,13 +126,6 @@ KINDS: Final = {
     ),
 }
 
-over_option: Final = click.option(
-    "--over",
-    type=click.Choice(["native", *KINDS]),
-    default="native",
-    show_default=True,
-    help="Take the membership from another cluster, which is started below this one.",
-)
 # The namespace begins with a copy of every mount of this machine. A copy would keep its filesystem in use after the
 # unmount. So unmounts reach the copies too. Where / is not shared, only the copies of corral's own mounts are dropped.
 _START: Final = """

@@ -218,7 +218,7 @@ def test_a_failed_creation_of_a_cluster_leaves_its_directory_unchanged(tmp_path,
 def test_a_failed_creation_of_a_filesystem_leaves_no_image(tmp_path, monkeypatch, trouble):
     monkeypatch.setattr(images, "make", trouble)
     with pytest.raises((ClusterError, KeyboardInterrupt)):
-        images.mkfs(tmp_path / "disk.img", 1 << 26, cluster="c", name="n", journals=1)
+        images.mkfs(tmp_path / "disk.img", 1 << 26, cluster="c", name="n", journals=1, tell=print)
     assert not list(tmp_path.iterdir())
 
 
@@ -226,21 +226,21 @@ def test_the_creation_of_an_image_replaces_no_other_file(tmp_path, monkeypatch):
     """Also not one that another command creates in the meantime."""
     other, path = tmp_path / "disk.new", tmp_path / "disk"
     other.write_bytes(b"another image")
-    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1)
+    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1, tell=print)
     assert sorted(tmp_path.iterdir()) == [path, other]
     assert other.read_bytes() == b"another image"
 
     late = tmp_path / "late"
     monkeypatch.setattr(images, "_on_disk", lambda *_, **__: late.write_bytes(b"in the meantime"))
     with pytest.raises(ClusterError, match="File exists"):
-        images.mkfs(late, 1 << 26, cluster="c", name="n", journals=1)
+        images.mkfs(late, 1 << 26, cluster="c", name="n", journals=1, tell=print)
     assert late.read_bytes() == b"in the meantime"
     assert sorted(tmp_path.iterdir()) == [path, other, late]
 
 
 def test_a_device_in_use_is_neither_formatted_nor_checked(tmp_path):
     path = tmp_path / "disk.img"
-    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1)
+    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1, tell=print)
 
     async def use():
         world = RealWorld(str(tmp_path))
@@ -257,7 +257,7 @@ def test_a_device_in_use_is_neither_formatted_nor_checked(tmp_path):
 
 def test_a_check_that_meets_an_unreadable_sector_says_what_to_do(tmp_path, monkeypatch):
     path = tmp_path / "disk.img"
-    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1)
+    images.mkfs(path, 1 << 26, cluster="c", name="n", journals=1, tell=print)
 
     async def unreadable(*_, **__):
         raise OSError(errno.EIO, "read of 4096 bytes at 0 failed: Input/output error")
@@ -286,7 +286,7 @@ def test_mkfs_names_a_partition_table_that_it_leaves(tmp_path):
 
 def test_a_check_names_each_of_its_stages_once(tmp_path):
     image = tmp_path / "image"
-    images.mkfs(image, 32 << 20, cluster="a", name="b", journals=3)
+    images.mkfs(image, 32 << 20, cluster="a", name="b", journals=3, tell=print)
     said = corral("gfs", "fsck", image).output.splitlines()
     assert len(said) == len(set(said)) > 3
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
-from corral.cli.underlay import over_option
+from corral.cli.over import over_option
 
 
 @click.command()

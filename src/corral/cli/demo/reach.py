@@ -78,7 +78,14 @@ class Library:
         return "none: each application opens the image itself, O_DIRECT"
 
     def prepare(self, size: int) -> None:
-        images.mkfs(self._cluster.layout.disk, size, cluster=self._cluster.config.name, name="home", journals=JOURNALS)
+        images.mkfs(
+            self._cluster.layout.disk,
+            size,
+            cluster=self._cluster.config.name,
+            name="home",
+            journals=JOURNALS,
+            tell=self._cluster.progress,
+        )
 
     def join(self, node: NodeId) -> None:
         """Nothing to do: each application joins by itself."""

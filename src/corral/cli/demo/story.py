@@ -27,7 +27,6 @@ from corral.cli.demo.messages import Talkers
 from corral.cli.demo.reach import Library, Mounted, Reach
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster, ask
-from corral.cli.output import tell
 from corral.fuse.mounting import why_not_here
 
 NODES: Final = 3
@@ -49,11 +48,14 @@ ShowRow = Callable[[str, str], None]
 
 @final
 class Demo:
-    def __init__(self, directory: Path, show: ShowRow, *, fuse: bool, quick: bool, over: str) -> None:
+    def __init__(
+        self, directory: Path, show: ShowRow, tell: Callable[[str], None], *, fuse: bool, quick: bool, over: str
+    ) -> None:
         self.layout: Final = Layout(directory / "cluster")
         self._directory: Final = directory
         self._source: Final = directory / "source"
         self._show = show
+        self._tell = tell
         self._fuse = fuse
         self._quick = quick
         self._over = over
@@ -70,7 +72,7 @@ class Demo:
         """Raises Failed or ClusterError with the cause."""
         began = time.monotonic()
         self._step(1, "start three daemons that form a cluster" + self._below())
-        cluster = self._cluster = LocalCluster(self.layout, make(self.layout, NODES, over=self._over), tell)
+        cluster = self._cluster = LocalCluster(self.layout, make(self.layout, NODES, over=self._over), self._tell)
         self._reach = self._choose_reach()
         cluster.up()
         self._show_view()
@@ -97,16 +99,16 @@ class Demo:
         why = why_not_here(str(trial)) if self._fuse else f"{NO_FUSE_OPTION} was given"
         if not why:
             return Mounted(self._cluster)
-        tell(f"      without FUSE ({why}): applications reach the files through corral's library")
+        self._tell(f"      without FUSE ({why}): applications reach the files through corral's library")
         self._row("without FUSE, through the library", why)
         return Library(self._cluster)
 
     def _step(self, number: int, what: str) -> None:
-        tell(f"[{number}/6] {what}")
+        self._tell(f"[{number}/6] {what}")
 
     def _row(self, what: str, result: str) -> None:
         self._show(what, result)
-        tell(f"      {what}: {result}")
+        self._tell(f"      {what}: {result}")
 
     def _run(self, node: NodeId, job: str, *rest: str) -> int:
         """Runs an application on that node to its end."""
@@ -183,11 +185,11 @@ class Demo:
         for process in chosen:
             processes.send(process, signal.SIGKILL)
         pids = ", ".join(str(process.pid) for process in filesystem)
-        tell(f"      killed corrald ({corrald.pid}) and filesystem ({pids}) of node {VICTIM}")
+        self._tell(f"      killed corrald ({corrald.pid}) and filesystem ({pids}) of node {VICTIM}")
         left = processes.wait_gone(others, 10.0)
         if left:
             raise Failed(f"processes {[process.pid for process in left]} of node {VICTIM} were not fenced")
-        tell(f"      the fence agent killed its other processes: pid {', '.join(str(p.pid) for p in others)}")
+        self._tell(f"      the fence agent killed its other processes: pid {', '.join(str(p.pid) for p in others)}")
 
     def _show_recovery(self) -> None:
         histories = [
@@ -252,6 +254,7 @@ def main(directory: Path, results: int, options: list[str]) -> None:
         demo = Demo(
             directory,
             lambda what, result: put("row", what, result),
+            lambda line: put("progress", line),
             fuse=NO_FUSE_OPTION not in options,
             quick=QUICK_OPTION in options,
             over=next((word.removeprefix(OVER_OPTION) for word in options if word.startswith(OVER_OPTION)), "native"),

@@ -81,7 +81,7 @@ def run(options: list[str], tell: Callable[[str], None], keep: Path | None) -> O
             raise ClusterError("this kernel has no child subreapers; use Linux 3.4 or newer")
         directory = Path(tempfile.mkdtemp(prefix="corral-demo-", dir=os.environ.get("TMPDIR") or WHERE))
         try:
-            outcome = _run_story(directory, options, signals)
+            outcome = _run_story(directory, options, signals, tell)
             if outcome.failed and outcome.failed != INTERRUPTED and keep is not None:
                 _keep_logs(directory, keep, tell)
         finally:
@@ -89,7 +89,7 @@ def run(options: list[str], tell: Callable[[str], None], keep: Path | None) -> O
     return outcome
 
 
-def _run_story(directory: Path, options: list[str], signals: _Signals) -> Outcome:
+def _run_story(directory: Path, options: list[str], signals: _Signals, tell: Callable[[str], None]) -> Outcome:
     results, theirs = os.pipe()
     story = subprocess.Popen(
         [sys.executable, "-m", "corral.cli.demo.story", str(directory), str(theirs), *options],
@@ -99,7 +99,7 @@ def _run_story(directory: Path, options: list[str], signals: _Signals) -> Outcom
     )
     os.close(theirs)
     try:
-        said = _read_results(results, signals)
+        said = _read_results(results, signals, tell)
         if signals.noted:
             story.kill()  # before its pipe is closed, so that it does not report an error
             story.wait()
@@ -116,17 +116,23 @@ def _run_story(directory: Path, options: list[str], signals: _Signals) -> Outcom
     return Outcome(_rows(said), failed)
 
 
-def _read_results(results: int, signals: _Signals) -> list[list[str]]:
-    """Reads until the steps have ended or a signal has arrived."""
-    content = b""
+def _read_results(results: int, signals: _Signals, tell: Callable[[str], None]) -> list[list[str]]:
+    """Reads until the steps have ended or a signal has arrived, and shows their progress meanwhile."""
+    said: list[list[str]] = []
+    rest = b""
     while not signals.noted:
         ready, _, _ = select.select([results, signals.fd], [], [])
         if results in ready:
             data = os.read(results, 1 << 16)
             if not data:
                 break
-            content += data
-    return [json.loads(line) for line in content.split(b"\n")[:-1]]
+            *lines, rest = (rest + data).split(b"\n")
+            for words in map(json.loads, lines):
+                if words[0] == "progress":
+                    tell(words[1])
+                else:
+                    said.append(words)
+    return said
 
 
 def _rows(said: list[list[str]]) -> list[tuple[str, str]]:

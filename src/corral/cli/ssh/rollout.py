@@ -4,18 +4,18 @@ import asyncio
 import os
 import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib import metadata
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import msgspec
 
 from corral.api.fence import manual_fencing
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.words import without_times
 from corral.cli import archives, unit
-from corral.cli.output import print_lines, tell, without_times
 from corral.cli.remedies import remedy_of
 from corral.cli.ssh import checks, disk, steps, wheels
 from corral.cli.ssh.remote import Machines, Remote
@@ -28,31 +28,39 @@ CLUSTER_SECONDS: Final = 90.0  # until all nodes are members
 LOOK_SECONDS: Final = 0.5
 
 
-def roll_out(asked: Asked, configure: Configure, ssh_config: Path | None, *, dry_run: bool) -> None:
+class Console(NamedTuple):
+    """The terminal of the operator."""
+
+    print_lines: Callable[..., None]  # prints results
+    tell: Callable[..., None]  # prints progress
+    ask_secret: Callable[[str], str]
+
+
+def roll_out(asked: Asked, configure: Configure, ssh_config: Path | None, console: Console, *, dry_run: bool) -> None:
     """Raises ClusterError. The same call then continues where this one stopped."""
 
     async def run() -> None:
         async with Machines(asked.destinations, ssh_config) as machines:
-            await _run(asked, configure, machines, dry_run)
+            await _run(asked, configure, machines, console, dry_run)
 
     try:
         asyncio.run(run())
     except KeyboardInterrupt:
-        tell("", "interrupted; the same command continues")
+        console.tell("", "interrupted; the same command continues")
         raise SystemExit(130) from None
 
 
-async def _run(asked: Asked, configure: Configure, machines: Machines, dry_run: bool) -> None:
-    survey = Survey(asked, configure, machines)
-    tell(f"{_listed(asked.names.values())}: log in and check")
+async def _run(asked: Asked, configure: Configure, machines: Machines, console: Console, dry_run: bool) -> None:
+    survey = Survey(asked, configure, machines, console.ask_secret)
+    console.tell(f"{_listed(asked.names.values())}: log in and check")
     await machines.connect()
     await survey.log_in()
     config = survey.configuration()
-    rollout = Rollout(asked, config, machines, survey)
+    rollout = Rollout(asked, config, machines, survey, console)
     python = steps.apt(survey.logins, only_python=True)
     if python.commands and dry_run:
-        print_lines(*rollout.described(python))
-        tell("the rest of the check needs Python, so run this again when it is installed")
+        console.print_lines(*rollout.described(python))
+        console.tell("the rest of the check needs Python, so run this again when it is installed")
         return
     if python.commands:
         await rollout.do(python)
@@ -62,7 +70,7 @@ async def _run(asked: Asked, configure: Configure, machines: Machines, dry_run: 
     if dry_run:
         for step in (*plan.install, *plan.mount):
             if step.commands:
-                print_lines(*rollout.described(step))
+                console.print_lines(*rollout.described(step))
     else:
         await rollout.carry_out(plan)
 
@@ -79,7 +87,10 @@ class Status(msgspec.Struct, frozen=True):
 class Rollout:
     """The changes."""
 
-    def __init__(self, asked: Asked, config: ClusterConfig, machines: Machines, survey: Survey) -> None:
+    def __init__(
+        self, asked: Asked, config: ClusterConfig, machines: Machines, survey: Survey, console: Console
+    ) -> None:
+        self._console = console
         self._asked = asked
         self._config = config
         self._machines = machines
@@ -128,7 +139,7 @@ class Rollout:
         for step in plan.mount:
             await self.do(step)
         if not plan:
-            tell("everything is there already, so nothing was changed")
+            self._console.tell("everything is there already, so nothing was changed")
         await self._show()
 
     async def do(self, step: Step) -> None:
@@ -138,7 +149,7 @@ class Rollout:
 
         if not step.commands:
             return
-        tell(f"{self._named(step.commands)}: {step.title}")
+        self._console.tell(f"{self._named(step.commands)}: {step.title}")
         try:
             await self._machines.on_each(run, list(step.commands))
         except ClusterError as error:
@@ -169,7 +180,9 @@ class Rollout:
         for node, fact in facts.items():
             entry = self._config.node(node)
             if not fact.belongs_to(self._config.uuid) and (has_run or not self._archives[node].exists()):
-                tell(f"{entry.name}: its files are lost, so it gets them again, and its state from the other nodes")
+                self._console.tell(
+                    f"{entry.name}: its files are lost, so it gets them again, and its state from the other nodes"
+                )
                 archives.make_again(directory, self._config, entry, prefix)
 
     async def _pack(self) -> None:
@@ -215,27 +228,31 @@ class Rollout:
                 raise ClusterError(f"{first.name} still waits for {reason}; {advice}. Then run the same command again")
             if without_times(reason) != reported:
                 reported = without_times(reason)
-                tell(f"{first.name} waits for {reason}")
+                self._console.tell(f"{first.name} waits for {reason}")
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _show(self) -> None:
         """The state, and what the operator must still do."""
         first = self._machines.remotes[min(self._machines.remotes)]
-        print_lines(*(await first.run(f"{self._corral} status || true", seconds=30)).splitlines())
+        self._console.print_lines(*(await first.run(f"{self._corral} status || true", seconds=30)).splitlines())
         directory, config = self._asked.directory, self._config
-        print_lines("", "What remains to be done:")
+        self._console.print_lines("", "What remains to be done:")
         if config.fence == manual_fencing(config.node_ids):
-            print_lines(
+            self._console.print_lines(
                 "- Fencing: after a failure the other nodes wait until you confirm that the failed one is off",
                 "  (`corral fence ack NODE`). To let them go on alone, describe a fence device in",
                 "  /etc/corral/cluster.toml on every node, and restart one corrald after the other:",
                 "  docs/guide/fencing.md.",
             )
-        print_lines(f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members.")
+        self._console.print_lines(
+            f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members."
+        )
         without = [node for node, fact in self._survey.facts.items() if not fact.systemd]
         if without:
-            print_lines(f"- No systemd runs on {self._named(without)}. Let each start this at boot, with its own name:")
-            print_lines(f"  {unit.command(self._asked.prefix, 'NAME')}")
+            self._console.print_lines(
+                f"- No systemd runs on {self._named(without)}. Let each start this at boot, with its own name:"
+            )
+            self._console.print_lines(f"  {unit.command(self._asked.prefix, 'NAME')}")
 
     def _named(self, nodes: Iterable[NodeId]) -> str:
         return _listed(self._asked.names[node] for node in nodes)

@@ -11,7 +11,6 @@ import msgspec
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
-from corral.cli.output import ask_secret
 from corral.cli.ssh import checks, disk, probe
 from corral.cli.ssh.checks import Facts, Login, Met
 from corral.cli.ssh.disk import Disk
@@ -59,7 +58,10 @@ def refuse(troubles: Iterable[str]) -> None:
 
 @final
 class Survey:
-    def __init__(self, asked: Asked, configure: Configure, machines: Machines) -> None:
+    def __init__(
+        self, asked: Asked, configure: Configure, machines: Machines, ask_secret: Callable[[str], str]
+    ) -> None:
+        self._ask_secret = ask_secret
         self._asked = asked
         self._configure = configure
         self._machines = machines
@@ -84,7 +86,7 @@ class Survey:
         asking = [node for node, login in self.logins.items() if login.user != 0 and not remotes[node].sudo]
         if asking and sys.stdin.isatty():
             listed = ", ".join(names[node] for node in asking)
-            password = ask_secret(f"password for sudo on {listed}")
+            password = self._ask_secret(f"password for sudo on {listed}")
             await self._machines.on_each(lambda _, remote: remote.use_sudo(password), asking)
         for node, login in self.logins.items():
             self.logins[node] = msgspec.structs.replace(login, sudo=remotes[node].sudo)

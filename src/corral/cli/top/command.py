@@ -10,11 +10,12 @@ import msgspec
 
 from corral.base.errors import ClusterError
 from corral.cli.activity import Activity, compare
-from corral.cli.output import has_screen, print_json_line, print_styled, tell, terminal_width, timestamp
+from corral.cli.output import has_screen, print_json_line, print_styled, tell, terminal_width
 from corral.cli.sampling import Reader, Sample
 from corral.cli.top import screen
 from corral.cli.top.tables import LOCKS, TABLES, Table, chosen
 from corral.cli.top.terminal import Terminal
+from corral.real.clock import timestamp
 
 FIRST_S: Final = 1.0  # between the first two samples
 ROWS: Final = 20  # of --once and --json

@@ -8,7 +8,7 @@ this process did not run, or the machine was asleep.
 from bisect import bisect_right
 from typing import Final, final
 
-from corral.cli.output import without_times
+from corral.base.words import without_times
 
 DAY_S: Final = 24 * 3600.0
 LIMIT_BYTES: Final = 16 << 20  # of all stored values, with what Python needs for each

@@ -13,13 +13,13 @@ from corral.base.errors import ClusterError
 from corral.cli.asking import Corrald
 from corral.cli.lockwaits import LOCKSPACE, Member, groups_here, members_of
 from corral.cli.nodestatus import mounts_of
-from corral.cli.output import since_boot
 from corral.cli.web import parts
 from corral.cli.web.board import Board
 from corral.cli.web.lockgraph import LockGraph
 from corral.cli.web.ring import Ring
 from corral.cli.web.timeline import Timeline
 from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.real.clock import since_boot
 
 LIMIT_S: Final = 2.0  # for all answers together; corrald itself waits for up to 0.5 s for its participants
 OPEN_S: Final = 1.0  # from one answer to the next question while a page is open
