@@ -30,8 +30,8 @@ from corral.gfs.recordlocks import RecordLocks
 from corral.gfs.sizedreads import SizedReads
 from corral.gfs.totals import Totals
 from corral.node.supervisor import Local, Supervisor
-from corral.providers.backends import NativeBackend
 from corral.providers.ipc_wire import Deregister, StartRound
+from corral.providers.nativebackend import NativeBackend
 from corral.providers.page import PageReader
 from corral.providers.participant import Participant
 from corral.recipes import Counter, RateLimit

@@ -29,9 +29,9 @@ from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
 from corral.node.config import ClusterConfig, NodeConfig
 from corral.node.node import Node, Paths
-from corral.providers.backends import NativeBackend
 from corral.providers.endpoint import native_endpoint
 from corral.providers.native_dlm import NativeLockspace
+from corral.providers.nativebackend import NativeBackend
 from corral.providers.participant import Participant
 from corral.sim.faults import LoseState, Scope, Timed, draw_plan, inject
 from corral.sim.machine import USER, Machine

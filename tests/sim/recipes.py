@@ -17,9 +17,9 @@ from corral import recipes
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import ProcessId, World
-from corral.providers.backends import NativeBackend
 from corral.providers.locks import LockSpace
 from corral.providers.native_dlm import NativeLockspace
+from corral.providers.nativebackend import NativeBackend
 from corral.providers.participant import Participant
 from corral.sim.faults import Fault, Kill, Partition, Pause, PowerCut
 from corral.sim.simulation import Simulation

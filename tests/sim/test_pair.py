@@ -13,8 +13,8 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import World
 from corral.node.config import ClusterConfig, CmanTable
-from corral.providers.backends import NativeBackend
 from corral.providers.native_dlm import NativeLockspace
+from corral.providers.nativebackend import NativeBackend
 from corral.providers.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation

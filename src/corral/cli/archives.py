@@ -17,7 +17,7 @@ from typing import Final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.cli import unit
-from corral.cli.layout import first_states
+from corral.cli.firststate import first_states
 from corral.node.config import ClusterConfig, NodeConfig, dumps
 from corral.real import pki
 

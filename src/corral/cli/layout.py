@@ -5,7 +5,6 @@ DIR/pki/           certificates             DIR/nodeI/state/        the state of
 DIR/disk.img       the shared disk         DIR/underlay/           another cluster below it (underlay.py)
 """
 
-import asyncio
 import os
 import pwd
 import random
@@ -13,7 +12,6 @@ import shlex
 import shutil
 import socket
 import uuid
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,17 +19,13 @@ import msgspec
 
 from corral.api.fence import process_fencing
 from corral.base.errors import ClusterError, ConfigurationError
-from corral.base.ids import NO_VIEW, NodeId
+from corral.base.ids import NodeId
 from corral.base.time import Seconds, from_seconds
-from corral.base.view import QuorumRecord
 from corral.cli import processes
+from corral.cli.firststate import first_states
 from corral.cli.underlay import Underlay
-from corral.cman.state import first_state
-from corral.cman.timing import Timing
-from corral.cman.wire import RECORDS
 from corral.node.config import DETECT_MAX, DETECT_MIN, NODES_MAX, ClusterConfig, CmanTable, NodeConfig, load, write
 from corral.real.process import machine_id
-from corral.real.world import RealWorld
 
 # Below Linux's ephemeral ports, so that the kernel does not give one to another program.
 PORTS: Final = range(20000, 30000)
@@ -200,24 +194,3 @@ def _fill(layout: Layout, nodes: int, name: str, detect: Seconds, over: str) -> 
             shutil.rmtree(part, ignore_errors=True)
         raise
     return config
-
-
-def first_states(config: ClusterConfig, directory_of: Callable[[NodeId], Path]) -> None:
-    """Creates the state directory of each node: the state has the voters and no promises. Do this only once in the life
-    of a cluster. A node that receives its first state again has forgotten its promises, which no other node can
-    detect."""
-    timing = Timing(config.detect_ns, config.recover_ns)
-    record = QuorumRecord(NO_VIEW, tuple((node, 1) for node in config.node_ids), len(config.nodes), timing.lease_ns)
-    records = [RECORDS.encode(first) for first in first_state(record)]
-
-    async def store_all() -> None:
-        for node in config.node_ids:
-            directory = directory_of(node)
-            directory.mkdir(mode=0o700)
-            world = RealWorld(str(directory))
-            try:
-                await world.store("cman").replace(records)
-            finally:
-                await world.close()
-
-    asyncio.run(store_all())

@@ -21,9 +21,9 @@ from corral.base.words import count, without_times
 from corral.base.world import ProcessId
 from corral.cli import processes
 from corral.cli.asking import ask, is_served
+from corral.cli.gathering import waits_at
 from corral.cli.layout import Layout, NodeFiles
-from corral.cli.mounts import Mounts
-from corral.cli.nodestatus import waits_at
+from corral.cli.localmounts import Mounts
 from corral.cli.remedies import remedy_of
 from corral.cli.underlay import Underlay
 from corral.node.config import ClusterConfig

@@ -1,37 +1,15 @@
-"""The three small programs in /sbin that let mount(8), umount(8), /etc/fstab and systemd handle filesystems of corral.
-
-mount(8) runs /sbin/mount.TYPE. In the kernel's table a mounted filesystem has the type `fuse.corral`, so remount and
-umount look for programs with that name.
-"""
+"""`corral install-mount-helper`: writes the helpers of mount(8) and the resource agent for Pacemaker."""
 
 import os
-import shlex
 import sys
 from pathlib import Path
-from typing import Final
 
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli import callers, resourceagent
+from corral.cli import resourceagent
+from corral.cli.helperscripts import helpers
 from corral.cli.output import print_lines
-
-# mount(8) does not pass on `suid` and `dev`, because they are its defaults.
-MOUNT: Final = "mount -o suid,dev"
-ACTIONS: Final = {"mount.corral": MOUNT, "mount.fuse.corral": MOUNT, "umount.fuse.corral": "umount"}
-
-
-def helpers(corral: str) -> dict[str, str]:
-    """The texts of the programs, by name. `corral`: the path of the command line."""
-    program = shlex.quote(corral)
-    # The parent is mount(8). If it is killed, nothing must be mounted later.
-    caller = f'export {callers.VARIABLE}="${callers.VARIABLE} $PPID"'
-    texts = {name: f'#!/bin/sh\n{caller}\nexec {program} gfs {action} "$@"\n' for name, action in ACTIONS.items()}
-    # At shutdown the directory in which corral is installed may already be gone.
-    texts["umount.fuse.corral"] = (
-        f'#!/bin/sh\n[ -x {program} ] || exec umount -i "$@"\nexec {program} gfs umount "$@"\n'
-    )
-    return texts
 
 
 @click.command()

@@ -1,11 +1,4 @@
-"""The path of this process's lock requests: the low level of `api.dlm.Lockspace` over two ways to a lock manager.
-
-    SocketBackend   to this node's lock service, for light clients
-    NativeBackend   to a lockspace engine in this process, for participants
-
-Both keep a handle table for one client: a handle per lock, a cookie per request, and the callbacks. Requests of one
-turn of the event loop are sent together at its end, in one message or in one step of the engine.
-"""
+"""The backend of a light client's locks: it sends the requests of each loop turn to this node's lock service."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -13,12 +6,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
-from corral.api.dlm import EUNLOCK, IV, Completion, LockWaits, Request
-from corral.base.errors import Busy, ClusterError, LockLost, NotMember, PeerError
+from corral.api.dlm import IV, Completion, LockWaits, Request
+from corral.base.errors import Busy, ClusterError, LockLost, PeerError
 from corral.base.time import Instant
 from corral.base.world import Connection, World
-from corral.dlm.events import UNAWAITED
 from corral.dlm.modes import EINVAL
+from corral.providers.handles import HandleTable, Operation, no_lease, no_listener
 from corral.providers.ipc_wire import (
     FROM_LOCK_SERVICE,
     TO_LOCK_SERVICE,
@@ -35,79 +28,13 @@ from corral.providers.ipc_wire import (
     WaitingTold,
     in_messages,
 )
-from corral.providers.locks import Blocking, Completed, next_handle
-from corral.providers.native_dlm import NativeLockspace
+from corral.providers.locks import Blocking, Completed
 from corral.providers.page import PageReader
-
-Operation = tuple[int, int, Request]  # handle, cookie, request
 
 BATCH: Final = 1024  # requests in one message
 BY_FORCE: Final = 2  # a release that is never refused
 # A number that is too large, an object of an unsupported type.
 UNENCODABLE: Final = (OverflowError, TypeError, ValueError)
-
-
-@final
-class HandleTable:
-    """The handles, cookies and callbacks of one client in one lockspace."""
-
-    __slots__ = ("_blocking", "_cookie", "_handle", "_waiting", "ended")
-
-    def __init__(self) -> None:
-        self._handle = 0
-        self._cookie = 0
-        # By cookie: the handle, the callback, and whether it requests a new lock.
-        self._waiting: dict[int, tuple[int, Completed, bool]] = {}
-        self._blocking: dict[int, Blocking] = {}
-        self.ended = ""
-
-    def enter(
-        self,
-        requests: Sequence[Request],
-        completed: Completed | None,
-        blocking: Blocking | None,
-        operations: list[Operation],
-    ) -> list[int]:
-        """Assigns handles and cookies, and appends the operations to `operations`. Returns the handles."""
-        handles: list[int] = []
-        for request in requests:
-            new = request.op == "lock"
-            handle = self.add(blocking) if new else request.lock
-            cookie = UNAWAITED
-            # The end of a lock must be noticed here, to forget its callback.
-            if completed is not None or handle in self._blocking:
-                self._cookie = cookie = self._cookie + 1
-                self._waiting[cookie] = (handle, completed or _no_callback, new)
-            handles.append(handle)
-            operations.append((handle, cookie, request))
-        return handles
-
-    def next_handle(self) -> int:
-        """The handle that the next call of `add` will return."""
-        return next_handle(self._handle, self._blocking)
-
-    def add(self, blocking: Blocking | None) -> int:
-        """Returns a handle for a new lock."""
-        self._handle = next_handle(self._handle, self._blocking)
-        if blocking is not None:
-            self._blocking[self._handle] = blocking
-        return self._handle
-
-    def complete(self, handle: int, cookie: int, completion: Completion) -> None:
-        waiting = self._waiting.pop(cookie, None)
-        if waiting is not None and waiting[0] == handle:
-            if completion.status == EUNLOCK or (waiting[2] and completion.status):
-                self.forget(handle)
-            waiting[1](handle, completion)
-
-    def block(self, handle: int, mode: int) -> None:
-        blocking = self._blocking.get(handle)
-        if blocking is not None:
-            blocking(handle, mode)
-
-    def forget(self, handle: int) -> None:
-        """The lock with this handle has ended."""
-        self._blocking.pop(handle, None)
 
 
 @final
@@ -120,9 +47,9 @@ class SocketBackend:
         self.name: Final = name
         self.value_size: Final = value_size
         self.lost: asyncio.Future[str] = world.future()
-        self.lease_until: Callable[[], Instant] = _no_lease  # before it is open
+        self.lease_until: Callable[[], Instant] = no_lease  # before it is open
         self._page = page
-        self.notify: Callable[[LockWaits | None], None] = _no_listener
+        self.notify: Callable[[LockWaits | None], None] = no_listener
         self.suspended = False
         self._exclusive = exclusive
         self._released: asyncio.Future[str] | None = None
@@ -264,8 +191,8 @@ class SocketBackend:
 
     def _lose(self, reason: str) -> None:
         if not self.lost.done():
-            self.lease_until = _no_lease
-            self.notify = _no_listener  # it learns of the loss from `lost`
+            self.lease_until = no_lease
+            self.notify = no_listener  # it learns of the loss from `lost`
             self._page = memoryview(b"")  # the mapping and its descriptor end with their last reference
             self.lost.set_result(reason)
 
@@ -278,104 +205,3 @@ class SocketBackend:
             released.exception()  # there may be no task that awaits it
         if self._connection is not None:
             self._connection.close()
-
-
-@final
-class NativeBackend:
-    """One client of a lockspace engine in this process. Implements `locks.FastBackend`."""
-
-    def __init__(self, world: World, native: NativeLockspace, client: int = 1) -> None:
-        self.name: Final = native.name
-        self.value_size: Final = native.engine.value_size
-        self.lost: asyncio.Future[str] = world.future()
-        self.lease_until: Callable[[], Instant] = native.lease_until
-        self._native = native
-        self._world = world
-        self._client = client
-        self._handles = HandleTable()
-        self.forget: Final = self._handles.forget
-        self._submitted: list[Operation] = []  # in this turn of the event loop
-        self.notify: Callable[[LockWaits | None], None] = _no_listener
-        native.completed = self._completed
-        native.blocked = self._blocked
-        native.waiting = self._waits
-        native.changed = self._changed
-        native.lost = self._lost
-
-    def submit(
-        self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
-    ) -> list[int]:
-        if self.lost.done():
-            raise LockLost(self.lost.result())
-        submitted = self._submitted
-        if not submitted:
-            self._world.at_turn_end(self._flush)
-        return self._handles.enter(requests, completed, blocking, submitted)
-
-    def _flush(self) -> None:
-        submitted, self._submitted = self._submitted, []
-        if submitted and not self.lost.done():  # `submitted` is empty if `close` ran first
-            try:
-                self._native.submit(self._client, submitted)
-            except NotMember:
-                return  # `lost` has the reason
-
-    def submit_now(self, request: Request, blocking: Blocking | None) -> tuple[int, Completion] | None:
-        """Completes within the call if no other client is concerned. None: nothing has happened, so use `submit`."""
-        if self._submitted:
-            return None  # this request must not overtake earlier ones
-        handles = self._handles
-        handle = handles.next_handle() if request.op == "lock" else request.lock
-        completion = self._native.complete_now(self._client, handle, request)
-        if completion is None:
-            return None
-        if request.op == "lock":
-            handles.add(blocking)
-        return handle, completion
-
-    @property
-    def suspended(self) -> bool:
-        return self._native.suspended
-
-    async def release(self, force: int) -> None:
-        """Raises Busy when the lockspace is in use and `force` is too low."""
-        self._flush()
-        if self._native.engine.busy(force):
-            raise Busy(f"lockspace {self.name} has locks; end them, or release it by force")
-        await self.close()
-
-    async def close(self) -> None:
-        self._flush()
-        self._native.client_gone(self._client)
-        self._lost("the lockspace was closed")
-        await self._native.close()
-
-    def _completed(self, _client: int, handle: int, cookie: int, completion: Completion) -> None:
-        self._handles.complete(handle, cookie, completion)
-
-    def _blocked(self, _client: int, handle: int, mode: int) -> None:
-        self._handles.block(handle, mode)
-
-    def _waits(self, _client: int, waits: LockWaits) -> None:
-        self.notify(waits)
-
-    def _changed(self) -> None:
-        self.notify(None)
-
-    def _lost(self, reason: str) -> None:
-        if not self.lost.done():
-            self.lost.set_result(reason)
-            self.lease_until = _no_lease
-
-
-def _no_callback(_handle: int, _completion: Completion) -> None:
-    """For requests without a callback."""
-
-
-def _no_listener(_event: LockWaits | None) -> None:
-    """For lockspaces without a listener."""
-
-
-def _no_lease() -> Instant:
-    """The lease of a lost lockspace."""
-    return 0

@@ -48,8 +48,8 @@ from corral.gfs.inuse import read_signs, refuse_foreign, refuse_others, watch
 from corral.gfs.owner import LOOK_INTERVAL, Ownership, new_ticket
 from corral.gfs.superblock import MountRefused, Superblock
 from corral.providers import identity_lock
-from corral.providers.backends import NativeBackend
 from corral.providers.locks import Blocking
+from corral.providers.nativebackend import NativeBackend
 
 ENTRY: Final = b"disk entry"
 MEMBERS: Final = b"disk members"

@@ -7,12 +7,20 @@ from typing import Any, Final, final
 
 import msgspec
 
-from corral.api.dlm import MODE_NAMES, WaitInfo
+from corral.api.dlm import MODE_NAMES, LockWaits, WaitInfo
 from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX, MemberId
 from corral.base.world import World
 from corral.dlm.engine import LockspaceEngine
-from corral.dlm.events import Deadlocked, Explain, Explained, ListUses, ListWaits, UsesListed, WaitsListed
+from corral.dlm.events import (
+    Deadlocked,
+    Explain,
+    Explained,
+    ListUses,
+    ListWaits,
+    UsesListed,
+    WaitsListed,
+)
 
 BYTES: Final = (bytes,)  # as they are, not as text
 
@@ -104,3 +112,19 @@ def describe_circle(space: str, found: Deadlocked) -> str:
 def _program(wait: WaitInfo) -> str:
     pid, _, name = wait.program.partition(" ")
     return f"pid {pid} ({name})" if pid else f"client {wait.lock >> 32}"
+
+
+def describe_wait(space: str, client: int, waits: LockWaits) -> str:
+    """One line for the log: the waiting client, the lock that it needs, and the clients that hold it."""
+    mode = MODE_NAMES[waits.mode]
+    wait = f"lockspace {space}: client {client} has waited {waits.waited_ns / 1e9:.1f} s for {waits.resource!r} {mode}"
+    more = f"; {waits.others} more requests of this client wait for it" if waits.others else ""
+    return f"{wait}; blocked by: {describe_blockers(waits)}{more}"
+
+
+def describe_blockers(waits: LockWaits) -> str:
+    return ", ".join(
+        f"node {lock.member.node} client {lock.client} "
+        + (MODE_NAMES[lock.granted] if lock.granted >= 0 else f"(waits for {MODE_NAMES[lock.requested]})")
+        for lock in waits.blockers
+    )

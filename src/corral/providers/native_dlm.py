@@ -16,7 +16,7 @@ from typing import Any, Final, final
 
 from corral.api.cman import LEVEL_DLM
 from corral.api.comm import QUEUE_BYTES_MAX
-from corral.api.dlm import MODE_NAMES, VALUE_SIZE, WARN_NS, Completion, LockWaits, Request
+from corral.api.dlm import VALUE_SIZE, WARN_NS, Completion, LockWaits, Request
 from corral.base.engine import Received
 from corral.base.errors import ClusterError, NotMember, PeerError
 from corral.base.ids import MemberId
@@ -54,7 +54,7 @@ from corral.dlm.events import (
 from corral.dlm.space import TOSS_NS
 from corral.dlm.wire import BATCHES
 from corral.driver import Driver
-from corral.providers.lock_answers import LockAnswers, describe_circle
+from corral.providers.lock_answers import LockAnswers, describe_circle, describe_wait
 from corral.providers.misfits import OtherValueSize
 from corral.providers.service import Host
 from corral.wire.codec import BATCH_MAX
@@ -335,22 +335,6 @@ class NativeLockspace:
     def _participant_lost(self, lost: "asyncio.Future[str]") -> None:
         self._lost_reason = lost.result()
         self._driver.feed(Lost())
-
-
-def describe_wait(space: str, client: int, waits: LockWaits) -> str:
-    """One line for the log: the waiting client, the lock that it needs, and the clients that hold it."""
-    mode = MODE_NAMES[waits.mode]
-    wait = f"lockspace {space}: client {client} has waited {waits.waited_ns / 1e9:.1f} s for {waits.resource!r} {mode}"
-    more = f"; {waits.others} more requests of this client wait for it" if waits.others else ""
-    return f"{wait}; blocked by: {describe_blockers(waits)}{more}"
-
-
-def describe_blockers(waits: LockWaits) -> str:
-    return ", ".join(
-        f"node {lock.member.node} client {lock.client} "
-        + (MODE_NAMES[lock.granted] if lock.granted >= 0 else f"(waits for {MODE_NAMES[lock.requested]})")
-        for lock in waits.blockers
-    )
 
 
 def _ignore(*_arguments: Any) -> None:

@@ -50,11 +50,11 @@ from corral.gfs.replay import JournalDamaged
 from corral.gfs.superblock import MountRefused, Superblock
 from corral.gfs.superblock import read as read_superblock
 from corral.gfs.volume import VolumeOptions
-from corral.providers.backends import NativeBackend
 from corral.providers.disk_proof import DiskProof
 from corral.providers.locks import Blocking, Completed, LockSpace, PendingLock
 from corral.providers.misfits import OtherValueSize
 from corral.providers.native_dlm import NativeLockspace
+from corral.providers.nativebackend import NativeBackend
 from corral.providers.participant import Participant
 from corral.providers.record_waits import RecordWaits
 from corral.providers.service import StartFailed

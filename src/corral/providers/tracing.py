@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
 
 from corral.api.dlm import EUNLOCK, MODE_NAMES, Completion, LockWaits, Request
 from corral.base.time import Instant
+from corral.providers.lock_answers import describe_blockers
 from corral.providers.locks import Backend, Blocking, Completed, failure
-from corral.providers.native_dlm import describe_blockers
 
 if TYPE_CHECKING:
     import asyncio

@@ -41,8 +41,8 @@ from corral.cli import (
 )
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
+from corral.cli.localmounts import Mounts
 from corral.cli.main import main
-from corral.cli.mounts import Mounts
 from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of

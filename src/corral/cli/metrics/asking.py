@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from corral.base.errors import ClusterError
 from corral.cli.asking import ask_all, connected
-from corral.cli.nodestatus import mounts_of
+from corral.cli.gathering import mounts_of
 
 LIMIT_S: Final = 1.5  # corrald itself waits for up to 0.5 s for its participants
 QUESTIONS: Final = ("cman.status", "fence.status", "statistics", "figures")

@@ -11,8 +11,8 @@ import msgspec
 
 from corral.base.errors import ClusterError
 from corral.cli.asking import Corrald
+from corral.cli.gathering import mounts_of
 from corral.cli.lockwaits import LOCKSPACE, Member, groups_here, members_of
-from corral.cli.nodestatus import mounts_of
 from corral.cli.web import parts
 from corral.cli.web.board import Board
 from corral.cli.web.lockgraph import LockGraph
