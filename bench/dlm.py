@@ -42,7 +42,7 @@ from corral.base.time import SECOND
 from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import Submit
 from corral.dlm.solo import solo
-from corral.providers.page import PAGE_SIZE, PageReader, PageWriter
+from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.real.pulse import SETTLED_SECONDS, Pulse
 
 ROOT = Path(__file__).parents[1]

@@ -35,11 +35,11 @@ from bench.echo import measure
 import corral
 from corral.cli.layout import Layout
 from corral.cli.localcluster import ask
-from corral.providers.endpoint import native_endpoint
-from corral.providers.locks import LockSpace
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.nativebackend import NativeBackend
-from corral.providers.participant import Participant
+from corral.locks.space import LockSpace
+from corral.participant.backend import NativeBackend
+from corral.participant.endpoint import native_endpoint
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.real import pki
 from corral.real.world import RealWorld
 

@@ -17,8 +17,8 @@ PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md")
 REFERENCE = ("corral", "corral.recipes", "corral.sync")
 # Objects that methods of a cluster return, with the members that are for applications.
 OBJECTS = {
-    "corral.providers.groups.Group": "me, members, quorate, send, post, leave",
-    "corral.providers.events.Channel": "publish, clear, subscribe",
+    "corral.client.groups.group.Group": "me, members, quorate, send, post, leave",
+    "corral.client.events.Channel": "publish, clear, subscribe",
 }
 SOURCE = re.compile(r"(\]\((?!\w+:)[^)#\s]+\.(?:py|txt|toml|json))(?=[)#])")
 

@@ -25,17 +25,17 @@ from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NAME_MAX
 from corral.base.view import View
 from corral.base.world import Connection, ConnectionHandler
-from corral.providers.backends import SocketBackend
-from corral.providers.client import CorraldClient
-from corral.providers.events import Channel, Channels
-from corral.providers.group_state import Restore, Snapshot
-from corral.providers.groups import Group, Groups
-from corral.providers.local import LocalLocks
-from corral.providers.locks import LockSpace
-from corral.providers.native_event import EventService
-from corral.providers.native_group import GroupService, alone
-from corral.providers.page import PAGE_SIZE
-from corral.providers.tracing import TracedBackend, traced
+from corral.client.corrald import CorraldClient
+from corral.client.events import Channel, Channels
+from corral.client.groups.group import Group, Groups
+from corral.client.groups.state import Restore, Snapshot
+from corral.client.locks import SocketBackend
+from corral.ipc.page import PAGE_SIZE
+from corral.locks.local import LocalLocks
+from corral.locks.space import LockSpace
+from corral.locks.tracing import TracedBackend, traced
+from corral.node.events.service import EventService
+from corral.node.groups.service import GroupService, alone
 from corral.real.fork import FORKED
 from corral.real.world import RealWorld
 

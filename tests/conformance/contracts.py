@@ -1,18 +1,21 @@
 """Which class of corral implements which contract of `corral.api`. mypy checks that it does (`make types`)."""
 
 from corral.api import cman, comm, dlm, event, fence, gfs, group
+from corral.client import events
+from corral.client.groups import group as groups
 from corral.cluster import Cluster, LocalCluster
 from corral.corrald.presence import ProgramProvider
 from corral.gfs.filesystem import GfsFilesystem
+from corral.locks import local
+from corral.locks import space as locks
+from corral.node.agents.dummy import DummyAgent
+from corral.node.agents.manual import ManualAgent
+from corral.node.agents.pacemaker import PacemakerAgent
+from corral.node.agents.process import ProcessAgent
+from corral.node.agents.runner import ProgramAgent
 from corral.node.fencing import Fencing
-from corral.providers import events, groups, local, locks
-from corral.providers.agents.dummy import DummyAgent
-from corral.providers.agents.manual import ManualAgent
-from corral.providers.agents.pacemaker import PacemakerAgent
-from corral.providers.agents.process import ProcessAgent
-from corral.providers.agents.runner import ProgramAgent
-from corral.providers.native_comm import NativeComm
-from corral.providers.participant import Participant
+from corral.participant.comm import NativeComm
+from corral.participant.participant import Participant
 from tests.conformance.small_membership import SmallMembership
 
 COMM: type[comm.Comm] = NativeComm

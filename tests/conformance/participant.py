@@ -18,8 +18,8 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.view import Round, View
 from corral.cluster import connect
-from corral.providers.endpoint import native_endpoint
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.participant import Participant
 from corral.real import pki
 from corral.real.world import RealWorld
 from corral.testing.suite import eventually

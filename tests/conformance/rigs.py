@@ -10,9 +10,9 @@ import pytest
 import corral
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
+from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
 from corral.node.config import write
-from corral.providers.backends import SocketBackend
 from corral.testing import Check
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import Completed, World
-from corral.providers.participant import Participant
+from corral.participant.participant import Participant
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import Cluster
 

@@ -12,7 +12,7 @@ from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.comm.actions import Limits
-from corral.providers.native_comm import NativeComm
+from corral.participant.comm import NativeComm
 from corral.sim.simulation import Simulation
 from corral.testing import Check, comm
 from corral.testing.suite import Maker

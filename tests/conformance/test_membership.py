@@ -10,8 +10,8 @@ import pytest
 from corral.api.cman import Recoverable
 from corral.base.ids import MemberId
 from corral.base.view import Round
-from corral.providers.endpoint import native_endpoint
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.participant import Participant
 from corral.sim.simulation import Simulation
 from corral.testing import Check, cman
 from corral.testing.suite import Maker, eventually

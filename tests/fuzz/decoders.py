@@ -26,9 +26,11 @@ from corral.gfs import format as gfs_format
 from corral.gfs import superblock
 from corral.gfs import wire as gfs_wire
 from corral.group import wire as group_messages
+from corral.ipc import control as ipc_wire
+from corral.ipc import events as event_wire
+from corral.ipc import groups as group_wire
 from corral.node import config
-from corral.providers import event_wire, group_wire, ipc_wire
-from corral.providers.agents.metadata import parse_metadata
+from corral.node.agents.metadata import parse_metadata
 from corral.real import address, identity, store
 from corral.wire import frame
 from corral.wire.codec import Codec

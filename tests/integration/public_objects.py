@@ -12,11 +12,11 @@ from typing import Any
 
 import corral
 from corral import recipes, sync
+from corral.client.events import Channel, Subscription
+from corral.client.groups.group import Group
 from corral.cluster import LocalCluster
 from corral.files.streams import finished
-from corral.providers.events import Channel, Subscription
-from corral.providers.groups import Group
-from corral.providers.locks import HeldLock, LockSpace
+from corral.locks.space import HeldLock, LockSpace
 from corral.recipes import blocking
 
 

@@ -10,7 +10,7 @@ from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.base.world import Connection
 from corral.comm.actions import Rejected
-from corral.providers.native_comm import Limits, NativeComm
+from corral.participant.comm import Limits, NativeComm
 from corral.real.world import RealWorld
 from tests.unit.comm.rig import hello
 from tests.unit.real.support import Bench, Recorder, eventually, on_loop

@@ -17,7 +17,7 @@ from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import ProcessId
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
-from corral.providers.agents.service import FenceAgents
+from corral.node.agents.service import FenceAgents
 from corral.real.world import RealWorld
 from tests.unit.fence.test_guide import RECIPES, check
 from tests.unit.real.support import Bench, eventually, on_loop

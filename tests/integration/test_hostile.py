@@ -21,7 +21,7 @@ from corral.api.dlm import EX, VALBLK, Request
 from corral.cli import processes
 from corral.cli.layout import Layout, free_port, make
 from corral.cli.localcluster import LocalCluster, ask
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     TO_CORRALD,
     TO_LOCK_SERVICE,

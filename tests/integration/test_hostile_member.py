@@ -24,7 +24,7 @@ from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster, ask
 from corral.comm.actions import Limits
 from corral.comm.engine import PeerStatistics, Statistics
-from corral.providers.native_comm import NativeComm
+from corral.participant.comm import NativeComm
 from corral.real import pki
 from corral.real.stream import MESSAGE_LIMIT, Stream
 from corral.real.world import RealWorld

@@ -15,8 +15,8 @@ import corral
 from corral.api.group import MESSAGE_MAX, NODE_DOWN, PROCESS_DOWN, TOO_SLOW, GroupChange
 from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
+from corral.ipc import groups as group_wire
 from corral.node.config import write
-from corral.providers import group_wire
 
 pytestmark = pytest.mark.slow
 

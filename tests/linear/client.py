@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import corral
 from corral import recipes
-from corral.providers.locks import LockSpace
+from corral.locks.space import LockSpace
 
 TIMEOUT: Final = 3.0  # seconds, of an operation
 KEYS: Final = 2

@@ -17,10 +17,10 @@ from corral.gfs.owner import UNNAMED, Ownership
 from corral.gfs.superblock import read as read_superblock
 from corral.gfs.system import read_master, ring_of
 from corral.gfs.volume import VolumeOptions
-from corral.providers.endpoint import native_endpoint
-from corral.providers.identity_lock import hold_identity
-from corral.providers.native_gfs import NativeMount
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.identitylock import hold_identity
+from corral.participant.mount import NativeMount
+from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.disk import Device as SharedDisk
 from corral.sim.process import Process

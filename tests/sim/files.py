@@ -31,9 +31,9 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.glock import STATE_NAMES
 from corral.gfs.mount import mount
 from corral.gfs.volume import VolumeOptions
-from corral.providers.endpoint import native_endpoint
-from corral.providers.native_gfs import NativeMount
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.mount import NativeMount
+from corral.participant.participant import Participant
 from corral.sim.disk import Flushed, Landed
 from corral.sim.faults import Pause, Scope, Timed, draw_plan, inject
 from corral.sim.simulation import Simulation

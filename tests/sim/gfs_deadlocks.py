@@ -20,7 +20,7 @@ from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.gfs.glock import PLOCK
 from corral.gfs.ranges import F_RDLCK, F_UNLCK, F_WRLCK
-from corral.providers.record_waits import RecordWaits
+from corral.participant.recordwaits import RecordWaits
 from tests.sim.gfs_crash import ViolationError
 from tests.sim.gfs_nodes import NODES, Cluster, Node, sleep
 from tests.sim.gfs_records import NAMES, Call, Interrupted, play

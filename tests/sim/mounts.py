@@ -23,9 +23,9 @@ from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.volume import VolumeOptions
-from corral.providers.endpoint import native_endpoint
-from corral.providers.native_gfs import NativeMount
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.mount import NativeMount
+from corral.participant.participant import Participant
 from corral.sim.faults import Scope, draw_plan, inject
 from corral.sim.kernel import PAGE, SimKernel
 from corral.sim.process import Process

@@ -19,8 +19,8 @@ from corral.api.group import GroupMessage
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.base.world import World
-from corral.providers.groups import Group, Groups
-from corral.providers.participant import Participant
+from corral.client.groups.group import Group, Groups
+from corral.participant.participant import Participant
 from corral.sim.faults import Scope, draw_plan, inject
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import FAULT_SECONDS, PATHS, QUIET_SECONDS, Cluster, Violation, survivable

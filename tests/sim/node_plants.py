@@ -29,11 +29,11 @@ from corral.gfs.ranges import F_RDLCK, F_UNLCK
 from corral.gfs.recordlocks import RecordLocks
 from corral.gfs.sizedreads import SizedReads
 from corral.gfs.totals import Totals
+from corral.ipc.control import Deregister, StartRound
+from corral.ipc.page import PageReader
 from corral.node.supervisor import Local, Supervisor
-from corral.providers.ipc_wire import Deregister, StartRound
-from corral.providers.nativebackend import NativeBackend
-from corral.providers.page import PageReader
-from corral.providers.participant import Participant
+from corral.participant.backend import NativeBackend
+from corral.participant.participant import Participant
 from corral.recipes import Counter, RateLimit
 from corral.sim.harness import Body
 from corral.sim.kernel import SimKernel

@@ -29,10 +29,10 @@ from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
 from corral.node.config import ClusterConfig, NodeConfig
 from corral.node.node import Node, Paths
-from corral.providers.endpoint import native_endpoint
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.nativebackend import NativeBackend
-from corral.providers.participant import Participant
+from corral.participant.backend import NativeBackend
+from corral.participant.endpoint import native_endpoint
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.sim.faults import LoseState, Scope, Timed, draw_plan, inject
 from corral.sim.machine import USER, Machine
 from corral.sim.simulation import Simulation

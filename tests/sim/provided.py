@@ -15,7 +15,7 @@ from corral.api.cman import Presence
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.integrations.tipc import is_quorate
+from corral.corrald.memberships.tipc import is_quorate
 from corral.sim.links import Cut
 from corral.sim.simulation import Simulation
 from tests.sim import nodes

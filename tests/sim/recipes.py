@@ -17,10 +17,10 @@ from corral import recipes
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import ProcessId, World
-from corral.providers.locks import LockSpace
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.nativebackend import NativeBackend
-from corral.providers.participant import Participant
+from corral.locks.space import LockSpace
+from corral.participant.backend import NativeBackend
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.sim.faults import Fault, Kill, Partition, Pause, PowerCut
 from corral.sim.simulation import Simulation
 from tests.linear.checker import NotLinearizable, Operation, check

@@ -15,7 +15,7 @@ from corral.gfs.format import BLOCK, CANDIDATE_AT, OWNER_AT, SUPERBLOCK_AT
 from corral.gfs.inuse import refuse_mounted
 from corral.gfs.owner import LOOK_INTERVAL, Writer
 from corral.gfs.volume import VolumeOptions
-from corral.providers.local_gfs import LocalMount, ReadingMount
+from corral.participant.localmount import LocalMount, ReadingMount
 from corral.sim.disk import Flushed, Landed
 from tests.sim.by_hand import MountsByHand, run
 from tests.sim.files import CALLER, DEVICE, SIZE

@@ -10,9 +10,9 @@ from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs import mkfs
-from corral.providers.endpoint import native_endpoint
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from tests.sim.by_hand import JOURNALS, MountsByHand, run
 from tests.sim.files import CALLER, SIZE
 from tests.sim.nodes import PATHS, RECOVER

@@ -5,8 +5,8 @@ import pytest
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.driver import LOG_MAX
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.participant import Participant
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.nodes import Cluster, lock_worker

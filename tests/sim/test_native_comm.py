@@ -9,7 +9,7 @@ from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.comm.actions import Rejected
-from corral.providers.native_comm import Limits, NativeComm
+from corral.participant.comm import Limits, NativeComm
 from corral.sim.links import Delay, Loss, Repeat
 from corral.sim.process import Process
 from corral.sim.simulation import Simulation

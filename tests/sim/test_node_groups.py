@@ -6,12 +6,12 @@ from corral.api.group import GroupMessage
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
+from corral.client.groups.group import Groups
 from corral.cman.events import Attach
 from corral.cman.recovery_events import Stopped
 from corral.cman.recovery_wire import ATTACHMENT_CODEC
 from corral.node.node import Node
-from corral.providers.groups import Groups
-from corral.providers.participant import Participant
+from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.node_groups import talk

@@ -17,8 +17,8 @@ from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
 from corral.node.config import ClusterConfig, CmanTable, NodeConfig
 from corral.node.node import Node
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.participant import Participant
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.machine import USER
 from corral.sim.simulation import Simulation

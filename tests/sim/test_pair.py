@@ -13,9 +13,9 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import World
 from corral.node.config import ClusterConfig, CmanTable
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.nativebackend import NativeBackend
-from corral.providers.participant import Participant
+from corral.participant.backend import NativeBackend
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim import nodes

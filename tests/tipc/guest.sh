@@ -20,7 +20,7 @@ for node in 1 2 3; do
     ip netns exec node$node tipc node set identity node$node
     ip netns exec node$node tipc bearer enable media eth device eth0
     CORRAL_CLUSTER=trial CORRAL_NODE=$node CORRAL_NODES="1=alpha 2=beta 3=gamma" \
-        ip netns exec node$node "$PYTHON" -m corral.integrations.tipc < /dev/console > /mnt/$node 2> /mnt/$node.log &
+        ip netns exec node$node "$PYTHON" -m corral.corrald.memberships.tipc < /dev/console > /mnt/$node 2> /mnt/$node.log &
     eval "program$node=$!"
 done
 

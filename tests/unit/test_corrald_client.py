@@ -10,8 +10,8 @@ from corral.api.cman import ViewChanged
 from corral.base.errors import NotMember
 from corral.base.ids import MemberId, ViewId
 from corral.base.view import View
-from corral.providers.client import CorraldClient
-from corral.providers.ipc_wire import FROM_CORRALD, Attached, ViewNow
+from corral.client.corrald import CorraldClient
+from corral.ipc.control import FROM_CORRALD, Attached, ViewNow
 
 VIEW = View(ViewId(1, 1), (), True)
 

@@ -9,8 +9,8 @@ import corral
 from corral.api.event import Lost
 from corral.event.engine import EventEngine
 from corral.event.wire import SNAPSHOT, Publish
-from corral.providers import event_wire as wire
-from corral.providers.event_subscribers import AHEAD, LOOKED, TURN, Subscribers
+from corral.ipc import events as wire
+from corral.node.events.subscribers import AHEAD, LOOKED, TURN, Subscribers
 
 
 def publish(engine: EventEngine, subscribers: Subscribers, serial: int) -> None:

@@ -23,8 +23,9 @@ from corral.api.dlm import (
 from corral.api.fence import Device, FenceConfig, Method, NodeFencing
 from corral.base.ids import MemberId
 from corral.base.view import Round, View
+from corral.ipc import control as ipc_wire
+from corral.ipc import page
 from corral.node.status import Answers
-from corral.providers import ipc_wire, page
 from corral.real import store, stream
 
 FORMATS = Path(__file__).parents[2] / "docs" / "format"

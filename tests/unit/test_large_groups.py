@@ -8,9 +8,9 @@ import pytest
 
 import corral
 from corral.api.group import NODE_DOWN, Departure, GroupChange, GroupMember
-from corral.providers import native_group
-from corral.providers.group_caller import Caller
-from corral.providers.group_wire import FROM_GROUPS, Changed
+from corral.ipc.groups import FROM_GROUPS, Changed
+from corral.node.groups import service as native_group
+from corral.node.groups.caller import Caller
 from corral.real.stream import MESSAGE_LIMIT
 
 MEMBERS = 300

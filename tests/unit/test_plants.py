@@ -32,13 +32,13 @@ from corral.gfs.glock import NOEXP, RGRP, SH, Glock, GlockTable, Holder
 from corral.gfs.locks import Locks
 from corral.gfs.owner import Ownership, write_record
 from corral.gfs.superblock import MountRefused
+from corral.locks.watching import Watching
+from corral.node.agents.guarded import GuardedDisks
+from corral.node.agents.pacemaker import PacemakerAgent
+from corral.node.agents.runner import ProgramAgent
+from corral.node.agents.storage import StorageAccess
 from corral.node.fencewatch import FenceWatch
-from corral.providers import disk_proof
-from corral.providers.agents.guarded import GuardedDisks
-from corral.providers.agents.pacemaker import PacemakerAgent
-from corral.providers.agents.runner import ProgramAgent
-from corral.providers.agents.storage import StorageAccess
-from corral.providers.watching import Watching
+from corral.participant import diskproof as disk_proof
 from corral.real.disk import RealDisk
 from corral.real.store import RealStore
 from corral.sim.harness import Failed

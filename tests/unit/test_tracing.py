@@ -9,8 +9,8 @@ import pytest
 import corral
 from corral.api.dlm import QUEUE_GRANT, LockInfo, LockWaits
 from corral.base.ids import MemberId
-from corral.providers.locks import LockSpace
-from corral.providers.tracing import TracedBackend, configured_tracer
+from corral.locks.space import LockSpace
+from corral.locks.tracing import TracedBackend, configured_tracer
 
 pytest.importorskip("opentelemetry.sdk", reason="needs the package opentelemetry-sdk")
 

@@ -317,7 +317,7 @@ def _use(entry: str | DeviceUse) -> DeviceUse:
 
 def process_fencing(nodes: Collection[NodeId], *, machine: str = "", post_join_delay: Seconds = 1.0) -> FenceConfig:
     """The default of `corral up`: all nodes are processes of one machine, and are fenced by killing them. `machine` is
-    its /etc/machine-id; with it, a process from before a reboot counts as ended (providers/agents/process.py)."""
+    its /etc/machine-id; with it, a process from before a reboot counts as ended (node/agents/process.py)."""
     parameters = {"machine": machine} if machine else {}
     method = Method("process", ["process"])
     return FenceConfig(

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, final
 
 from corral.base.errors import ClusterError
-from corral.providers.client import CorraldClient, answers
+from corral.client.corrald import CorraldClient, answers
 from corral.real.world import RealWorld
 
 Questions = dict[str, dict[str, Any]]  # their arguments, by question

@@ -31,8 +31,8 @@ from corral.cli.output import json_option, print_json, print_lines, print_table,
 from corral.cluster import connect
 from corral.dlm.modes import ENOTCONN
 from corral.dlm.replay import Malformed, Mismatch, Parting, replay, runs
-from corral.providers.ipc_wire import LOCK_SERVICE
-from corral.providers.native_dlm import group_of
+from corral.ipc.control import LOCK_SERVICE
+from corral.participant.lockspace import group_of
 
 
 @click.group(cls=Commands)

@@ -38,10 +38,10 @@ from corral.cli.lockwaits import (
 )
 from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.cli.remedies import remedy_of
+from corral.client.corrald import CorraldClient
 from corral.fuse.mounting import in_time
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.gfs.glock import FLOCK
-from corral.providers.client import CorraldClient
 from corral.real.process import RealProcesses
 
 SHOWN_MAX: Final = 20  # waits that are explained

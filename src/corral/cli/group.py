@@ -24,9 +24,9 @@ from corral.cli.output import (
     print_table,
     tell,
 )
+from corral.client.groups.group import Group
 from corral.cluster import Cluster, connect
-from corral.providers.groups import Group
-from corral.providers.limits import check_text
+from corral.ipc.limits import check_text
 
 LONG_LINE: Final = f"a line has more than {MESSAGE_MAX} bytes, the limit of a message"
 

@@ -9,7 +9,7 @@ import msgspec
 from corral.api.dlm import Cause, WaitInfo
 from corral.api.gfs import FileWait
 from corral.cli.glocknames import KINDS, parse
-from corral.providers.native_dlm import group_of
+from corral.participant.lockspace import group_of
 
 PAGE: Final = 200  # waits in one answer
 WAITS_MAX: Final = 2000  # looked at of one member

@@ -24,11 +24,11 @@ from corral.fuse.mounting import Options
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
 from corral.gfs.volume import VolumeOptions
-from corral.providers.endpoint import native_endpoint
-from corral.providers.ipc_wire import MOUNT
-from corral.providers.local_gfs import LocalMount, ReadingMount
-from corral.providers.native_gfs import NativeMount
-from corral.providers.participant import Participant
+from corral.ipc.control import MOUNT
+from corral.participant.endpoint import native_endpoint
+from corral.participant.localmount import LocalMount, ReadingMount
+from corral.participant.mount import NativeMount
+from corral.participant.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
 from corral.real.hostfiles import mounted_disk

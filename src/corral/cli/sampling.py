@@ -16,7 +16,7 @@ from corral.api.gfs import FileUse, FileWait
 from corral.base.errors import ClusterError
 from corral.cli.asking import Corrald
 from corral.cli.lockwaits import BYTES, FILESYSTEM, LOCKSPACE, groups_here, member_of
-from corral.providers.client import CorraldClient
+from corral.client.corrald import CorraldClient
 
 ANSWER_S: Final = 1.0  # for one question
 OPEN_S: Final = 3.0  # for connecting and the state of the cluster

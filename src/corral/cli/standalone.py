@@ -12,7 +12,7 @@ from corral.base.errors import ClusterError
 from corral.cli.mountoptions import MountOptions
 from corral.gfs.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
-from corral.providers.local_gfs import LocalMount, ReadingMount
+from corral.participant.localmount import LocalMount, ReadingMount
 from corral.real.disk import is_read_only, may_be_shared
 from corral.real.process import boot_id
 from corral.real.world import RealWorld

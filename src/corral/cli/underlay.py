@@ -178,7 +178,7 @@ class Underlay:
                 path.chmod(0o600 if name.startswith("authkey") else 0o644)
         report = self._root / "report"
         pid = shlex.quote(str(self._root)) + "/node$CORRAL_NODE.pid"
-        program = f"{shlex.quote(sys.executable)} -m corral.integrations.{self._kind.program}"
+        program = f"{shlex.quote(sys.executable)} -m corral.corrald.memberships.{self._kind.program}"
         report.write_text(
             f'#!/bin/sh\nread -r pid rest < {pid} && exec nsenter -t "$pid" --net --mount --uts {program}\n'
         )

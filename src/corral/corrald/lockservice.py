@@ -22,8 +22,7 @@ from corral.base.time import from_seconds
 from corral.base.world import Connection, Timer, World
 from corral.dlm.events import UNAWAITED
 from corral.dlm.modes import EINVAL
-from corral.providers.endpoint import native_endpoint
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     LOCK_SERVICE,
     TO_LOCK_SERVICE,
@@ -43,8 +42,9 @@ from corral.providers.ipc_wire import (
     in_messages,
     read_apart,
 )
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
 from corral.real.run import run

@@ -30,7 +30,7 @@ CALM_SECONDS: Final = 0.05  # between two reports; of the lines that arrive mean
 EXIT_SECONDS: Final = 0.2  # between two looks at whether the program has ended
 
 BUILT_IN: Final[Mapping[str, Sequence[str]]] = {
-    name: (sys.executable, "-m", f"corral.integrations.{name}") for name in ("corosync", "heartbeat", "tipc")
+    name: (sys.executable, "-m", f"corral.corrald.memberships.{name}") for name in ("corosync", "heartbeat", "tipc")
 }
 NOTHING: Final = Presence(frozenset(), False)
 

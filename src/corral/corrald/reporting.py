@@ -11,9 +11,9 @@ from typing import Final
 
 from corral.base.text import printable
 from corral.base.time import SECOND
+from corral.client.corrald import answers
 from corral.node.node import Node
 from corral.node.status import Answers
-from corral.providers.client import answers
 from corral.real import systemd
 
 READY_NS: Final = 30 * SECOND

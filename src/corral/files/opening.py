@@ -24,9 +24,9 @@ from corral.files.gate import Gate
 from corral.files.paths import Files
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
-from corral.providers.endpoint import native_endpoint
-from corral.providers.native_gfs import NativeMount
-from corral.providers.participant import Participant
+from corral.participant.endpoint import native_endpoint
+from corral.participant.mount import NativeMount
+from corral.participant.participant import Participant
 from corral.real.certificate import load_certificate
 from corral.real.fork import FORKED
 from corral.real.hostfiles import mounted_disk

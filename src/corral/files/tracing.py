@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 from corral.base.world import Buffer
 from corral.files.handle import Handle
-from corral.providers.tracing import configured_tracer
+from corral.locks.tracing import configured_tracer
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer

@@ -44,7 +44,7 @@ from corral.cman.wire import MESSAGES, RECORDS, Started
 from corral.driver import Driver, each
 from corral.node.eventlog import EventLog
 from corral.node.links import Links, links_of
-from corral.providers.native_comm import NativeComm
+from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_CMAN
 
 COMPACT_AT: Final = 512  # records in the log that make a start rewrite it

@@ -15,9 +15,7 @@ from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, PURPOSE_MAX, QUESTION_MA
 from corral.base.text import excerpt, quoted, shortened
 from corral.base.time import SECOND, Instant
 from corral.base.world import Connection, World
-from corral.node.inquiries import Inquiries
-from corral.node.supervisor import PARTICIPANTS_MAX, Local, Supervisor
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     CLIENT,
     FROM_CORRALD,
     IPC_VERSION,
@@ -40,7 +38,9 @@ from corral.providers.ipc_wire import (
     Waits,
     Watch,
 )
-from corral.providers.questions import check_question
+from corral.ipc.questions import check_question
+from corral.node.inquiries import Inquiries
+from corral.node.supervisor import PARTICIPANTS_MAX, Local, Supervisor
 
 CALLERS_MAX: Final = 512
 FULL: Final = f"corrald serves at most {CALLERS_MAX} programs; end one first"

@@ -15,12 +15,12 @@ from typing import Final, final
 import msgspec
 
 from corral.api.fence import FenceConfig
+from corral.base.hostfiles import HostFiles
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
+from corral.node.agents.registry import Findings, Registry
 from corral.node.eventlog import EventLog
-from corral.providers.agents.hostfiles import HostFiles
-from corral.providers.agents.registry import Findings, Registry
 
 LOOK_NS: Final = 2 * SECOND  # between two looks at the files of the programs
 CHECK_SECONDS: Final = 60  # between two checks, which run the programs

@@ -17,6 +17,7 @@ from corral.api.fence import (
     NodeFenced,
 )
 from corral.base.errors import ClusterError, ConfigurationError, FenceError
+from corral.base.hostfiles import HostFiles, MountedDisk
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import Instant, Nanoseconds
 from corral.base.view import View
@@ -36,12 +37,11 @@ from corral.fence.events import (
 )
 from corral.fence.victim import is_waiting
 from corral.fence.wire import CODEC
+from corral.node.agents.guarded import GuardedDisks
+from corral.node.agents.service import FenceAgents
+from corral.node.agents.storage import StorageAccess
 from corral.node.eventlog import EventLog
 from corral.node.fencewatch import FenceWatch, digest_of
-from corral.providers.agents.guarded import GuardedDisks
-from corral.providers.agents.hostfiles import HostFiles, MountedDisk
-from corral.providers.agents.service import FenceAgents
-from corral.providers.agents.storage import StorageAccess
 from corral.wire.frame import PORT_FENCE
 
 Transmit = Callable[[MemberId, int, bytes], None]

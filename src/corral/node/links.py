@@ -21,7 +21,7 @@ from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.timing import Timing
 from corral.cman.wire import HEARTBEATS, NODE_STATES
 from corral.driver import Driver, each
-from corral.providers.native_comm import NativeComm
+from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_PRESENCE
 
 Emit = Callable[[Any], None]

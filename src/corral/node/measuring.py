@@ -17,7 +17,7 @@ from corral.base.time import MILLISECOND, Instant
 from corral.base.world import World
 from corral.node.inquiries import Inquiries
 from corral.node.supervisor import Local, Supervisor
-from corral.providers.participant import FIGURES
+from corral.participant.participant import FIGURES
 
 ANSWER_NS: Final = 500 * MILLISECOND
 

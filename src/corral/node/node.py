@@ -20,6 +20,7 @@ import msgspec
 from corral.api.cman import FENCE_GROUP, LEVEL_GFS, PresenceProvider
 from corral.api.event import CLUSTER_CHANNEL
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
+from corral.base.hostfiles import HostFiles
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import Instant
 from corral.base.view import View
@@ -60,23 +61,22 @@ from corral.cman.timing import Timing
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.group.events import ViewInstalled
+from corral.ipc.control import Attached, ViewNow
+from corral.ipc.page import PAGE_SIZE, PageWriter
 from corral.node.agreement import Agreement, begin_life
 from corral.node.config import ClusterConfig
 from corral.node.control import ControlSocket
 from corral.node.diskstall import MonitoredStore, StallMonitor
 from corral.node.eventlog import EventLog
+from corral.node.events.service import EventService
 from corral.node.fencing import Fencing
+from corral.node.groups.service import GroupService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
-from corral.providers.agents.hostfiles import HostFiles
-from corral.providers.ipc_wire import Attached, ViewNow
-from corral.providers.native_comm import Limits, NativeComm, Rejected
-from corral.providers.native_event import EventService
-from corral.providers.native_group import GroupService
-from corral.providers.page import PAGE_SIZE, PageWriter
+from corral.participant.comm import Limits, NativeComm, Rejected
 from corral.wire.frame import PORT_FENCE, PORT_GROUP, PORT_RECOVERY
 
 RECOVERY_STORE: Final = "lift"  # the name of the file since the first release

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol, final
 
 from corral.api.cman import LEVEL_GFS, Peer
+from corral.base.hostfiles import MountedDisk
 from corral.base.ids import MemberId, NodeIncarnation
 from corral.base.limits import WAITS_MAX
 from corral.base.text import excerpt
@@ -34,8 +35,7 @@ from corral.cman.recovery_events import (
     RecoveryEvent,
     StartGroup,
 )
-from corral.providers.agents.hostfiles import MountedDisk
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     FROM_CORRALD,
     MOUNT,
     Deregister,
@@ -51,7 +51,7 @@ from corral.providers.ipc_wire import (
     StopGroups,
     Waits,
 )
-from corral.providers.page import PageWriter
+from corral.ipc.page import PageWriter
 
 PARTICIPANTS_MAX: Final = 48
 

@@ -1,0 +1,1 @@
+"""Former names of modules, for programs that import them."""

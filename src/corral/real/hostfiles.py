@@ -1,4 +1,4 @@
-"""Answers the questions of fencing about programs and block devices (`providers/agents/hostfiles.py`).
+"""Answers the questions of fencing about programs and block devices (`base/hostfiles.py`).
 
 A reservation covers a whole logical unit. sysfs shows the way down to it: a partition is a subdirectory of its disk, a
 mapped device (LVM, multipath, dm-crypt, md) lists the devices below it in `slaves`, and each path to a unit lists its
@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
-from corral.providers.agents.hostfiles import MountedDisk
+from corral.base.hostfiles import MountedDisk
 from corral.real.workers import Workers
 
 MULTIPATH: Final = "mpath-"  # the beginning of the uuid of a multipath device

@@ -23,7 +23,7 @@ from corral.recipes.election import Leader
 from corral.recipes.waiting import named
 
 if TYPE_CHECKING:
-    from corral.providers.locks import LockSpace
+    from corral.locks.space import LockSpace
     from corral.sync import Held, Space
 
 

@@ -21,8 +21,9 @@ from corral.comm import seal
 from corral.dlm import wire as dlm_wire
 from corral.fence import wire as fence_wire
 from corral.group import wire as group_wire
-from corral.providers import event_wire, ipc_wire
-from corral.providers import group_wire as group_ipc
+from corral.ipc import control as ipc_wire
+from corral.ipc import events as event_wire
+from corral.ipc import groups as group_ipc
 from corral.wire import frame
 
 MESSAGES_MAX: Final = 8  # of one entry of a trace

@@ -7,14 +7,14 @@ from typing import Self, final
 
 from corral.api.event import NORMAL, Event, Lost
 from corral.base.time import Seconds
-from corral.providers.events import Channel as AsyncChannel
-from corral.providers.events import Subscription as AsyncSubscription
+from corral.client.events import Channel as AsyncChannel
+from corral.client.events import Subscription as AsyncSubscription
 from corral.sync.loop import LoopThread
 
 
 @final
 class Channel:
-    """Like `corral.providers.events.Channel`, with blocking methods."""
+    """Like `corral.client.events.Channel`, with blocking methods."""
 
     def __init__(self, loop: LoopThread, channel: AsyncChannel) -> None:
         self._loop = loop

@@ -8,14 +8,14 @@ from typing import Self, final
 from corral.api.group import GroupMember, Sent
 from corral.base.errors import NotMember
 from corral.base.time import Seconds
-from corral.providers.groups import Group as AsyncGroup
-from corral.providers.groups import GroupItem
+from corral.client.groups.group import Group as AsyncGroup
+from corral.client.groups.group import GroupItem
 from corral.sync.loop import LoopThread
 
 
 @final
 class Group:
-    """Like `corral.providers.groups.Group`, with blocking methods. Iterate over it for messages and changes."""
+    """Like `corral.client.groups.group.Group`, with blocking methods. Iterate over it for messages and changes."""
 
     def __init__(self, loop: LoopThread, group: AsyncGroup) -> None:
         self._loop = loop

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeAlias, final
 
-from corral.providers.locks import KEPT_MAX, HeldLock, Key
+from corral.locks.space import KEPT_MAX, HeldLock, Key
 from corral.sync.loop import LoopThread
 
 

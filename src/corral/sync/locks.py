@@ -14,9 +14,9 @@ from corral.base.arguments import check_seconds
 from corral.base.errors import LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
-from corral.providers.group_state import Restore, Snapshot
-from corral.providers.lockarguments import to_timeout_ns
-from corral.providers.locks import OWNER, OWNERS, HeldLock, LockSpace
+from corral.client.groups.state import Restore, Snapshot
+from corral.locks.arguments import to_timeout_ns
+from corral.locks.space import OWNER, OWNERS, HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
 from corral.sync.kept import Kept, KeptLocks, Result

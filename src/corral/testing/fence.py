@@ -23,7 +23,7 @@ from corral.api.fence import ANY_INCARNATION, NONE, PROOF_NAMES, Agent, Device, 
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
-from corral.providers.agents.runner import Naming, Program, ProgramAgent
+from corral.node.agents.runner import Naming, Program, ProgramAgent
 from corral.real.world import RealWorld
 from corral.testing.suite import Check, Maker, eventually
 

@@ -43,11 +43,11 @@ from corral.cli.layout import Layout, make
 from corral.cli.localcluster import LocalCluster
 from corral.cli.localmounts import Mounts
 from corral.cli.main import main
+from corral.client.corrald import CorraldClient
 from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
 from corral.node.config import load
-from corral.providers.client import CorraldClient
 from corral.real import pki
 from corral.real.process import boot_id, start_time
 from corral.real.world import RealWorld

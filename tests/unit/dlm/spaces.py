@@ -21,8 +21,8 @@ from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import Blocked, ClientGone, Done, Finish, Lease, Lost, SpaceLost, Start, Stop, Submit, Waiting
 from corral.dlm.wire import CODEC
 from corral.driver import Driver, each
-from corral.providers.locks import LockSpace
-from corral.providers.nativebackend import NativeBackend
+from corral.locks.space import LockSpace
+from corral.participant.backend import NativeBackend
 from corral.sim.simulation import Simulation
 
 WAY = MILLISECOND  # time of a message between two members

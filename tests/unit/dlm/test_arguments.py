@@ -8,10 +8,10 @@ import pytest
 
 import corral
 from corral.api.dlm import Request
+from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
 from corral.dlm.modes import EINVAL, ENOTCONN
-from corral.providers.backends import SocketBackend
-from corral.providers.ipc_wire import TO_LOCK_SERVICE
+from corral.ipc.control import TO_LOCK_SERVICE
 
 MODE = "a lock mode is|int object expected"  # the second one comes from compiled code
 

@@ -16,10 +16,10 @@ from corral.dlm.resource import HANDLE_MAX
 from corral.dlm.space import FROZEN_MAX
 from corral.dlm.wire import BATCHES, CODEC, Blocking, Completed, Names, Unlock
 from corral.dlm.wire import Request as Asking
-from corral.providers.local import LocalLocks
-from corral.providers.locks import LockSpace
-from corral.providers.native_dlm import NativeLockspace
-from corral.providers.nativebackend import NativeBackend
+from corral.locks.local import LocalLocks
+from corral.locks.space import LockSpace
+from corral.participant.backend import NativeBackend
+from corral.participant.lockspace import NativeLockspace
 from corral.sim.simulation import Simulation
 from corral.wire.codec import BATCH_BYTES, BATCH_MAX
 

@@ -9,8 +9,8 @@ import corral
 from corral.api.dlm import CR, EX, NL, PR, PW, Request
 from corral.base.errors import Busy, ClusterError, Deadlock, LockLost, TimedOut, WouldBlock
 from corral.base.time import SECOND
-from corral.providers import locks
-from corral.providers.local import LocalLocks
+from corral.locks import space as locks
+from corral.locks.local import LocalLocks
 from corral.sim.simulation import Simulation
 
 

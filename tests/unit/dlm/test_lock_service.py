@@ -10,7 +10,7 @@ from corral.base.world import Credentials, ProcessId
 from corral.corrald import lockservice
 from corral.corrald.lockservice import UNREAD_HARD, UNREAD_MAX, Client, LockService
 from corral.dlm.events import UNAWAITED
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     TO_LOCK_SERVICE,
     CloseSpace,

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from corral.base.errors import Busy, ClusterError, LockLost, NotMember
+from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
-from corral.providers.backends import SocketBackend
-from corral.providers.ipc_wire import FROM_LOCK_SERVICE, TO_LOCK_SERVICE, Opened, Released, ReleaseSpace
-from corral.providers.page import PAGE_SIZE, PageWriter
+from corral.ipc.control import FROM_LOCK_SERVICE, TO_LOCK_SERVICE, Opened, Released, ReleaseSpace
+from corral.ipc.page import PAGE_SIZE, PageWriter
 
 
 class Service:

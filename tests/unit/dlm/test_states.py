@@ -10,7 +10,7 @@ from corral.api.dlm import EX, NL, PR, LockWaits, Request, SpaceState
 from corral.base.errors import Busy, LockLost, TimedOut, WouldBlock
 from corral.base.time import FOREVER, SECOND
 from corral.dlm.events import Stop
-from corral.providers import watching
+from corral.locks import watching
 
 
 async def watched(space, events):

@@ -5,16 +5,16 @@ from contextlib import asynccontextmanager
 from unittest import mock
 
 from corral.base.ids import NodeIncarnation
+from corral.client.events import Channels
+from corral.client.groups.window import WINDOW_BYTES
 from corral.cluster import _guest_world
 from corral.event import engine
 from corral.event.channel import Channel
 from corral.event.outbox import WAITING_BYTES
 from corral.event.wire import Publish
-from corral.providers import event_wire as wire
-from corral.providers import native_event
-from corral.providers.events import Channels
-from corral.providers.group_window import WINDOW_BYTES
-from corral.providers.native_event import EventService
+from corral.ipc import events as wire
+from corral.node.events import service as native_event
+from corral.node.events.service import EventService
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 

@@ -7,7 +7,7 @@ import pytest
 
 from corral.api.event import Event, Lost
 from corral.event import wire
-from corral.providers import event_wire as socket
+from corral.ipc import events as socket
 from tests.unit.tables import Page
 
 PAGE = Page("events.md", {Event | Lost: "item"})

@@ -11,11 +11,11 @@ from corral.api.event import Event
 from corral.api.group import TOO_SLOW
 from corral.base.errors import ClusterError, NotMember, OutcomeUnknown
 from corral.base.ids import NodeId, NodeIncarnation
+from corral.client.events import Channels
 from corral.cluster import _guest_world
 from corral.event.outbox import WAITING_BYTES, WAITING_MAX
 from corral.group.events import Leave
-from corral.providers.events import Channels
-from corral.providers.native_event import SUBSCRIPTIONS_MAX, EventService
+from corral.node.events.service import SUBSCRIPTIONS_MAX, EventService
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 

@@ -7,7 +7,7 @@ import pytest
 import corral
 from corral.api.event import TOPIC_MAX
 from corral.event.topics import Topics
-from corral.providers.event_subscribers import AHEAD
+from corral.node.events.subscribers import AHEAD
 
 
 def received(pattern: str, topics: list[str], *, retained: bool = False, exact: bool = False) -> list[str]:

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from corral.base.hostfiles import MountedDisk
 from corral.base.world import Completed
-from corral.providers.agents.hostfiles import MountedDisk
 from tests.unit.fence.pacemaker import Pacemaker, device, level
 from tests.unit.fence.rig import ME, Rig, table
 

@@ -10,7 +10,7 @@ import pytest
 from corral.api.fence import PROOF_NAMES, FenceConfig, parse_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.world import Completed
-from corral.providers.agents.service import FenceAgents
+from corral.node.agents.service import FenceAgents
 from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
 from tests.unit.fence.pacemaker import Pacemaker, device
 

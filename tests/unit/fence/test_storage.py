@@ -12,8 +12,8 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import Completed
 from corral.fence.events import AttemptDone, RunAttempt
-from corral.providers.agents.service import FenceAgents
-from corral.providers.agents.storage import StorageAccess
+from corral.node.agents.service import FenceAgents
+from corral.node.agents.storage import StorageAccess
 from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
 
 METADATA = Path(__file__).parent / "metadata"

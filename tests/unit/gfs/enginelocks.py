@@ -19,7 +19,7 @@ from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import Blocked, ClientGone, Done, Finish, RoundDone, Start, Stop, Submit
 from corral.dlm.wire import CODEC
 from corral.gfs.format import LOCKS_MAX
-from corral.providers.handles import HandleTable, Operation
+from corral.locks.handles import HandleTable, Operation
 
 CLIENT = 1
 TOSS = 300  # in the steps of this World

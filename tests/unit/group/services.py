@@ -7,11 +7,11 @@ from corral.api.comm import PeerDown, PeerUp
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
+from corral.client.groups.group import Groups
 from corral.cluster import _guest_world
 from corral.group.events import ViewInstalled
 from corral.group.wire import CODEC, StatePart
-from corral.providers.groups import Groups
-from corral.providers.native_group import GroupService
+from corral.node.groups.service import GroupService
 
 Pair = frozenset[NodeId]
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from corral.base.world import Connection
-from corral.providers import group_wire as wire
+from corral.ipc import groups as wire
 from tests.unit.group.services import Nodes
 
 

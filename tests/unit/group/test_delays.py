@@ -10,9 +10,9 @@ import pytest
 from corral import Busy, NotMember
 from corral.api.group import MESSAGE_MAX
 from corral.base.time import MILLISECOND
+from corral.client.groups.group import Group
 from corral.group.events import Slow
-from corral.providers.group_caller import BUSY_BYTES, FLOOD_BYTES, SLOW_BYTES
-from corral.providers.groups import Group
+from corral.node.groups.caller import BUSY_BYTES, FLOOD_BYTES, SLOW_BYTES
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 

@@ -8,7 +8,7 @@ import pytest
 from corral.api.group import GroupChange, GroupMember
 from corral.base.ids import ViewId
 from corral.group import wire
-from corral.providers import group_wire as socket
+from corral.ipc import groups as socket
 from tests.unit.tables import Page
 
 NAMES = {

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from corral import Disconnected, NoQuorum, OutcomeUnknown
+from corral.client.groups.group import Group
 from corral.group.events import Confirm
-from corral.providers import group_wire as wire
-from corral.providers import native_group
-from corral.providers.groups import Group
+from corral.ipc import groups as wire
+from corral.node.groups import service as native_group
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 

@@ -9,8 +9,8 @@ import pytest
 import corral
 from corral.api.group import TOO_SLOW, GroupChange, GroupMessage
 from corral.base.errors import NotMember
+from corral.client.groups.window import WAKE_MAX, WINDOW_BYTES
 from corral.group.events import Leave
-from corral.providers.group_window import WAKE_MAX, WINDOW_BYTES
 from tests.unit.group.services import Nodes
 
 

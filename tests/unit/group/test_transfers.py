@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from corral.base.errors import NotMember
-from corral.providers.group_state import PART
-from corral.providers.groups import Group
+from corral.client.groups.group import Group
+from corral.client.groups.state import PART
 from corral.testing.suite import eventually
 from tests.unit.group.services import Nodes
 

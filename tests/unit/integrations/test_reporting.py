@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from corral.integrations.reporting import Reporter
-from corral.integrations.tipc import is_quorate
+from corral.corrald.memberships.reporting import Reporter
+from corral.corrald.memberships.tipc import is_quorate
 
 
 def reporter(monkeypatch: pytest.MonkeyPatch, me: int, name: str) -> Reporter:

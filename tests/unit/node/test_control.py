@@ -6,9 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from corral.base.ids import MemberId
-from corral.node import control
-from corral.node.control import ASKING_MAX, HASTY_MAX, ControlSocket
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     CLIENT,
     FROM_CORRALD,
     IPC_VERSION,
@@ -19,6 +17,8 @@ from corral.providers.ipc_wire import (
     Attached,
     Refusal,
 )
+from corral.node import control
+from corral.node.control import ASKING_MAX, HASTY_MAX, ControlSocket
 
 CORRALD = 900
 

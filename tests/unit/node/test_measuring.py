@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
+from corral.ipc.control import FROM_CORRALD, Inquire, Inquired
 from corral.node.inquiries import Inquiries
 from corral.node.measuring import ANSWER_NS, Measuring, RecoveryTimes
-from corral.providers.ipc_wire import FROM_CORRALD, Inquire, Inquired
-from corral.providers.participant import FIGURES, Participant
+from corral.participant.participant import FIGURES, Participant
 from tests.unit.node.test_participant import GROUP, Endpoint, Service, ToCorrald
 from tests.unit.sim.rig import simulate
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corral.providers.page import LINES, MARK, PAGE_SIZE, PageReader, PageWriter
+from corral.ipc.page import LINES, MARK, PAGE_SIZE, PageReader, PageWriter
 
 LEASE = 1 << 40
 

@@ -13,7 +13,7 @@ from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.base.view import Round, Slotted
 from corral.base.world import Buffer
-from corral.providers.ipc_wire import (
+from corral.ipc.control import (
     FROM_CORRALD,
     TO_CORRALD,
     Attached,
@@ -25,8 +25,8 @@ from corral.providers.ipc_wire import (
     StartRound,
     Waits,
 )
-from corral.providers.page import PAGE_SIZE, PageReader, PageWriter
-from corral.providers.participant import FIGURES, GATES_MAX, Participant
+from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
+from corral.participant.participant import FIGURES, GATES_MAX, Participant
 from corral.sim.simulation import Simulation
 from tests.unit.sim.rig import simulate
 

@@ -12,9 +12,9 @@ from corral.base.view import Round, Slotted
 from corral.base.world import ProcessId
 from corral.cman.groups import Entry, Group
 from corral.cman.recovery_events import LocalLeft, StartGroup
+from corral.ipc.control import Deregister, Register
+from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.node.supervisor import Local, Supervisor
-from corral.providers.ipc_wire import Deregister, Register
-from corral.providers.page import PAGE_SIZE, PageReader, PageWriter
 from corral.sim.simulation import Simulation
 from tests.unit.sim.rig import simulate
 

@@ -8,7 +8,7 @@ import pytest
 
 import corral
 from corral import recipes
-from corral.providers.locks import LockSpace
+from corral.locks.space import LockSpace
 from tests.unit.recipes.test_recipes import over
 
 Call = Callable[[LockSpace], object]

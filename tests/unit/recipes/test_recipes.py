@@ -11,8 +11,8 @@ import corral
 from corral import recipes
 from corral.api.dlm import Lock
 from corral.base.world import World
-from corral.providers.local import LocalLocks
-from corral.providers.locks import LockSpace
+from corral.locks.local import LocalLocks
+from corral.locks.space import LockSpace
 from corral.recipes.waiting import Deadline
 from tests.unit.dlm.spaces import simulated
 

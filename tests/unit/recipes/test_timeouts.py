@@ -10,7 +10,7 @@ from corral.base.errors import TimedOut
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.dlm.events import Stop
-from corral.providers.locks import LockSpace
+from corral.locks.space import LockSpace
 from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 Use = Callable[[], Awaitable[Callable[[], Awaitable[None]]]]

@@ -11,7 +11,7 @@ from corral.cman import recovery_wire
 from corral.cman import wire as cman
 from corral.comm.seal import Sealer
 from corral.dlm import wire as dlm
-from corral.providers import ipc_wire
+from corral.ipc import control as ipc_wire
 from corral.sim.messages import MESSAGES_MAX, messages
 from corral.sim.trace import DECODED_MAX, KEEP, Trace
 from corral.wire import frame

@@ -18,8 +18,8 @@ from corral.api.group import GroupChange
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId
 from corral.cli.demo.checks import Failed
+from corral.client.groups.group import Group
 from corral.cluster import connect
-from corral.providers.groups import Group
 
 GROUP: Final = "demo"
 TALKERS: Final = 3

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, final
 from corral.base.text import encodable
 from corral.cli.fencesetup import warnings_of
 from corral.cli.remedies import remedy_of
-from corral.providers.ipc_wire import MOUNT
+from corral.ipc.control import MOUNT
 
 MOUNTS_MAX: Final = 100
 

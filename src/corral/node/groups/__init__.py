@@ -1,0 +1,1 @@
+"""The group service of corrald, which serves the programs of `corral.client.groups`."""

@@ -1,0 +1,254 @@
+"""The group service's side of one program: its messages in both directions, and the limits for a program that is too
+slow."""
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, final
+
+from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW
+from corral.base.errors import PeerError
+from corral.base.time import Instant
+from corral.base.world import Connection, Timer
+from corral.group import events
+from corral.group.engine import GroupEvent
+from corral.group.wire import StatePart, StateTaken
+from corral.ipc import groups as wire
+
+if TYPE_CHECKING:
+    from corral.node.groups.service import GroupService
+
+MEMBERS_MAX: Final = 100_000  # on this node
+FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays below this limit
+SLOW_BYTES: Final = 4 << 20  # that may wait for a program before the senders of its busy groups are slowed down
+BUSY_BYTES: Final = 64 << 10  # that a group may add to these before it counts as busy
+ALL_SLOW_BYTES: Final = 32 << 20  # above this, all its groups count as busy
+UNREAD_MAX: Final = 256 << 20  # a program with more unread bytes is disconnected
+ITEMS_BYTES: Final = 1 << 20  # the limit for several items in one message
+MEMBER_BYTES: Final = 64  # of one member or departure in a change, at most
+
+
+@final
+class Caller:
+    """One connection of a program. Implements `ConnectionHandler`."""
+
+    def __init__(self, service: "GroupService", connection: Connection) -> None:
+        self.connection: Final = connection
+        self._service = service
+        self._numbers: dict[int, int] = {}  # the program's numbers of members -> the engine's
+        self._unconfirmed: dict[int, dict[int, int]] = {}  # bytes, by member and batch
+        self._flood = 0  # the sum of these bytes
+        self._pid = 0 if connection.credentials is None else connection.credentials.pid
+        self._items: list[wire.Item] = []
+        self._send_only: set[int] = set()  # the program's numbers of members that do not receive messages
+        self._reasons: dict[int, str] = {}  # for members that `remove` is ending
+        self._backlog: Counter[int] = Counter()  # bytes for each member since more than SLOW_BYTES have been waiting
+        self._behind: set[int] = set()  # members that the program itself reports as slow
+        self._slow: dict[int, Instant] = {}  # slow members, with the time since which they are
+        self._timer: Timer | None = None
+        self._closed = False
+
+    # --- from the program --------------------------------------------------------------------------------------------
+
+    def received(self, messages: list[bytes]) -> None:
+        happened: list[GroupEvent] = []
+        for payload in messages:
+            if self._closed:
+                break
+            try:
+                message = wire.TO_GROUPS.decode(payload)
+            except PeerError as error:
+                self.refuse(
+                    f"this is not a message for the group service ({error}); use the same version of both programs"
+                )
+                break
+            self._handle(message, happened)
+        self._service.feed(*happened)
+        if self._closed:
+            self._leave_all(PROCESS_DOWN)  # again, because the engine did not know the members that joined just now
+
+    def broken(self, reason: str) -> None:
+        self._close(PROCESS_DOWN)
+
+    def _handle(self, message: wire.ToGroups, happened: list[GroupEvent]) -> None:
+        if isinstance(message, wire.SendBatches):
+            for member, batch, flags, target, body in message.batches:
+                self._send(member, batch, flags, target, body, happened)
+        elif isinstance(message, wire.JoinGroup):
+            self._join(message, happened)
+        elif (number := self._numbers.get(message.member)) is None:
+            return  # the member has left
+        elif isinstance(message, wire.LeaveGroup):
+            happened.append(events.Leave(number, LEAVE))
+        elif isinstance(message, wire.GiveState | wire.TakeState):
+            self._transfer(number, message, happened)
+        elif isinstance(message, wire.Behind):
+            (self._behind.add if message.on else self._behind.discard)(number)
+            self._watch()
+
+    def _transfer(self, number: int, message: wire.GiveState | wire.TakeState, happened: list[GroupEvent]) -> None:
+        me = self._service.engine.member(number)
+        if me is None:
+            return
+        transfers = self._service.transfers
+        if isinstance(message, wire.GiveState):
+            transfers.part(StatePart(me, message.receiver, message.position, message.part, message.last))
+        else:
+            transfers.taken(StateTaken(message.donor, me, message.position, message.taken, message.whole))
+            if message.whole:
+                happened.append(events.StateReceived(number, message.position))
+
+    def _join(self, message: wire.JoinGroup, happened: list[GroupEvent]) -> None:
+        if message.member in self._numbers or len(message.group.encode()) > NAME_MAX:
+            self.refuse(f"a name of 1 to {NAME_MAX} bytes and a new number are needed to join a group")
+            return
+        number = self._service.add_member(self, message.member)
+        if number is None:
+            self.refuse(f"the programs of this node are in {MEMBERS_MAX} groups already; leave one first")
+            return
+        self._numbers[message.member] = number
+        if not message.receive:
+            self._send_only.add(message.member)
+        happened.append(events.Join(number, message.group, self._pid, message.state))
+
+    def _send(
+        self,
+        member: int,
+        batch: int,
+        flags: int,
+        target: tuple[int, int] | None,
+        body: bytes,
+        happened: list[GroupEvent],
+    ) -> None:
+        number = self._numbers.get(member)
+        if number is None or self._closed:
+            return
+        self._unconfirmed.setdefault(member, {})[batch] = len(body)
+        self._flood += len(body)
+        if self._flood > FLOOD_BYTES:
+            self.refuse(
+                f"more than {FLOOD_BYTES} bytes are sent and not confirmed; wait for confirmations before sending more"
+            )
+            return
+        happened.append(events.Send(number, batch, body, flags, target))
+
+    # --- to the program ----------------------------------------------------------------------------------------------
+
+    def give(self, item: wire.Item) -> bool:
+        """Returns whether there is an item to send."""
+        if isinstance(item, wire.Delivered):
+            if item.member in self._send_only:
+                return False
+        elif isinstance(item, wire.Confirmed):
+            self._flood -= self._unconfirmed.get(item.member, {}).pop(item.batch, 0)
+        elif isinstance(item, wire.Ended):
+            number = self._numbers.pop(item.member, 0)
+            self._behind.discard(number)
+            self._send_only.discard(item.member)
+            self._backlog.pop(number, None)
+            self._flood -= sum(self._unconfirmed.pop(item.member, {}).values())  # sent while it was being removed
+            item = wire.Ended(item.member, self._reasons.pop(item.member, item.reason))
+        if not self._closed:
+            self._items.append(item)
+        return not self._closed
+
+    def remove(self, number: int, member: int, reason: str) -> None:
+        """Ends a membership, and gives the program its own reason."""
+        self._reasons[member] = reason
+        self._service.feed(events.Leave(number, LEAVE))
+
+    def give_now(self, item: wire.Item) -> None:
+        if self.give(item):
+            self.flush()
+
+    def flush(self) -> None:
+        items, self._items = self._items, []
+        if self._closed or not items:
+            return
+        part: list[wire.Item] = []
+        size = 0
+        for item in items:
+            length = _length(item)
+            if part and size + length > ITEMS_BYTES:
+                self.connection.send([wire.FROM_GROUPS.encode(wire.Items(part))])
+                part, size = [], 0
+            part.append(item)
+            size += length
+        self.connection.send([wire.FROM_GROUPS.encode(wire.Items(part))])
+        if self.connection.pending > SLOW_BYTES:
+            self._count_backlog(items)
+
+    def refuse(self, reason: str) -> None:
+        if not self._closed:
+            self.connection.send([wire.FROM_GROUPS.encode(wire.Refused(reason))])
+            self._close(PROCESS_DOWN)
+
+    def _close(self, reason: str) -> None:
+        if self._closed:
+            return
+        self._closed = True
+        self._service.callers.discard(self)
+        if self._timer is not None:
+            self._timer.cancel()
+        self.connection.close()
+        self._leave_all(reason)
+
+    def _leave_all(self, reason: str) -> None:
+        self._service.feed(*[events.Leave(number, reason) for number in self._numbers.values()])
+
+    # --- slow members ------------------------------------------------------------------------------------------------
+
+    def _count_backlog(self, items: list[wire.Item]) -> None:
+        """All groups of a program share its socket. Only those that fill it are slowed down."""
+        numbers = []
+        for item in items:
+            if (number := self._numbers.get(item.member)) is not None:
+                self._backlog[number] += _length(item) + MEMBER_BYTES
+                numbers.append(number)
+        if self._timer is None or any(number not in self._slow and self._busy(number) for number in numbers):
+            self._watch()
+
+    def _busy(self, number: int) -> bool:
+        return self._backlog[number] > BUSY_BYTES or self.connection.pending > ALL_SLOW_BYTES
+
+    def _watch(self) -> None:
+        """Slows down the senders of groups with slow members, and ends the membership of a member that stays slow for
+        `recover`."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        if self._closed:
+            return
+        now, service = self._service.world.now(), self._service
+        if self.connection.pending <= SLOW_BYTES // 2:
+            self._backlog.clear()
+        slow = self._behind.union(filter(self._busy, self._backlog))
+        happened: list[GroupEvent] = []
+        for number in sorted(slow.symmetric_difference(self._slow)):
+            happened.append(events.Slow(number, number in slow))
+            if number in slow:
+                self._slow[number] = now
+            else:
+                del self._slow[number]
+        late = [number for number, since in self._slow.items() if now - since > service.recover_ns]
+        for number in late:
+            del self._slow[number]
+            self._behind.discard(number)
+            self._backlog.pop(number, None)
+            happened.append(events.Leave(number, TOO_SLOW))
+        if late:
+            # One line for all of them, because a program may be in thousands of groups.
+            what = service.group_of(late[0]) + (f" and {len(late) - 1} others" if len(late) > 1 else "")
+            service.log(f"process {self._pid} has not kept up with {what}: it is removed from the group")
+        service.feed(*happened)
+        if self.connection.pending > UNREAD_MAX:
+            self._close(TOO_SLOW)
+        elif self._timer is None and (self._slow or self._backlog):  # `feed` may have called this method again
+            self._timer = service.world.call_at(now + service.recover_ns // 20, self._watch)
+
+
+def _length(item: wire.Item) -> int:
+    """The bytes of a large item in a message, at least. A StatePart is sent alone."""
+    if isinstance(item, wire.Delivered):
+        return len(item.body)
+    if isinstance(item, wire.Changed):
+        return MEMBER_BYTES * (len(item.change.members) + len(item.change.joined) + len(item.change.left))
+    return 0

@@ -1,0 +1,151 @@
+"""Mounts without a cluster (docs/guide/copies.md). They need no lock manager.
+
+    LocalMount      `lockproto=lock_nolock`. It owns the disk as a cluster does, and is refused where a cluster is
+    ReadingMount    `norecovery`, and `ro` on a device that cannot be written. It replays the journals in memory
+
+Both have `open`, `close` and `filesystem` as `NativeMount` has.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, final
+
+from corral.api.gfs import Notifier
+from corral.base.errors import ClusterError
+from corral.base.world import Disk, World, always
+from corral.gfs.device import Device
+from corral.gfs.filesystem import GfsFilesystem
+from corral.gfs.inuse import read_signs, refuse_others
+from corral.gfs.mount import attach, begin
+from corral.gfs.overlay import Overlay
+from corral.gfs.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket
+from corral.gfs.superblock import MountRefused
+from corral.gfs.superblock import read as read_superblock
+from corral.gfs.volume import VolumeOptions
+from corral.participant.diskproof import log_watching
+from corral.participant.mount import UNMOUNTABLE, sentence
+
+log = logging.getLogger("corral.files")
+
+
+@final
+class LocalMount:
+    """No other process of this host may have the device, so an earlier mount with the same `me.cluster` is over."""
+
+    def __init__(self, world: World, disk: Disk, options: VolumeOptions, me: Writer) -> None:
+        self.filesystem: GfsFilesystem | None = None
+        self._world: Final = world
+        self._disk: Final = disk
+        self._options: Final = options
+        self._me: Final = me
+        self._ownership: Ownership | None = None
+        self._signing: asyncio.Task[None] | None = None
+
+    async def open(self, notifier: Notifier | None) -> GfsFilesystem:
+        """Raises ClusterError with the cause and the next step. `close` is needed then too."""
+        world = self._world
+        try:
+            superblock, _ = await read_superblock(Device(world, self._disk))
+            ownership = Ownership(world, self._disk, superblock.uuid, self._me)
+            await refuse_others(ownership, superblock, await read_signs(ownership.device, superblock), log_watching)
+            await ownership.open(beside=False)
+            self._ownership = ownership
+            self._signing = world.spawn(_regularly(world, self._sign), "gfs: show that the disk has an owner")
+            self.filesystem = await _mount(world, self._disk, notifier, self._options, ownership)
+        except UNMOUNTABLE as error:
+            raise ClusterError(sentence(error)) from None
+        return self.filesystem
+
+    async def _sign(self) -> None:
+        """Commands watch the disk before they revoke the record, and the journal of a read-only mount stays clean."""
+        assert self._ownership is not None
+        await self._ownership.verify()
+        await self._ownership.write_proof(new_ticket(self._world))
+
+    async def close(self) -> None:
+        """After a withdrawal the record stays open, as after a crash."""
+        if self.filesystem is not None:
+            await self.filesystem.destroy()
+        if self._signing is not None:
+            self._signing.cancel()
+        ownership, self._ownership = self._ownership, None
+        if ownership is not None and (self.filesystem is None or self.filesystem.withdrawn is None):
+            with suppress(OSError):
+                await ownership.close()
+
+
+@final
+class ReadingMount:
+    """Never writes, and takes no lock that a cluster sees. `exact`: the mount must show what a member of the cluster
+    would, so it refuses a disk that was not unmounted, and ends when another mount begins to write."""
+
+    def __init__(self, world: World, disk: Disk, options: VolumeOptions, *, exact: bool) -> None:
+        assert options.read_only
+        self.filesystem: GfsFilesystem | None = None
+        self._world: Final = world
+        self._disk: Final = Overlay(disk)
+        self._options: Final = options
+        self._exact: Final = exact
+        self._looking: asyncio.Task[None] | None = None
+
+    async def open(self, notifier: Notifier | None) -> GfsFilesystem:
+        """Raises ClusterError with the cause and the next step."""
+        world, device = self._world, Device(self._world, self._disk)
+        try:
+            superblock, _ = await read_superblock(device)
+            signs = await read_signs(device, superblock)
+            if signs.is_open and self._exact:
+                raise MountRefused(
+                    "it cannot be written, and it is in use or was not unmounted, so its journals may need a replay. "
+                    "Mount it with `-o ro,norecovery`, which replays them in memory"
+                )
+            if signs.is_open:
+                log.warning("the disk was not unmounted; if it is still in use, this mount shows old or wrong data")
+            self.filesystem = await _mount(world, self._disk, notifier, self._options, None)
+        except UNMOUNTABLE as error:
+            raise ClusterError(sentence(error)) from None
+        if self._exact:
+            ownership = Ownership(world, self._disk, superblock.uuid, Writer(world.random_bytes(16)))
+            ownership.accept(signs.record)
+            ownership.ended = self.filesystem.withdraw
+            self._looking = world.spawn(_regularly(world, ownership.verify), "gfs: look for an owner of the disk")
+        return self.filesystem
+
+    async def close(self) -> None:
+        if self._looking is not None:
+            self._looking.cancel()
+        if self.filesystem is not None:
+            await self.filesystem.destroy()
+
+
+async def _regularly(world: World, step: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await world.sleep_until(world.now() + LOOK_INTERVAL)
+        with suppress(OSError):  # the disk may answer the next time
+            await step()
+
+
+async def _mount(
+    world: World,
+    disk: Disk,
+    notifier: Notifier | None,
+    options: VolumeOptions,
+    ownership: Ownership | None,
+) -> GfsFilesystem:
+    filesystem = await attach(
+        world,
+        disk,
+        None,
+        slot=0,
+        notifier=notifier,
+        options=options,
+        guard=None if ownership is None else ownership.guard,
+        may_write=always if ownership is None else ownership.is_valid,
+    )
+    await begin(filesystem, ownership)
+    await filesystem.start(None)
+    filesystem.finish(None)
+    await filesystem.go_live()
+    return filesystem

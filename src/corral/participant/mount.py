@@ -1,0 +1,461 @@
+"""A mount as a participant: the filesystem over a lockspace engine in this process (docs/design/recovery.md).
+
+Two service groups are named after the filesystem: `dlm:NAME` for its locks, and `gfs:NAME` for its recovery. The
+member's slot in the second group is the number of its journal. When a round starts, the journals of failed slots are
+replayed. Until the round finishes, the gate of the glock layer is closed.
+
+Between the two joins the mount is admitted (disk_proof.py): it proves that it sees the disk of the other mounts, and
+that no other cluster uses that disk.
+
+Errors in a round
+  before this member's first one has finished   `open` raises an error message. If nothing was written to the disk the
+                                                groups are left in order; otherwise the process must end, and a
+                                                survivor recovers
+  a journal that no member can replay           the round waits with its gate closed, tries again every `recover`, and
+                                                reports it: the operator unmounts everywhere and repairs it
+  this node cannot read or write                tries for `recover`, then withdraws, so that another node may replay it
+
+    mount = NativeMount(world, participant, disk)
+    filesystem = await mount.open(notifier)     # returns when this member's first round has finished
+    ...
+    await mount.close()                         # everything durable, journal clean, groups left
+"""
+
+import asyncio
+import logging
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
+from errno import EIO
+from functools import partial
+from typing import Any, Final, final
+
+import msgspec
+
+from corral.api.cman import LEVEL_GFS
+from corral.api.dlm import VALUE_SIZE, Request, SpaceEvent, SpaceState
+from corral.api.gfs import FileUse, Notifier
+from corral.base.errors import Busy, ClusterError
+from corral.base.ids import MemberId
+from corral.base.time import FOREVER, SECOND, Instant
+from corral.base.view import Round
+from corral.base.world import Disk, World
+from corral.gfs.claim import WATCH
+from corral.gfs.device import Device
+from corral.gfs.filesystem import GfsFilesystem
+from corral.gfs.format import LOCKS_MAX, BlockDamaged
+from corral.gfs.mount import attach, begin
+from corral.gfs.owner import Ownership, Writer
+from corral.gfs.replay import JournalDamaged
+from corral.gfs.superblock import MountRefused, Superblock
+from corral.gfs.superblock import read as read_superblock
+from corral.gfs.volume import VolumeOptions
+from corral.locks.space import Blocking, Completed, LockSpace, PendingLock
+from corral.participant.backend import NativeBackend
+from corral.participant.diskproof import DiskProof
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.misfits import OtherValueSize
+from corral.participant.participant import Participant
+from corral.participant.recordwaits import RecordWaits
+from corral.participant.service import StartFailed
+
+log = logging.getLogger("corral.files")
+
+UNMOUNTABLE: Final = (MountRefused, JournalDamaged, BlockDamaged, OSError)
+
+
+def group_of(name: str) -> str:
+    return f"gfs:{name}"
+
+
+def sentence(error: BaseException) -> str:
+    if isinstance(error, OSError):
+        return f"its disk cannot be read or written here ({error.strerror or error}); repair that and mount it again"
+    if isinstance(error, BlockDamaged):
+        return f"it is damaged ({error}); unmount it on every node and run `corral gfs fsck --repair`"
+    return str(error)
+
+
+def _name_in_use(name: str, other: OtherValueSize) -> str:
+    size = "" if other.value_size == VALUE_SIZE else f" --value-size {other.value_size}"
+    return (
+        f"a program has opened a lockspace {name} on node {other.node}, and a filesystem needs the lockspace of its "
+        f"name; end that program, run `corral dlm release {shlex.quote(name)}{size}` on that node, and mount again"
+    )
+
+
+@final
+class _Unclosed:
+    """The lockspace for the filesystem, which must not end it: `NativeMount` does so after it has left the group."""
+
+    def __init__(self, backend: NativeBackend, space: LockSpace) -> None:
+        self._backend = backend
+        self._space = space
+
+    @property
+    def name(self) -> str:
+        return self._backend.name
+
+    @property
+    def value_size(self) -> int:
+        return self._backend.value_size
+
+    def lock(self, *arguments: object, **named: object) -> PendingLock:
+        return self._space.lock(*arguments, **named)  # type: ignore[arg-type]
+
+    def submit(
+        self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
+    ) -> list[int]:
+        return self._backend.submit(requests, completed, blocking)
+
+    @property
+    def state(self) -> SpaceState:
+        return self._space.state
+
+    def watch(self) -> AsyncIterator[SpaceEvent]:
+        return self._space.watch()
+
+    async def close(self) -> None:
+        """Does nothing, because `NativeMount.close` releases the locks."""
+
+    async def release(self, force: int = 0) -> None:
+        raise Busy(f"lockspace {self.name} belongs to a mounted filesystem; unmount it")
+
+
+@final
+class NativeMount:
+    """Implements `service.Service` for `gfs:NAME`."""
+
+    def __init__(
+        self,
+        world: World,
+        participant: Participant,
+        disk: Disk,
+        options: VolumeOptions | None = None,
+        *,
+        gives_up: bool = True,
+    ) -> None:
+        """`gives_up`: the end of the filesystem waits only `recover` for a quorum, which may never come back when all
+        machines are being shut down. Then it withdraws, and this process has to end."""
+        self.superblock: Superblock
+        self.filesystem: GfsFilesystem | None = None
+        self.file_uses: Callable[[int], list[FileUse]] | None = None
+        """Returns the most used files without their paths. The server of the mount sets it."""
+        self._world: Final = world
+        self._participant: Final = participant
+        self._disk: Final = disk
+        self._options = options or VolumeOptions()
+        self._notifier: Notifier | None = None
+        self._native: NativeLockspace
+        self._backend: NativeBackend
+        self._lockspace: _Unclosed
+        self._ownership: Ownership
+        self._proof: DiskProof | None = None
+        self._waits: RecordWaits | None = None  # from the end of `open` to `close`
+        self._mounting: asyncio.Future[str] | None = None
+        # Set once the superblock was read; `filesystem` is set once it is mounted.
+        self._attached: GfsFilesystem | None = None
+        self._gives_up: Final = gives_up
+        self._joined = False  # this member's first round has finished
+        self._wrote = False  # to the disk, so the journal of this slot may need recovery
+        self._lapsed: Instant = FOREVER  # when the first write was stopped because there is no lease
+        self._needs = ""  # an action of the operator for which the current round waits
+        self._seen = 0  # the number of reads, writes and flushes at their last progress
+        self._seen_at: Instant = 0
+
+    async def open(self, notifier: Notifier | None) -> GfsFilesystem:
+        """Raises ClusterError with the reason why this filesystem cannot be mounted here, and the next step. Then this
+        process must end, because it may have a slot that other members must recover."""
+        self._notifier = notifier
+        try:
+            self.superblock, _ = await read_superblock(Device(self._world, self._disk))
+        except (MountRefused, OSError) as error:
+            raise ClusterError(sentence(error)) from None
+        cluster = self._participant.identity.cluster
+        if self.superblock.cluster != cluster:
+            raise ClusterError(
+                f"this filesystem belongs to cluster {self.superblock.cluster!r}, not to {cluster!r}; mount it there, "
+                "or without a cluster with `-o ro,norecovery` or `-o lockproto=lock_nolock`"
+            )
+        self._native = NativeLockspace(self._world, self._participant, self.superblock.name, value_size=LOCKS_MAX)
+        try:
+            await self._native.open()
+        except OtherValueSize as error:
+            raise ClusterError(_name_in_use(self.superblock.name, error)) from None
+        self._backend = NativeBackend(self._world, self._native)
+        self._lockspace = _Unclosed(self._backend, LockSpace(self._world, self._backend))
+        group = group_of(self.superblock.name)
+        try:
+            await self._admit()
+            await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
+        except ClusterError as error:
+            if not self._wrote:
+                await self._leave_bounded(group)
+            if f"slots of {group}" in str(error):
+                raise ClusterError(f"{error}, or add a journal with `corral gfs jadd` where it is mounted") from None
+            raise
+        assert self.filesystem is not None
+        self._participant.answers[group] = self._answer
+        try:
+            await self._ownership.verify()
+            await self.filesystem.go_live()
+        except UNMOUNTABLE as error:
+            raise ClusterError(sentence(error)) from None
+        self._waits = RecordWaits(self._world, self.filesystem.records, partial(self._participant.send, group))
+        return self.filesystem
+
+    async def _admit(self) -> None:
+        """Raises ClusterError. Time without a lease does not count towards the limit, because no step can end then."""
+        world, participant = self._world, self._participant
+        identity = participant.identity
+        me = Writer(identity.cluster_uuid, identity.me.incarnation, identity.me.node)
+        self._ownership = Ownership(world, self._disk, self.superblock.uuid, me, self._lease)
+        self._proof = proof = DiskProof(
+            world, self._backend, self.superblock, self._ownership, writes=not self._options.read_only
+        )
+
+        async def admit() -> str:
+            try:
+                await proof.admit()
+            except (*UNMOUNTABLE, ClusterError) as error:
+                return sentence(error)
+            return ""
+
+        admitting = world.spawn(admit(), "gfs: admit this mount")
+        left = limit = 4 * identity.recover_ns + 2 * WATCH
+        try:
+            while not admitting.done():
+                if participant.lost.done():
+                    raise ClusterError(participant.lost.result())
+                if left <= 0:
+                    raise ClusterError(
+                        f"it has waited {limit // SECOND} s for {proof.waits_for}; see whether `corral status` reports "
+                        "a wait and whether the disk answers on every node, and mount it again"
+                    )
+                await asyncio.wait((admitting,), timeout=identity.detect_ns / SECOND)
+                left -= identity.detect_ns * participant.may_act()
+        finally:
+            admitting.cancel()
+        if admitting.result():
+            raise ClusterError(admitting.result())
+        proof.keep(lambda: participant.lost.done() or bool(self._attached and self._attached.withdrawn))
+
+    async def open_for_program(self) -> GfsFilesystem:
+        """Like `open`, for a process that has other work to do. If this call is cancelled, it first leaves the groups
+        in order, because corrald kills a process that could still have locks or a journal. A second cancellation ends
+        that."""
+        opening = asyncio.create_task(self.open(None))
+        try:
+            return await asyncio.shield(opening)
+        except asyncio.CancelledError:
+            if self.has_begun:
+                await self._wait_opened(opening)
+                if not opening.cancelled() and opening.exception() is None:
+                    await self.close()
+            else:
+                opening.cancel()
+                await self._give_up()
+            raise
+
+    @property
+    def has_begun(self) -> bool:
+        """The first round has begun, so this process can leave in order only after `open` has returned."""
+        return self._mounting is not None
+
+    async def _wait_opened(self, opening: "asyncio.Task[GfsFilesystem]") -> None:
+        done, _ = await asyncio.wait([opening], timeout=self._participant.identity.recover_ns / SECOND)
+        if not done:
+            log.warning(
+                "the opening of filesystem %s was interrupted, and can end only when it has succeeded; it waits for %s",
+                self.superblock.name,
+                self.blocked_by() or "the cluster",
+            )
+            await asyncio.wait([opening])
+
+    async def _give_up(self) -> None:
+        """Leaves the groups before `has_begun`. Until then this process has no lock of a file and has written to no
+        journal, so corrald needs no more than the requests to leave, which it may be able to answer only later."""
+        if not hasattr(self, "_native"):
+            return
+        self._participant.leave_nowait(group_of(self.superblock.name))
+        limit = self._participant.identity.recover_ns / SECOND if self._participant.active else 0
+        try:
+            with suppress(TimeoutError, ClusterError):
+                async with asyncio.timeout(limit):
+                    if self._proof is not None:
+                        await self._proof.leave()
+                    # The backend first ends the locks of the admission, for which the lockspace would wait.
+                    await (self._backend if hasattr(self, "_backend") else self._native).close()
+        finally:
+            self._participant.leave_nowait(self._native.group)
+
+    async def _answer(self, what: str, arguments: dict[str, Any]) -> Any:
+        """Questions of operators. Raises ClusterError for an unknown one."""
+        if what == "file uses" and self.filesystem is not None:
+            return self._uses(self.filesystem, arguments.get("limit", 100))
+        if what != "file waits":
+            raise ClusterError(f"a mount does not know the question {what!r}; use the same version of all programs")
+        return [] if self._waits is None else msgspec.to_builtins(await self._waits.explain())
+
+    def _uses(self, filesystem: GfsFilesystem, limit: object) -> Any:
+        if not isinstance(limit, int):
+            raise ClusterError("file uses: the limit is a number")
+        uses = [] if self.file_uses is None else self.file_uses(limit)
+        for use in uses:
+            use.path = filesystem.volume.inodes.path_of(use.file).decode(errors="backslashreplace")
+        return msgspec.to_builtins(uses)
+
+    async def _leave_bounded(self, group: str) -> None:
+        """A slot without writes needs no recovery. A process that cannot leave within `recover` counts as failed."""
+        leaving = self._world.spawn(self._leave(group), "leave after a failed mount")
+        await asyncio.wait((leaving,), timeout=self._participant.identity.recover_ns / 1e9)
+        leaving.cancel()
+
+    async def _leave(self, group: str) -> None:
+        with suppress(ClusterError):
+            await self._participant.leave(group)
+            if self._proof is not None:
+                await self._proof.leave()
+            await self._backend.close()
+
+    async def close(self) -> None:
+        """Unmounts: a clean leave of both groups. After a withdrawal it leaves nothing, because other nodes replay the
+        journal and must not get the locks before that. This process then has to end."""
+        if self._waits is not None:
+            self._waits.close()
+            self._waits = None
+        if self.filesystem is not None:
+            await self.filesystem.destroy()
+            if self.filesystem.withdrawn is not None:
+                return
+        if not self._participant.lost.done():
+            leaving = self._world.spawn(self._leave(group_of(self.superblock.name)), "leave after the unmount")
+            while not leaving.done():
+                await asyncio.wait((leaving,), timeout=self._participant.identity.recover_ns / 1e9)
+                if self._gives_up and not self._participant.may_act():
+                    leaving.cancel()
+
+    # -- the service contract
+
+    def stop(self) -> None:
+        if self.filesystem is not None:
+            self.filesystem.stop()
+
+    async def start(self, round: Round) -> None:
+        self._participant.round_begun(round.group, round.id)
+        if self._mounting is None:
+            # This task is not cancelled with the round: a newer round continues with the same mount, which already
+            # holds locks.
+            self._mounting = self._world.spawn(self._mount(round.slot_of(self._participant.me)), "mount")
+        failure = await asyncio.shield(self._mounting)
+        if failure:
+            raise StartFailed(failure)
+        assert self._attached is not None
+        self.filesystem = self._attached
+        await self._recover(self.filesystem, round)
+
+    async def _mount(self, slot: int) -> str:
+        """Returns an empty text, or the reason why it cannot be mounted."""
+        try:
+            self._attached = await attach(
+                self._world,
+                self._disk,
+                self._lockspace,
+                slot=slot,
+                notifier=self._notifier,
+                options=self._options,
+                guard=self._guard,
+                may_write=self._may_write,
+            )
+            await begin(self._attached, self._ownership)
+        except (*UNMOUNTABLE, ClusterError) as error:
+            return sentence(error)
+        return ""
+
+    async def _recover(self, filesystem: GfsFilesystem, round: Round) -> None:
+        """Tries until the journals of this round are clean. A newer round cancels it."""
+        recover_ns = self._participant.identity.recover_ns
+        begun = self._world.now()
+        self._needs = ""
+        while True:
+            if filesystem.withdrawn is not None:
+                await self._world.future()  # this process ends, and the round with it
+            try:
+                await filesystem.start(round)
+                break
+            except UNMOUNTABLE as error:
+                if not self._joined:
+                    raise StartFailed(sentence(error)) from None
+                if not isinstance(error, OSError):
+                    self._needs = (
+                        f"a repair ({error}): unmount it on every node, run `corral gfs fsck --repair`, mount again"
+                    )
+                elif self._world.now() - begun > recover_ns:
+                    filesystem.withdraw(f"a failed node cannot be recovered here: {sentence(error)}")
+            await self._world.sleep_until(self._world.now() + recover_ns // (1 if self._needs else 8))
+        self._needs = ""
+
+    def finish(self, round: Round) -> None:
+        assert self.filesystem is not None
+        self._joined = True
+        self.filesystem.finish(round)
+
+    def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
+        """Messages about record locks. Everything else is communicated through glocks."""
+        if self._waits is not None:
+            self._waits.deliver(peer, payloads)
+
+    def blocked_by(self) -> str:
+        """Called several times in each `detect`. Progress of input and output counts as a cause for waiting, because a
+        long journal needs its time."""
+        if self._needs:
+            return self._needs
+        filesystem = self._attached
+        if filesystem is None or filesystem.withdrawn is not None:
+            return ""
+        glock = filesystem.volume.locks.awaited_by_recovery()
+        if glock is not None:
+            return f"lock {glock.kind}/{glock.number}, which another mount holds"
+        device, now = filesystem.volume.device, self._world.now()
+        done = device.reads + device.writes + device.flushes
+        if done != self._seen:
+            self._seen, self._seen_at = done, now
+        if now - self._seen_at > self._participant.identity.detect_ns:
+            return ""  # no progress, so the disk hangs
+        slot = filesystem.volume.slot if self.filesystem is None else filesystem.recovery.replaying
+        return "" if slot is None else f"the replay of journal {slot}"
+
+    def figures(self) -> dict[str, Any]:
+        """For metrics: the statistics of the filesystem, without the list of damaged blocks."""
+        found = {} if self.filesystem is None else self.filesystem.statistics()
+        found.pop("damaged_blocks", None)
+        return found
+
+    # -- the lease
+
+    def _guard(self) -> Awaitable[None] | None:
+        """Called before each write of the filesystem. The ownership asks for the lease first."""
+        self._wrote = True
+        return self._ownership.guard()
+
+    def _may_write(self) -> bool:
+        return self._participant.may_act() and self._ownership.is_valid()
+
+    def _lease(self) -> Awaitable[None] | None:
+        """Without a lease nothing is written."""
+        if self._participant.may_act():
+            self._lapsed = FOREVER
+            return None
+        return self._wait_lease()
+
+    async def _wait_lease(self) -> None:
+        self._lapsed = min(self._lapsed, self._world.now())
+        while not self._participant.may_act():
+            ending = self._attached.ending_since if self._gives_up and self._attached is not None else FOREVER
+            if self._world.now() - max(self._lapsed, ending) > self._participant.identity.recover_ns:
+                raise OSError(
+                    EIO, "the cluster has no quorum, so the last changes were not written; what was synced is there"
+                )
+            if self._participant.lost.done():
+                raise OSError(EIO, f"this mount may no longer write: {self._participant.lost.result()}")
+            await self._world.sleep_until(self._world.now() + self._participant.identity.detect_ns // 20)
