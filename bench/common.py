@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from corral.cli import processes
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
+from corral.mount import processes
 
 RESULTS = Path(__file__).parent / "results"
 LESS_IS_BETTER = ("µs", "ms", "s", "bytes", "ms/s")

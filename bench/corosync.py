@@ -16,7 +16,7 @@ from typing import Self
 
 from bench.common import cpu_of
 
-from corral.cli.underlay import KINDS, Underlay, address_of
+from corral.localcluster.underlay import KINDS, Underlay, address_of
 
 NODES = (1, 2, 3)
 SECONDS = 30.0

@@ -36,7 +36,7 @@ from pathlib import Path
 
 from bench.common import HEADING, Results, Row, cluster, cpu_of, mount_process
 
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
 
 LISTED = 2_000
 SYNCED = 100  # files with fsync each

@@ -28,7 +28,7 @@ from typing import Any
 from bench.common import HEADING, Results, Row, cluster, corral, corralds, cpu_of
 from bench.corosync import Corosync, missing
 
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
 
 NODES = (1, 2, 3)
 SIZES = {100: "100 B", 1024: "1 KiB", 16384: "16 KiB"}

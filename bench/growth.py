@@ -38,7 +38,7 @@ import uvloop
 from bench.common import HEADING, Results, Row, Spent, cluster, corralds, participants
 
 import corral
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
 
 MARK: Final = 1.5  # times the cost at the smallest size
 ASKED: Final = 2_000  # operations that are measured among many others

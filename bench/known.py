@@ -16,7 +16,7 @@ from pathlib import Path
 
 from bench.common import cluster, cpu_of, mount_process
 
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
 
 
 def known(layout: Layout, pid: int) -> str:

@@ -33,8 +33,8 @@ from bench.common import HEADING, Results, Row, Spent, cluster, corralds, partic
 from bench.echo import measure
 
 import corral
-from corral.cli.layout import Layout
-from corral.cli.localcluster import ask
+from corral.localcluster.cluster import ask
+from corral.localcluster.layout import Layout
 from corral.locks.space import LockSpace
 from corral.participant.backend import NativeBackend
 from corral.participant.endpoint import native_endpoint

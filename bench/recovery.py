@@ -29,8 +29,8 @@ from typing import Any
 
 from bench.common import HEADING, Results, Row, cluster, corral, corralds, participants
 
-from corral.cli.layout import Layout
-from corral.cli.localcluster import ask
+from corral.localcluster.cluster import ask
+from corral.localcluster.layout import Layout
 
 VICTIM = 3
 BEFORE = 1.0  # seconds of peace

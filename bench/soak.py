@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import corral
 from corral.base.errors import ClusterError
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster, ask
+from corral.localcluster.cluster import LocalCluster, ask
+from corral.localcluster.layout import Layout, make
 
 DISK_SIZE: Final = 512 << 20
 SAMPLE_SECONDS: Final = 5.0

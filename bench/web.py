@@ -17,7 +17,7 @@ import urllib.request
 
 from bench.common import cluster, corralds, cpu_of, participants
 
-from corral.cli.layout import free_port
+from corral.localcluster.layout import free_port
 
 
 def read(url: str, lines: int | None = None) -> None:

@@ -9,9 +9,11 @@ from pathlib import Path
 import manpages
 from click.shell_completion import get_completion_class
 
-from corral.cli import mounthelper, resourceagent, unit
+from corral.cli import mounthelper
 from corral.cli.main import main as corral
 from corral.corrald.main import parser
+from corral.deploy import units as unit
+from corral.mount import resourceagent
 
 DEBIAN = Path(__file__).parent
 COMPLETIONS = {

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import corral
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
 from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
 from corral.node.config import write
 from corral.testing import Check
 

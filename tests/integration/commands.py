@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from corral.cli import processes
-from corral.cli.layout import Layout
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout
+from corral.mount import processes
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from corral.cli.layout import Layout
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 

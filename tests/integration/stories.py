@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from corral.base.errors import ClusterError
-from corral.cli import processes
-from corral.cli.demo import worker
-from corral.cli.demo.applications import Writers
-from corral.cli.demo.checks import Failed
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster, ask
+from corral.localcluster.cluster import LocalCluster, ask
+from corral.localcluster.demo import worker
+from corral.localcluster.demo.applications import Writers
+from corral.localcluster.demo.checks import Failed
+from corral.localcluster.layout import Layout, make
+from corral.mount import processes
 from corral.node.config import ClusterConfig, write
 
 DETECT = 0.5

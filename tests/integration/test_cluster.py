@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from corral import sync
-from corral.cli import processes
+from corral.mount import processes
 from tests.integration.commands import Local, command, local
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ import pytest
 
 import corral.sync
 from corral.base.errors import ClusterError
-from corral.cli import servers
-from corral.cli.processes import kill
 from corral.fuse.mounttable import mounted_at
+from corral.mount import servers
+from corral.mount.processes import kill
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import cluster_with_disk, local_cluster

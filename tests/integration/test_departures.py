@@ -4,7 +4,7 @@ from pathlib import Path
 
 from corral import sync
 from corral.api.dlm import EX, NL, PR
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import Local, command
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from corral import sync
-from corral.cli.layout import Layout
+from corral.localcluster.layout import Layout
 from tests.integration.edge_programs import WORDS, WRAPPED
 from tests.integration.localdisk import cluster_with_disk
 from tests.integration.public_objects import TABLE

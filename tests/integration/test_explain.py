@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from corral.api.dlm import BREAKDEADLK
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import Local, command
 from tests.integration.stories import until
 

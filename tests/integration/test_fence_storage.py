@@ -17,8 +17,8 @@ from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import from_seconds
-from corral.cli.layout import free_port
 from corral.fence.events import AttemptDone, RunAttempt
+from corral.localcluster.layout import free_port
 from corral.node.agents.service import FenceAgents
 from corral.node.agents.storage import StorageAccess
 from corral.real.world import RealWorld

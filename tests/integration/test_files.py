@@ -13,12 +13,12 @@ import pytest
 from corral.api.gfs import Caller
 from corral.base.errors import LockLost
 from corral.base.time import MILLISECOND
-from corral.cli.demo.plain import PlainFiles
-from corral.cli.demo.trees import Differs, compare, copy
 from corral.files import Files
 from corral.files.gate import Gate
 from corral.gfs import fsck, mkfs
 from corral.gfs.mount import mount
+from corral.localcluster.demo.plain import PlainFiles
+from corral.localcluster.demo.trees import Differs, compare, copy
 from corral.real.world import RealWorld
 from corral.sync.files import File
 from corral.sync.loop import LoopThread

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from corral.cli import servers
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.window import WINDOW
+from corral.mount import servers
 from corral.real import aio
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.stories import Mounted, calm_cluster

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 import corral
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
 from corral.node.config import write
 from tests.integration.netns import Network
 from tests.sim.node_groups import Talk, Violation

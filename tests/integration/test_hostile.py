@@ -18,9 +18,6 @@ import pytest
 
 from corral import sync
 from corral.api.dlm import EX, VALBLK, Request
-from corral.cli import processes
-from corral.cli.layout import Layout, free_port, make
-from corral.cli.localcluster import LocalCluster, ask
 from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     TO_CORRALD,
@@ -33,6 +30,9 @@ from corral.ipc.control import (
     SpaceGone,
     SubmitBatch,
 )
+from corral.localcluster.cluster import LocalCluster, ask
+from corral.localcluster.layout import Layout, free_port, make
+from corral.mount import processes
 from corral.real import pki
 from corral.real.stream import GREETING
 from tests.integration.stories import until

@@ -20,10 +20,10 @@ import uvloop
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster, ask
 from corral.comm.actions import Limits
 from corral.comm.engine import PeerStatistics, Statistics
+from corral.localcluster.cluster import LocalCluster, ask
+from corral.localcluster.layout import Layout, make
 from corral.participant.comm import NativeComm
 from corral.real import pki
 from corral.real.stream import MESSAGE_LIMIT, Stream

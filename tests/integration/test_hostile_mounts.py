@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
 from corral.fuse import journals
 from corral.fuse.mounting import abort_and_detach
 from corral.fuse.mounttable import mounted_at
 from corral.gfs import format as fmt
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
 from tests.integration.fuse_support import needs_fuse
 
 pytestmark = [pytest.mark.slow, *needs_fuse]

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from corral.base.text import printable
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.stories import until
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.cli.layout import free_port
+from corral.localcluster.layout import free_port
 from tests.integration.stories import until
 
 BIN = Path(sys.executable).parent

@@ -13,9 +13,9 @@ import pytest
 
 import corral
 from corral.api.group import MESSAGE_MAX, NODE_DOWN, PROCESS_DOWN, TOO_SLOW, GroupChange
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
 from corral.ipc import groups as group_wire
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
 from corral.node.config import write
 
 pytestmark = pytest.mark.slow

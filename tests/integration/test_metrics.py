@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from corral import sync
-from corral.cli.layout import free_port
+from corral.localcluster.layout import free_port
 from tests.integration.commands import Local, command, local
 from tests.integration.stories import until
 

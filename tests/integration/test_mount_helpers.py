@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from corral.cli import processes
-from corral.cli.localcluster import LocalCluster
-from corral.cli.ssh import probe
+from corral.deploy.ssh import probe
+from corral.localcluster.cluster import LocalCluster
+from corral.mount import processes
 from tests.integration.commands import Local, command
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount")]

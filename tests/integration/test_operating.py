@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from corral import sync
-from corral.cli import processes, servers
-from corral.cli.localcluster import LocalCluster
 from corral.fuse.mounttable import mounted_at
+from corral.localcluster.cluster import LocalCluster
+from corral.mount import processes, servers
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.stories import until
 
@@ -306,7 +306,7 @@ def test_an_unmount_names_what_may_be_missing_after_the_death_of_the_mount(one: 
 # A busy machine may need seconds to start a command.
 STARTED_BEFORE = """
 import sys
-import corral.cli.gfs, corral.cli.mounts
+import corral.cli.gfs, corral.mount.control
 from corral.cli.main import main
 print("ready", flush=True)
 sys.stdin.readline()

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from corral.cli import processes
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
-from corral.cli.underlay import Underlay
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
+from corral.localcluster.underlay import Underlay
+from corral.mount import processes
 from corral.node.config import write
 from tests.integration.fuse_support import Server, mountpoint_in, why_no_fuse
 

@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 
 import corral
-from corral.cli import processes
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.mount import processes
 from tests.integration.commands import Local, command
 
 HOLDER = """

@@ -16,8 +16,8 @@ import pytest
 import corral
 from corral import sync
 from corral.api.dlm import CONVERT, EX, NL, PERSISTENT, PR, VALBLK, Completion, Request
-from corral.cli import processes
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.mount import processes
 from tests.integration.commands import Local, command, local
 
 pytestmark = pytest.mark.slow

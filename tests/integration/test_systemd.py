@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.cli.layout import Layout, make
+from corral.localcluster.layout import Layout, make
 
 WATCHDOG_S = 0.8
 

@@ -19,8 +19,8 @@ from tooz.coordination import (
     get_coordinator,
 )
 
-from corral.cli.layout import Layout
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout
 from tests.integration.localdisk import local_cluster
 
 pytestmark = pytest.mark.slow

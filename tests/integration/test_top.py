@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.stories import until
 

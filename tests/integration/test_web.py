@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.cli.layout import free_port
+from corral.localcluster.layout import free_port
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
 from tests.integration.commands import CORRAL, Local, command, local
 from tests.integration.stories import until

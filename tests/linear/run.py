@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from corral.base.errors import ClusterError
-from corral.cli import processes
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
+from corral.mount import processes
 from corral.node.config import write
 from tests.linear import history
 from tests.linear.checker import check

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 import corral
-from corral.cli.layout import free_port
+from corral.localcluster.layout import free_port
 from corral.real.process import machine_id
 from tests.released.version import Release, Version
 

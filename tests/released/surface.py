@@ -275,8 +275,9 @@ def argparse_command(module: str, arguments: list[str]) -> Described:
 
 
 def mount_options() -> dict[str, str]:
-    from corral.base.errors import ClusterError
     from corral.cli.mountoptions import parse
+
+    from corral.base.errors import ClusterError
 
     found = dict.fromkeys(MOUNT_OPTIONS.split(), "accepted")
     for option in found:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import click
 
+from corral.asking import ask, connected
 from corral.base.errors import ClusterError
 from corral.base.words import yes
 from corral.cli import nodes
-from corral.cli.asking import ask, connected
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table
 from corral.real.clock import local_time, since_boot, timestamp

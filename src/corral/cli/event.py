@@ -12,7 +12,6 @@ import msgspec
 from corral.api.event import CLUSTER_CHANNEL, DATA_MAX, NORMAL, PRIORITIES, RETAIN_MAX, Event, Lost
 from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
-from corral.cli.localcluster import ask
 from corral.cli.output import (
     follow,
     json_lines_option,
@@ -24,6 +23,7 @@ from corral.cli.output import (
     print_table,
 )
 from corral.cluster import connect
+from corral.localcluster.cluster import ask
 from corral.real.clock import timestamp
 
 

@@ -17,14 +17,18 @@ import msgspec
 
 from corral.api.dlm import MODE_NAMES, BlockerInfo, Cause, WaitInfo
 from corral.api.gfs import FileWait
+from corral.asking import connected
 from corral.base.errors import ClusterError
 from corral.base.text import printable
-from corral.cli import servers
-from corral.cli.asking import connected
-from corral.cli.diskwaits import disk_waits
-from corral.cli.flockwaits import flocked
-from corral.cli.glocknames import parse
-from corral.cli.lockwaits import (
+from corral.cli.output import json_option, print_json, print_lines, tell
+from corral.client.corrald import CorraldClient
+from corral.fuse.mounting import in_time
+from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.gfs.glock import FLOCK
+from corral.monitor.diskwaits import disk_waits
+from corral.monitor.flockwaits import flocked
+from corral.monitor.glocknames import parse
+from corral.monitor.lockwaits import (
     FILESYSTEM,
     LOCKSPACE,
     Member,
@@ -36,12 +40,8 @@ from corral.cli.lockwaits import (
     process_of,
     waits_of,
 )
-from corral.cli.output import json_option, print_json, print_lines, tell
-from corral.cli.remedies import remedy_of
-from corral.client.corrald import CorraldClient
-from corral.fuse.mounting import in_time
-from corral.fuse.mounttable import SUBTYPE, mounts
-from corral.gfs.glock import FLOCK
+from corral.monitor.remedies import remedy_of
+from corral.mount import servers
 from corral.real.process import RealProcesses
 
 SHOWN_MAX: Final = 20  # waits that are explained

@@ -6,14 +6,14 @@ import time
 
 import click
 
+from corral.asking import ask
 from corral.base.limits import REASON_MAX
 from corral.base.text import encodable
 from corral.base.words import yes
 from corral.cli import nodes
-from corral.cli.asking import ask
 from corral.cli.commands import Commands
-from corral.cli.fencesetup import warnings_of
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.monitor.fencesetup import warnings_of
 from corral.real.clock import timestamp
 
 

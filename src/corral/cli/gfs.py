@@ -9,16 +9,16 @@ from pathlib import Path
 import click
 import msgspec
 
-from corral.cli import callers
-from corral.cli.asking import ask
+from corral.asking import ask
 from corral.cli.commands import Commands
 from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.local import Size
-from corral.cli.mountoptions import parse
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.cli.tune import tune
 from corral.fuse.mounting import remount
 from corral.gfs.superblock import lock_table
+from corral.mount import callers
+from corral.mount.options import parse
 
 
 @click.group(cls=Commands)
@@ -45,7 +45,7 @@ gfs.add_command(tune)
 @click.option("--yes", is_flag=True, help="Overwrite the data on DEVICE without a question.")
 def mkfs(device: Path, table: str, journals: int, size: int | None, yes: bool) -> None:
     """Create a filesystem on DEVICE, a block device or an image file."""
-    from corral.cli import images
+    from corral.mount import images
 
     lock_table(table)  # raises an error before the question
     cluster, _, name = table.partition(":")
@@ -89,7 +89,9 @@ def mount(
 
     Two kinds of mounts need no cluster: `-o ro,norecovery` never writes, and `-o lockproto=lock_nolock` has the disk
     for itself. After `corral install-mount-helper`, mount(8), /etc/fstab and systemd can mount it as well."""
-    from corral.cli import mountprocess, mounts, standalone
+    from corral.mount import control as mounts
+    from corral.mount import process as mountprocess
+    from corral.mount import standalone
 
     chosen = parse(options, sloppy=sloppy)
     socket = chosen.socket or socket
@@ -129,7 +131,7 @@ def umount(mountpoint: Path, lazy: bool, force: bool, read_only: bool, verbose: 
     """Unmount MOUNTPOINT. Returns when all data written there is on the disk.
 
     While a bind mount or a container still has the filesystem, it says so and does not wait."""
-    from corral.cli.unmounting import unmount_and_wait
+    from corral.mount.unmounting import unmount_and_wait
 
     if unmount_and_wait(mountpoint, tell, lazy=lazy, force=force, or_read_only=read_only) and verbose:
         print_lines(f"{mountpoint} is unmounted")
@@ -155,7 +157,7 @@ def jadd(path: Path, journals: int) -> None:
 @json_option
 def fsck(device: Path, repair: bool, as_json: bool) -> None:
     """Check a filesystem that is mounted on NO node. Exit status 1 when a problem remains."""
-    from corral.cli import images
+    from corral.mount import images
 
     shown: set[str] = set()
 

@@ -18,10 +18,10 @@ from corral.base.ids import NodeId
 from corral.base.time import from_seconds
 from corral.base.toml import WrongSetting
 from corral.base.words import count
-from corral.cli import unit
-from corral.cli.archives import make
 from corral.cli.output import ask_secret, print_lines, tell
-from corral.cli.ssh.survey import Asked
+from corral.deploy import units as unit
+from corral.deploy.archives import make
+from corral.deploy.ssh.survey import Asked
 from corral.node.config import PROVIDERS, ClusterConfig, CmanTable, NodeConfig, checked, load, read_document
 
 PORT: Final = 7400
@@ -156,7 +156,7 @@ def _roll_out(
     dry_run: bool,
     ssh_config: Path | None,
 ) -> None:
-    from corral.cli.ssh.rollout import Console, roll_out
+    from corral.deploy.ssh.rollout import Console, roll_out
     from corral.gfs.superblock import lock_table
 
     if (device is None) != (mount is None):

@@ -15,11 +15,11 @@ from corral.base.time import from_seconds, to_seconds
 from corral.base.words import count, yes
 from corral.cli import nodes, nodestatus
 from corral.cli.commands import Commands
-from corral.cli.fencesetup import warnings_of
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.over import over_option
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
+from corral.monitor.fencesetup import warnings_of
 from corral.node.config import ClusterConfig
 
 DIRECTORY: Final = Path("corral-local")

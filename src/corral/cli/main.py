@@ -21,7 +21,7 @@ ENGINES = "compiled engines" if corral.compiled() else "engines in pure Python"
 # module.
 COMMANDS: Final = {
     "cman": "corral.cli.cman",
-    "demo": "corral.cli.demo.command",
+    "demo": "corral.cli.demo",
     "dlm": "corral.cli.dlm",
     "down": "corral.cli.local",
     "event": "corral.cli.event",
@@ -31,13 +31,13 @@ COMMANDS: Final = {
     "group": "corral.cli.group",
     "init": "corral.cli.init",
     "install-mount-helper": "corral.cli.mounthelper",
-    "metrics": "corral.cli.metrics.command",
+    "metrics": "corral.cli.metrics",
     "node": "corral.cli.local",
     "status": "corral.cli.local",
-    "top": "corral.cli.top.command",
+    "top": "corral.cli.top",
     "up": "corral.cli.local",
     "watch": "corral.cli.event",
-    "web": "corral.cli.web.command",
+    "web": "corral.cli.web",
 }
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli import resourceagent
-from corral.cli.helperscripts import helpers
 from corral.cli.output import print_lines
+from corral.mount import resourceagent
+from corral.mount.helpers import helpers
 
 
 @click.command()

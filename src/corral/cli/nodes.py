@@ -6,10 +6,10 @@ from typing import Any, Final
 
 import click
 
+from corral.asking import ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
-from corral.cli.asking import ask
 from corral.node.names import NodeNames, find
 
 __all__ = ["ask_for", "complete", "find", "matching", "names_at", "names_in", "summary"]

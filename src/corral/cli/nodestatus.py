@@ -6,9 +6,9 @@ from typing import Any
 
 from corral.base.words import yes
 from corral.cli import nodes
-from corral.cli.fencesetup import warnings_of
-from corral.cli.gathering import collect
 from corral.cli.output import print_json, print_lines, print_table
+from corral.monitor.fencesetup import warnings_of
+from corral.monitor.gathering import collect
 
 
 def show(socket: str, *, as_json: bool) -> None:

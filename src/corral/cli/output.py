@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from corral.base.text import printable
-from corral.cli.troubles import lines_of
+from corral.base.troubles import lines_of
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -4,7 +4,7 @@ from typing import Final
 
 import click
 
-from corral.cli.underlay import KINDS
+from corral.localcluster.underlay import KINDS
 
 over_option: Final = click.option(
     "--over",

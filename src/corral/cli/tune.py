@@ -24,7 +24,7 @@ def tune(device: Path, new_identity: bool, table: str | None, owner_is_off: bool
     """Make a copy a filesystem of its own, or release a disk that its owner did not unmount.
 
     Both replay the journals of DEVICE, which must be mounted on NO node."""
-    from corral.cli import images
+    from corral.mount import images
 
     if not new_identity and (table is not None or not owner_is_off):
         raise click.UsageError("give --new-identity, with or without --table, or give --owner-is-off")

@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
+from corral import asking
 from corral.base.errors import ClusterError
-from corral.cli import asking, sampling
-from corral.cli.activity import Activity, compare
-from corral.cli.sampling import Reader
+from corral.monitor import sampling
+from corral.monitor.activity import Activity, compare
+from corral.monitor.sampling import Reader
 
 MEMBERS = [{"member": "1.1", "incarnation": 5}, {"member": "2.1", "incarnation": 7}]
 WAIT = [[2, 7, 1], 5, 1, b"x", 5, None, 10**9, False, "42 python"]

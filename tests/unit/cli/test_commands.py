@@ -19,34 +19,26 @@ import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner
 
+from corral import asking
 from corral.api.event import Event
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
-from corral.cli import (
-    asking,
-    event,
-    fence,
-    images,
-    local,
-    localcluster,
-    mountoptions,
-    mounts,
-    nodes,
-    nodestatus,
-    output,
-    processes,
-    remedies,
-    underlay,
-    unit,
-)
-from corral.cli.layout import Layout, make
-from corral.cli.localcluster import LocalCluster
-from corral.cli.localmounts import Mounts
+from corral.cli import event, fence, local, nodes, nodestatus, output
 from corral.cli.main import main
 from corral.client.corrald import CorraldClient
+from corral.deploy import units as unit
 from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
+from corral.localcluster import cluster as localcluster
+from corral.localcluster import underlay
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
+from corral.localcluster.mounts import Mounts
+from corral.monitor import remedies
+from corral.mount import control as mounts
+from corral.mount import images, processes
+from corral.mount import options as mountoptions
 from corral.node.config import load
 from corral.real import pki
 from corral.real.process import boot_id, start_time

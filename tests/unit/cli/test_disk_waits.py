@@ -4,7 +4,7 @@ import asyncio
 
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND
-from corral.cli.diskwaits import disk_waits
+from corral.monitor.diskwaits import disk_waits
 
 
 def waits(*figures):

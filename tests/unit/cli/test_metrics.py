@@ -16,10 +16,11 @@ from click.testing import CliRunner
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from corral.cli import metrics as command
 from corral.cli.main import main
-from corral.cli.metrics import command, serving
-from corral.cli.metrics.asking import Answers
-from corral.cli.metrics.families import LABELS_MAX, families
+from corral.monitor.metrics import serving
+from corral.monitor.metrics.asking import Answers
+from corral.monitor.metrics.families import LABELS_MAX, families
 
 PACKAGE = Path(command.__file__).parent
 RULES = (PACKAGE / "rules.yml").read_text()
@@ -198,9 +199,11 @@ def test_commands_print_the_files():
 
 
 def test_a_missing_library_is_named(monkeypatch):
-    for name in [name for name in sys.modules if name.startswith(("prometheus_client", "corral.cli.metrics.serving"))]:
+    for name in [
+        name for name in sys.modules if name.startswith(("prometheus_client", "corral.monitor.metrics.serving"))
+    ]:
         monkeypatch.delitem(sys.modules, name)
-    monkeypatch.delattr("corral.cli.metrics.serving")
+    monkeypatch.delattr("corral.monitor.metrics.serving")
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     refused = corral("metrics")
     assert refused.exit_code == 1

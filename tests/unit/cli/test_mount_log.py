@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from corral.cli import mounts, processes
+from corral.mount import control as mounts
+from corral.mount import processes
 
 
 def test_a_full_disk_does_not_prevent_a_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,9 @@ from rich.text import Text
 
 from corral.base.errors import ClusterError
 from corral.base.text import printable
+from corral.base.troubles import Troubles
 from corral.cli import output
 from corral.cli.main import main
-from corral.cli.troubles import Troubles
 from corral.real.systemd import escape_last_resorts
 
 HOSTILE = "a\x1b]0;b\x01\nc\x9b\u202e\udcff"

@@ -3,7 +3,7 @@
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.cli import layout
+from corral.localcluster import layout
 
 
 def test_two_clusters_get_different_ports_before_their_nodes_listen(monkeypatch: pytest.MonkeyPatch) -> None:

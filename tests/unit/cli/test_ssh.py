@@ -13,15 +13,15 @@ from click.testing import CliRunner
 
 from corral.base.errors import ClusterError
 from corral.cli.init import _destination
-from corral.cli.layout import free_port
 from corral.cli.main import main
-from corral.cli.ssh import checks, disk, rollout, steps
-from corral.cli.ssh.checks import Facts, Login, Met
-from corral.cli.ssh.disk import Disk
-from corral.cli.ssh.probe import Meeting
-from corral.cli.ssh.wheels import Platform, Wheel
+from corral.deploy.ssh import checks, disk, rollout, steps
+from corral.deploy.ssh.checks import Facts, Login, Met
+from corral.deploy.ssh.disk import Disk
+from corral.deploy.ssh.probe import Meeting
+from corral.deploy.ssh.wheels import Platform, Wheel
 from corral.gfs.format import BLOCK, SUPERBLOCK_AT
 from corral.gfs.superblock import Superblock
+from corral.localcluster.layout import free_port
 from corral.node.config import ClusterConfig, load
 
 NAMES = {1: "alpha", 2: "beta"}
@@ -264,7 +264,7 @@ def test_the_running_corral_becomes_a_wheel(tmp_path: Path) -> None:
         (record,) = [name for name in names if name.endswith(".dist-info/RECORD")]
         listed = [line.split(",")[0] for line in archive.read(record).decode().splitlines()]
     assert listed == names
-    assert {"corral/cli/main.py", "corral/cli/metrics/rules.yml"} <= set(names)
+    assert {"corral/cli/main.py", "corral/monitor/metrics/rules.yml"} <= set(names)
     assert not [name for name in names if name.endswith((".so", ".pyc", ".pth"))]
 
 

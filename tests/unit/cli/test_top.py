@@ -9,11 +9,11 @@ from corral.api.dlm import EX, PR, ResourceUse, WaitInfo
 from corral.api.gfs import FileUse, FileWait
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
-from corral.cli.activity import Activity, compare
-from corral.cli.sampling import Sample
-from corral.cli.top import text
-from corral.cli.top.screen import View, columns_for, draw, plain
-from corral.cli.top.tables import FILES, LOCKS, TABLES, WAITS, chosen
+from corral.monitor.activity import Activity, compare
+from corral.monitor.sampling import Sample
+from corral.monitor.top import text
+from corral.monitor.top.screen import View, columns_for, draw, plain
+from corral.monitor.top.tables import FILES, LOCKS, TABLES, WAITS, chosen
 
 STATUS = {
     "cluster": "shop",

@@ -12,11 +12,11 @@ from corral.api.dlm import EX, PR, BlockerInfo, Cause, WaitInfo
 from corral.base.errors import Busy, ClusterError
 from corral.base.ids import MemberId
 from corral.cli.main import main
-from corral.cli.web import access, parts, serving
-from corral.cli.web.board import BROWSERS_MAX, Board
-from corral.cli.web.lockgraph import EACH_MAX, LockGraph
-from corral.cli.web.ring import PAUSE_S, VALUE_BYTES, Ring
-from corral.cli.web.timeline import Timeline
+from corral.monitor.web import access, parts, serving
+from corral.monitor.web.board import BROWSERS_MAX, Board
+from corral.monitor.web.lockgraph import EACH_MAX, LockGraph
+from corral.monitor.web.ring import PAUSE_S, VALUE_BYTES, Ring
+from corral.monitor.web.timeline import Timeline
 
 # --- recoveries ------------------------------------------------------------------------------------------------------
 

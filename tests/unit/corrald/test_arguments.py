@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from corral.cli.layout import Layout, make
+from corral.localcluster.layout import Layout, make
 
 
 def corrald(*arguments):

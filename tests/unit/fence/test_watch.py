@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from corral.api.fence import Device, FenceConfig
-from corral.cli.fencesetup import warnings_of
+from corral.monitor.fencesetup import warnings_of
 from corral.node.fencewatch import CHECK_SECONDS, digest_of
 from tests.unit.fence.pacemaker import Pacemaker, device
 from tests.unit.fence.rig import UUID, Rig, table

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from corral.base import limits, toml
 from corral.base.errors import ConfigurationError
 from corral.base.tomlscan import statements
-from corral.cli.ssh import probe
+from corral.deploy.ssh import probe
 from corral.dlm.replay import Malformed, runs
 from corral.node.config import NODES_MAX, load, parse
 from corral.real.certificate import load_certificate

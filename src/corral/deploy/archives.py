@@ -1,0 +1,91 @@
+"""The files of a new cluster of several machines: one archive for each node.
+
+DIRECTORY/cluster.toml   the configuration, the same for all nodes
+DIRECTORY/pki/           the certificate authority; with ca.key, anyone can create members
+DIRECTORY/NAME.tar.gz    the files of node NAME, with their paths below /: configuration, its certificate, its first
+                         state, and what systemd needs to run corrald
+"""
+
+import os
+import shutil
+import tarfile
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.deploy import units as unit
+from corral.deploy.firststate import first_states
+from corral.node.config import ClusterConfig, NodeConfig, dumps
+from corral.real import pki
+
+CONFIG: Final = "etc/corral/cluster.toml"
+CERTIFICATES: Final = "etc/corral/pki"
+STATE: Final = "var/lib/corral"
+
+
+def make(directory: Path, config: ClusterConfig, prefix: str) -> None:
+    """Creates all files, or none. Raises ClusterError when the directory is not empty."""
+    if directory.exists() and any(directory.iterdir()):
+        raise ClusterError(f"{directory} is not empty; name a new directory for a new cluster")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    new = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))
+    try:
+        (new / "cluster.toml").write_text(dumps(config))
+        (new / "cluster.toml").chmod(0o600)  # parameters of fence devices are secrets
+        pki.create_authority(new / "pki", config.name)
+        roots = {entry.id: new / f"root-{entry.id}" for entry in config.nodes}
+        for root in roots.values():
+            (root / STATE).parent.mkdir(parents=True)
+        first_states(config, lambda node: roots[node] / STATE)
+        for entry in config.nodes:
+            pki.create_node(new / "pki", entry.id)
+            for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)
+            _furnish(roots[entry.id], entry.id, new, for_systemd)
+            _pack(roots[entry.id], archive_of(new, entry), (STATE, *for_systemd))
+            shutil.rmtree(roots[entry.id])
+        os.replace(new, directory)
+    except BaseException:
+        shutil.rmtree(new, ignore_errors=True)
+        raise
+
+
+def archive_of(directory: Path, entry: NodeConfig) -> Path:
+    return directory / f"{entry.name}.tar.gz"
+
+
+def make_again(directory: Path, config: ClusterConfig, entry: NodeConfig, prefix: str) -> None:
+    """The archive for a machine that has lost its files. It has no state: the node gets that from the others, because
+    with its first state it would forget its promises."""
+    for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)
+    with tempfile.TemporaryDirectory(prefix=".again-", dir=directory) as root:
+        _furnish(Path(root), entry.id, directory, for_systemd)
+        _pack(Path(root), archive_of(directory, entry), for_systemd)
+
+
+def _furnish(root: Path, node: NodeId, new: Path, texts: dict[str, str]) -> None:
+    """Adds the remaining files of a node to its archive's directory."""
+    (root / CONFIG).parent.mkdir(parents=True, mode=0o700)
+    shutil.copy(new / "cluster.toml", root / CONFIG)
+    (root / CERTIFICATES).mkdir(mode=0o700)
+    for name in ("ca.crt", f"node-{node}.crt", f"node-{node}.key"):
+        shutil.copy(new / "pki" / name, root / CERTIFICATES)
+    for name, text in texts.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def _pack(root: Path, archive: Path, files: Iterable[str]) -> None:
+    """Packs `files`, and only directories that belong to corral, so unpacking changes no others."""
+
+    def of_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        member.uid = member.gid = 0
+        member.uname = member.gname = "root"
+        return member
+
+    archive.touch(mode=0o600)
+    with tarfile.open(archive, "w:gz") as tar:
+        for name in (str(Path(CONFIG).parent), *files):
+            tar.add(root / name, name, filter=of_root)

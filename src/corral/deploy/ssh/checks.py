@@ -1,0 +1,217 @@
+"""The answers of the machines, and what prevents a cluster on them. All of this is pure: the tests need no machine."""
+
+import ipaddress
+import re
+from collections.abc import Iterator, Mapping
+from statistics import median_low
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.deploy import units as unit
+from corral.deploy.ssh.disk import Disk
+
+CLOCKS_APART: Final = 60  # seconds
+PYTHON: Final = (3, 11)
+
+Short = Annotated[str, msgspec.Meta(max_length=4096)]
+S = TypeVar("S", bound=msgspec.Struct)
+
+# The first command on a machine. It needs a shell, and neither root nor Python.
+LOGIN: Final = r"""\
+answer() { echo "corral $*"; }
+answer user "$(id -u)"
+sudo -n true 2>/dev/null && answer sudo yes
+answer connection "$SSH_CONNECTION"
+answer time "$(date +%s)"
+for python in python3 python3.14 python3.13 python3.12 python3.11; do
+    version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || continue
+    answer version "$version"
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || continue
+    answer python "$(command -v "$python")"
+    "$python" -c 'import ensurepip, venv' 2>/dev/null && answer venv yes
+    break
+done
+if command -v apt-get >/dev/null; then
+    offered=$(LC_ALL=C apt-cache policy python3-venv | sed -n 's/^ *Candidate: //p')
+    ls /var/lib/apt/lists/*_Packages* >/dev/null 2>&1 || offered=unknown
+    answer apt "${offered:-none}"
+fi
+"""
+
+
+class Login(msgspec.Struct, frozen=True):
+    """The answer to LOGIN."""
+
+    user: int
+    connection: tuple[str, str]  # the address of this machine, and that of the other one, as the other one sees them
+    time: int
+    sudo: bool = False
+    version: str = ""  # of the newest Python that was found
+    python: str = ""  # the path of one that corral can use
+    venv: bool = False
+    apt: str = ""  # the version of python3-venv that apt offers
+
+    @property
+    def apt_has_python(self) -> bool:
+        """Whether apt can install what is missing. Without package lists this is tried, because Debian 12 has it."""
+        version = re.match(r"(\d+)\.(\d+)", self.apt)
+        return self.apt == "unknown" or (version is not None and (int(version[1]), int(version[2])) >= PYTHON)
+
+
+def parse_login(name: str, output: str) -> Login:
+    """Other lines may come from the login shell's own files. Raises ClusterError."""
+    fields = dict(line.split(" ", 2)[1:] for line in output.splitlines() if re.match(r"corral \w+ .", line))
+    connection = fields.get("connection", "").split()
+    try:
+        return Login(
+            user=int(fields["user"]),
+            connection=(connection[0], connection[2]),
+            time=int(fields["time"]),
+            sudo=fields.get("sudo") == "yes",
+            version=fields.get("version", ""),
+            python=fields.get("python", ""),
+            venv=fields.get("venv") == "yes",
+            apt=fields.get("apt", ""),
+        )
+    except (KeyError, ValueError, IndexError):
+        raise ClusterError(f"{name}: its shell gave no usable answer; is this a Linux with sshd?") from None
+
+
+def login_problems(names: Mapping[NodeId, str], logins: Mapping[NodeId, Login], now: float) -> Iterator[str]:
+    """One sentence for each trouble: machine, cause, next step."""
+    usual = median_low([round(now), *(login.time for login in logins.values())])
+    for node, login in logins.items():
+        name = names[node]
+        if login.user != 0 and not login.sudo:
+            yield f"{name}: sudo asks for a password; run this in a terminal, or log in as root: root@HOST"
+        if not (login.python and login.venv) and not login.apt_has_python:
+            found = f"Python {login.version}" if login.version else "no Python"
+            found += " without its module venv" if login.python else ""
+            yield f"{name}: it has {found}, and apt offers no better; install Python 3.11 or newer with venv and pip"
+        if abs(login.time - usual) > CLOCKS_APART:
+            side = "ahead of" if login.time > usual else "behind"
+            yield f"{name}: its clock is {abs(login.time - usual)} s {side} the others; set it, for example with chrony"
+    if abs(now - usual) > CLOCKS_APART:
+        yield f"the clock of this machine differs from the others by {abs(now - usual):.0f} s; set it"
+
+
+def addresses(logins: Mapping[NodeId, Login]) -> dict[NodeId, str]:
+    """The address of each machine for the others: that at which ssh reached it. If the command runs on one of the
+    machines, ssh may have reached that one by a loopback address. The others then know its address, as that of their
+    client."""
+    seen = [login.connection[0] for login in logins.values() if not _is_local(login.connection[0])]
+    chosen = {}
+    for node, login in logins.items():
+        address = login.connection[1]
+        if _is_local(address) and seen:
+            address = seen[0]
+        chosen[node] = f"[{address}]" if ":" in address else address
+    return chosen
+
+
+def _is_local(address: str) -> bool:
+    try:
+        return ipaddress.ip_address(address).is_loopback
+    except ValueError:
+        return False
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """The answer of `probe.py examine`."""
+
+    python: tuple[int, int]
+    machine: Short
+    libc: Short
+    systemd: bool
+    fuse: bool
+    installed: Short  # the version of corral
+    cluster: Short  # the identity of the cluster in /etc/corral
+    state: bool  # whether the node has its state
+    running: bool
+    mounted: Short  # the type of the filesystem at the mountpoint
+    fstab: Short  # the device for the mountpoint
+    hides: Short  # a name in the directory of the mountpoint, where nothing is mounted yet
+    disk: Disk | None
+    dead: bool = False  # the process of the mount has ended, so programs get errors there
+
+    def belongs_to(self, cluster: str) -> bool:
+        return self.cluster == cluster and self.state
+
+
+class Met(msgspec.Struct, frozen=True):
+    """The answer of `probe.py meet`."""
+
+    listen: Short
+    unreached: dict[str, Short]
+    unheard: list[Short]
+
+
+def decode(name: str, output: str, kind: type[S]) -> S:
+    """Reads the last line, because a login shell may print others before it. Raises ClusterError."""
+    try:
+        return msgspec.json.decode(output.rstrip().rpartition("\n")[2], type=kind)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ClusterError(f"{name}: its answer cannot be read ({error}); run the same command again") from None
+
+
+# The two directories are only renamed, because they may have the image of a disk, or the only copy of a fence table.
+RETIRE: Final = (
+    "systemctl disable --now corrald; for d in /etc/corral /var/lib/corral; do mv -T --backup=t $d $d.old; done; "
+    "rm -f /etc/systemd/system/corral*.service{,.d/node.conf} /etc/sysusers.d/corral.conf"
+)
+
+
+def machine_problems(name: str, facts: Facts, cluster: str, prefix: str, device: str, mountpoint: str) -> Iterator[str]:
+    """The reasons against a cluster on one machine. `cluster`: the identity of the new one, or of that to continue."""
+    if not facts.fuse and mountpoint:
+        yield f"{name}: there is no /dev/fuse; load the module: modprobe fuse"
+    if facts.cluster and facts.cluster != cluster:
+        yield f"{name}: it belongs to another cluster of corral. If that one is no longer needed: {RETIRE}"
+    elif facts.state and not facts.cluster:
+        yield f"{name}: it has the state of an earlier cluster of corral. If that one is no longer needed: {RETIRE}"
+    if not facts.installed and prefix == unit.PACKAGE:
+        yield f"{name}: the package corral is not installed; install it, or omit --prefix {prefix}"
+    if mountpoint and facts.mounted not in ("", "fuse.corral"):
+        yield f"{name}: a filesystem of type {facts.mounted} is mounted on {mountpoint}; name another directory"
+    elif facts.hides:
+        yield f"{name}: {mountpoint} contains {facts.hides!r}, which a mount would hide; name an empty or new directory"
+    elif facts.fstab and facts.disk and not facts.mounted and facts.fstab not in (device, *facts.disk.links):
+        yield f"{name}: /etc/fstab has {facts.fstab} for {mountpoint}; remove that line, or name another directory"
+
+
+def network_problems(
+    names: Mapping[NodeId, str], addresses: Mapping[NodeId, str], met: Mapping[NodeId, Met]
+) -> Iterator[str]:
+    for node, answer in met.items():
+        if answer.listen:
+            port = addresses[node].rpartition(":")[2]
+            yield (
+                f"{names[node]}: corrald cannot listen at {addresses[node]}: {answer.listen.lower()}. End the program "
+                f"that uses port {port} (`ss -lnp`), or choose addresses and ports with --node"
+            )
+    if any(answer.listen for answer in met.values()):
+        return  # the others cannot have reached that machine
+    for node, answer in met.items():
+        for other, reason in answer.unreached.items():
+            target = int(other)
+            yield (
+                f"{names[node]} does not reach {names[target]} at {addresses[target]}: {reason}. Let the firewall of "
+                f"{names[target]} admit all TCP ports and UDP port {addresses[target].rpartition(':')[2]} from the "
+                "other nodes, or choose other addresses with --node"
+            )
+        for other in answer.unheard:
+            if other not in answer.unreached:
+                port = addresses[node].rpartition(":")[2]
+                sender = names[int(other)]
+                yield f"{names[node]} gets no datagrams from {sender}; let its firewall admit UDP port {port}"
+
+
+def common_device(device: str, disks: Mapping[NodeId, Disk]) -> str:
+    """A name of the disk that does not change when a machine starts again, and is the same on all machines."""
+    if device.startswith("/dev/disk/"):
+        return device
+    common = set.intersection(*(set(disk.links) for disk in disks.values()))
+    return min(common, key=lambda name: ("wwn-" not in name and "nvme-eui." not in name, name), default=device)

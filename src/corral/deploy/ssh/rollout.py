@@ -1,0 +1,263 @@
+"""`corral init --ssh` from the first login to the mounted filesystem: it checks all machines, then changes them."""
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable
+from importlib import metadata
+from pathlib import Path
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from corral.api.fence import manual_fencing
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.base.troubles import Troubles, lines_of
+from corral.base.words import without_times
+from corral.deploy import archives
+from corral.deploy import units as unit
+from corral.deploy.ssh import checks, disk, steps, wheels
+from corral.deploy.ssh.remote import Machines, Remote
+from corral.deploy.ssh.steps import Plan, Step
+from corral.deploy.ssh.survey import Asked, Configure, Survey, refuse
+from corral.monitor.remedies import remedy_of
+from corral.node.config import ClusterConfig
+
+CLUSTER_SECONDS: Final = 90.0  # until all nodes are members
+LOOK_SECONDS: Final = 0.5
+
+
+class Console(NamedTuple):
+    """The terminal of the operator."""
+
+    print_lines: Callable[..., None]  # prints results
+    tell: Callable[..., None]  # prints progress
+    ask_secret: Callable[[str], str]
+
+
+def roll_out(asked: Asked, configure: Configure, ssh_config: Path | None, console: Console, *, dry_run: bool) -> None:
+    """Raises ClusterError. The same call then continues where this one stopped."""
+
+    async def run() -> None:
+        async with Machines(asked.destinations, ssh_config) as machines:
+            await _run(asked, configure, machines, console, dry_run)
+
+    try:
+        asyncio.run(run())
+    except KeyboardInterrupt:
+        console.tell("", "interrupted; the same command continues")
+        raise SystemExit(130) from None
+
+
+async def _run(asked: Asked, configure: Configure, machines: Machines, console: Console, dry_run: bool) -> None:
+    survey = Survey(asked, configure, machines, console.ask_secret)
+    console.tell(f"{_listed(asked.names.values())}: log in and check")
+    await machines.connect()
+    await survey.log_in()
+    config = survey.configuration()
+    rollout = Rollout(asked, config, machines, survey, console)
+    python = steps.apt(survey.logins, only_python=True)
+    if python.commands and dry_run:
+        console.print_lines(*rollout.described(python))
+        console.tell("the rest of the check needs Python, so run this again when it is installed")
+        return
+    if python.commands:
+        await rollout.do(python)
+        await survey.log_in()
+    await survey.examine(config)
+    plan = rollout.plan()
+    if dry_run:
+        for step in (*plan.install, *plan.mount):
+            if step.commands:
+                console.print_lines(*rollout.described(step))
+    else:
+        await rollout.carry_out(plan)
+
+
+class Status(msgspec.Struct, frozen=True):
+    """The part of `corral cman status --json` that shows whether the cluster is complete."""
+
+    active: bool
+    members: list[NodeId]
+    waits_for: str
+
+
+@final
+class Rollout:
+    """The changes."""
+
+    def __init__(
+        self, asked: Asked, config: ClusterConfig, machines: Machines, survey: Survey, console: Console
+    ) -> None:
+        self._console = console
+        self._asked = asked
+        self._config = config
+        self._machines = machines
+        self._survey = survey
+        self._archives = {entry.id: archives.archive_of(asked.directory, entry) for entry in config.nodes}
+        self._corral = f"{asked.prefix}/bin/corral"
+
+    def _wheels(self) -> dict[NodeId, Path]:
+        """The archive with corral for each machine."""
+        name = "corral-python{}.{}-{}.tar"
+        return {
+            node: self._asked.directory / name.format(*fact.python, fact.machine)
+            for node, fact in self._survey.facts.items()
+        }
+
+    def plan(self) -> Plan:
+        asked, config = self._asked, self._config
+        target = steps.Target(
+            version=metadata.version("corral"),
+            prefix=asked.prefix,
+            cluster=config.uuid,
+            table=asked.table(config.name),
+            journals=len(config.nodes) + 1,  # one is for a program that uses the files without a mount
+            device=checks.common_device(asked.device, self._survey.disks) if asked.device else "",
+            mountpoint=asked.mountpoint,
+        )
+        return steps.plan(target, self._survey.logins, self._survey.facts, self._wheels(), self._archives)
+
+    def described(self, step: Step) -> list[str]:
+        """The lines of a step, as root would type them on the machines."""
+        parts = []
+        for command in dict.fromkeys(step.commands.values()):
+            nodes = [node for node, other in step.commands.items() if other == command]
+            given = "" if command.given is None else f", with {command.given} as standard input"
+            parts += [f"# {self._named(nodes)}: {step.title}{given}", *command.script.split("\n")]
+        return parts
+
+    async def carry_out(self, plan: Plan) -> None:
+        if plan:
+            await self._prepare(plan)
+            for step in plan.install:
+                await self.do(step)
+        for file in (*self._wheels().values(), *self._archives.values()):
+            file.unlink(missing_ok=True)  # an archive contains a key, and its machine has it now
+        await self._wait_for_members()
+        for step in plan.mount:
+            await self.do(step)
+        if not plan:
+            self._console.tell("everything is there already, so nothing was changed")
+        await self._show()
+
+    async def do(self, step: Step) -> None:
+        async def run(node: NodeId, remote: Remote) -> None:
+            command = step.commands[node]
+            await remote.run(f"set -e\n{command.script}", given=command.given, seconds=step.seconds)
+
+        if not step.commands:
+            return
+        self._console.tell(f"{self._named(step.commands)}: {step.title}")
+        try:
+            await self._machines.on_each(run, list(step.commands))
+        except ClusterError as error:
+            raise Troubles([*lines_of(error), "When the cause is removed, the same command continues here"]) from None
+
+    # -- before the first change
+
+    async def _prepare(self, plan: Plan) -> None:
+        """Makes the files of the cluster on this machine, and claims the disk. If that fails, nothing is left of it."""
+        is_new = self._asked.is_new
+        await asyncio.to_thread(self._make_files)  # it has an event loop of its own
+        try:
+            await self._pack()
+            if any(step.makes_filesystem for step in plan.mount):
+                await self._claim_disk()
+        except BaseException:
+            if is_new:
+                shutil.rmtree(self._asked.directory)
+            raise
+
+    def _make_files(self) -> None:
+        directory, prefix = self._asked.directory, self._asked.prefix
+        if self._asked.is_new:
+            archives.make(directory, self._config, prefix)
+            return
+        facts = self._survey.facts
+        has_run = any(fact.running for fact in facts.values())
+        for node, fact in facts.items():
+            entry = self._config.node(node)
+            if not fact.belongs_to(self._config.uuid) and (has_run or not self._archives[node].exists()):
+                self._console.tell(
+                    f"{entry.name}: its files are lost, so it gets them again, and its state from the other nodes"
+                )
+                archives.make_again(directory, self._config, entry, prefix)
+
+    async def _pack(self) -> None:
+        """Corral itself, once for each kind of machine that lacks it."""
+        facts, packed = self._survey.facts, self._wheels()
+        lacking = {packed[node]: fact for node, fact in facts.items() if not fact.installed}
+        for archive, fact in lacking.items():
+            platform = wheels.Platform(fact.python, fact.machine, fact.libc)
+            await asyncio.to_thread(wheels.pack, platform, archive)
+
+    async def _claim_disk(self) -> None:
+        """One machine writes a mark on the disk, and all must find it."""
+        device, survey = self._asked.device, self._survey
+        first = min(survey.facts)
+        place, wanted = str(disk.MARK_AT), disk.mark(self._config.uuid, os.urandom(8))
+        try:
+            await survey.probe(first, "write", device, place, CONTENT=disk.encoded(wanted))
+            found = await self._machines.on_each(lambda node, _: survey.probe(node, "read", device, place))
+            refuse(disk.not_shared(self._asked.names, found, wanted, device))
+        except BaseException:
+            before = survey.disks[first].block(disk.MARK_AT)
+            await survey.probe(first, "write", device, place, CONTENT=disk.encoded(before))
+            raise
+
+    # -- after the start of corrald
+
+    async def _wait_for_members(self) -> None:
+        """Until all nodes are members and their services run."""
+        first = self._machines.remotes[min(self._machines.remotes)]
+        deadline, reported = time.monotonic() + CLUSTER_SECONDS, ""
+        while True:
+            output = await first.run(f"{self._corral} cman status --json || true", seconds=30)
+            try:
+                status = msgspec.json.decode(output[output.find("{") :], type=Status)
+            except (msgspec.DecodeError, RecursionError):
+                status = Status(False, [], f"corrald of {first.name}")
+            missing = [entry.name for entry in self._config.nodes if entry.id not in status.members]
+            if status.active and not missing:
+                return
+            reason = status.waits_for or f"{_listed(missing)} to join"
+            if time.monotonic() > deadline:
+                advice = remedy_of(reason) or f"`{self._corral} status` on {_listed(missing) or first.name} shows more"
+                raise ClusterError(f"{first.name} still waits for {reason}; {advice}. Then run the same command again")
+            if without_times(reason) != reported:
+                reported = without_times(reason)
+                self._console.tell(f"{first.name} waits for {reason}")
+            await asyncio.sleep(LOOK_SECONDS)
+
+    async def _show(self) -> None:
+        """The state, and what the operator must still do."""
+        first = self._machines.remotes[min(self._machines.remotes)]
+        self._console.print_lines(*(await first.run(f"{self._corral} status || true", seconds=30)).splitlines())
+        directory, config = self._asked.directory, self._config
+        self._console.print_lines("", "What remains to be done:")
+        if config.fence == manual_fencing(config.node_ids):
+            self._console.print_lines(
+                "- Fencing: after a failure the other nodes wait until you confirm that the failed one is off",
+                "  (`corral fence ack NODE`). To let them go on alone, describe a fence device in",
+                "  /etc/corral/cluster.toml on every node, and restart one corrald after the other:",
+                "  docs/guide/fencing.md.",
+            )
+        self._console.print_lines(
+            f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members."
+        )
+        without = [node for node, fact in self._survey.facts.items() if not fact.systemd]
+        if without:
+            self._console.print_lines(
+                f"- No systemd runs on {self._named(without)}. Let each start this at boot, with its own name:"
+            )
+            self._console.print_lines(f"  {unit.command(self._asked.prefix, 'NAME')}")
+
+    def _named(self, nodes: Iterable[NodeId]) -> str:
+        return _listed(self._asked.names[node] for node in nodes)
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(names)

@@ -1,0 +1,198 @@
+"""The plan: the commands that are still missing on each machine, in the order in which they run.
+
+A step is complete on a machine when its facts show the result, so a second run does only what the first one did not
+reach. Each script can run again after it was interrupted.
+"""
+
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from corral.base.ids import NodeId
+from corral.deploy import units as unit
+from corral.deploy.archives import STATE
+from corral.deploy.ssh.checks import Facts, Login
+from corral.deploy.ssh.disk import MARK_AT
+from corral.gfs.format import BLOCK
+
+FSTAB_OPTIONS: Final = (
+    "_netdev,nofail,x-systemd.requires=corrald.service,x-systemd.wanted-by=corrald.service,"
+    "x-systemd.mount-timeout=infinity"
+)
+
+APT: Final = """\
+export DEBIAN_FRONTEND=noninteractive
+apt-get install -qq -y python3-venv ||
+    { apt-get update -qq -o APT::Update::Error-Mode=any && apt-get install -qq -y python3-venv; }
+"""
+
+# With the command `corral`, everything is there.
+INSTALL: Final = """\
+umask 022
+new=$(mktemp -d)
+trap 'rm -rf "$new"' EXIT
+mkdir -p PREFIX
+for place in PREFIX "$new"; do
+    set -- $(df -Pk "$place" | tail -n 1)
+    [ "$4" -ge NEEDED ] || { echo "$6 has only $(($4 / 1024)) MiB free; make room for $((NEEDED / 1024))" >&2; exit 1; }
+done
+tar -C "$new" -xf -
+PYTHON -m venv PREFIX
+export PIP_CONFIG_FILE=/dev/null PIP_DISABLE_PIP_VERSION_CHECK=1
+mkdir "$new/last"
+mv "$new"/corral-*.whl "$new/last"
+PREFIX/bin/pip install -q --no-index --no-deps --no-compile "$new"/*.whl
+PREFIX/bin/pip install -q --no-index --no-deps "$new"/last/*.whl
+mkdir -p /usr/local/bin
+ln -sf PREFIX/bin/corral /usr/local/bin/corral
+"""
+
+# The state comes last and at once. With it, the node has all its files, and never gets its first state again.
+UNPACK: Final = f"""\
+mkdir -p /var/lib
+new=$(mktemp -d /var/lib/.corral-XXXXXX)
+trap 'rm -rf "$new"' EXIT
+cat > "$new/archive"
+tar -C / -xzf "$new/archive" --exclude={STATE}
+if tar -C "$new" -xzf "$new/archive" {STATE} 2>/dev/null; then mv -T "$new/{STATE}" /{STATE}; fi
+"""
+
+SYSTEMD: Final = """\
+systemctl daemon-reload
+systemctl enable --quiet --now corrald
+"""
+
+# The commands of the unit.
+WITHOUT_SYSTEMD: Final = """\
+getent group corral >/dev/null || groupadd --system corral
+PREFIX/bin/corral install-mount-helper >/dev/null
+mkdir -p /run/corral
+setsid COMMAND </dev/null >>/var/log/corrald.log 2>&1 &
+for _ in $(seq 300); do
+    [ -S /run/corral/lock.sock ] && exit 0
+    kill -0 $! 2>/dev/null || break
+    sleep 0.1
+done
+tail -n 1 /var/log/corrald.log >&2
+exit 1
+"""
+
+MKFS: Final = f"""\
+wipefs --all --quiet DEVICE
+PREFIX/bin/corral gfs mkfs DEVICE --table TABLE --journals JOURNALS --yes
+dd if=/dev/zero of=DEVICE bs={BLOCK} seek={MARK_AT} count=1 conv=notrunc,fsync status=none
+"""
+
+FSTAB: Final = """\
+[ -z "$(tail -c 1 /etc/fstab 2>/dev/null)" ] || echo >> /etc/fstab
+echo LINE >> /etc/fstab
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
+"""
+
+
+NEEDED: Final = 150 << 10  # KiB for Python's environment with corral and its libraries
+
+
+class Command(NamedTuple):
+    script: str
+    given: Path | None = None  # the file that it reads as standard input
+
+
+class Step(NamedTuple):
+    """Commands that run at the same time."""
+
+    title: str
+    commands: dict[NodeId, Command]
+    seconds: float  # until a command counts as hanging
+    makes_filesystem: bool = False
+
+
+class Target(NamedTuple):
+    """The wanted result."""
+
+    version: str
+    prefix: str
+    cluster: str  # its identity
+    table: str  # CLUSTER:NAME of the filesystem; empty without one
+    journals: int
+    device: str
+    mountpoint: str
+
+
+class Plan(NamedTuple):
+    install: list[Step]  # until corrald runs on all machines
+    mount: list[Step]  # once they are a cluster
+
+    def __bool__(self) -> bool:
+        return any(step.commands for step in (*self.install, *self.mount))
+
+
+def filled(script: str, **words: object) -> str:
+    """The script with its words in capitals replaced, also where a value contains another word."""
+    return re.sub(rf"\b({'|'.join(words)})\b", lambda match: str(words[match[1]]), script)
+
+
+def apt(logins: Mapping[NodeId, Login], *, only_python: bool) -> Step:
+    """Debian has Python's venv module in a package of its own."""
+    lacking = [node for node, login in logins.items() if not login.python or not (only_python or login.venv)]
+    commands = {node: Command(APT) for node in lacking}
+    return Step("install Python with its venv module from the packages of the system", commands, 900)
+
+
+def plan(
+    target: Target,
+    logins: Mapping[NodeId, Login],
+    facts: Mapping[NodeId, Facts],
+    wheels: Mapping[NodeId, Path],
+    archives: Mapping[NodeId, Path],
+) -> Plan:
+    """`wheels`, `archives`: the files for each machine, which need not exist yet."""
+    prefix = shlex.quote(target.prefix)
+
+    def step(
+        title: str, lacks: Callable[[Facts], bool], command: Callable[[NodeId], Command], seconds: float = 120
+    ) -> Step:
+        return Step(title, {node: command(node) for node, fact in facts.items() if lacks(fact)}, seconds)
+
+    def install(node: NodeId) -> Command:
+        python = shlex.quote(logins[node].python or "python3")
+        return Command(filled(INSTALL, PYTHON=python, PREFIX=prefix, NEEDED=NEEDED), wheels[node])
+
+    def start(node: NodeId) -> Command:
+        if facts[node].systemd:
+            return Command(SYSTEMD)
+        return Command(filled(WITHOUT_SYSTEMD, COMMAND=unit.command(prefix, node), PREFIX=prefix))
+
+    steps = [
+        apt({node: login for node, login in logins.items() if not facts[node].installed}, only_python=False),
+        step(f"install corral {target.version} in {target.prefix}", lambda fact: not fact.installed, install, 600),
+        step(
+            "unpack the configuration, the certificate and the first state of the node",
+            lambda fact: not fact.belongs_to(target.cluster),
+            lambda node: Command(UNPACK, archives[node]),
+        ),
+        step("start corrald", lambda fact: not fact.running, start, 300),
+    ]
+    return Plan(steps, list(_filesystem(target, prefix, facts)) if target.table else [])
+
+
+def _filesystem(target: Target, prefix: str, facts: Mapping[NodeId, Facts]) -> Iterator[Step]:
+    device, mountpoint = shlex.quote(target.device), shlex.quote(target.mountpoint)
+    first = min(facts)
+    disk = facts[first].disk
+    if disk is None or disk.filesystem != target.table:
+        script = filled(MKFS, DEVICE=device, TABLE=target.table, JOURNALS=target.journals, PREFIX=prefix)
+        yield Step(f"make the filesystem {target.table} on {target.device}", {first: Command(script)}, 600, True)
+    line = shlex.quote(f"{target.device} {target.mountpoint} corral {FSTAB_OPTIONS} 0 0")
+    commands = {}
+    for node, fact in facts.items():
+        script = "" if fact.fstab else filled(FSTAB, LINE=line)
+        if not fact.mounted:
+            script += f"mkdir -p {mountpoint}\nmount {mountpoint}\n"
+        elif fact.dead:
+            script += f"mount {mountpoint}\n"  # this replaces the dead mount
+        if script:
+            commands[node] = Command(script)
+    yield Step(f"mount it on {target.mountpoint}, now and at each start of corrald", commands, 300)

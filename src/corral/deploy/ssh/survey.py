@@ -1,0 +1,159 @@
+"""The check of all machines, before any of them is changed."""
+
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.ids import NodeId
+from corral.base.troubles import Troubles
+from corral.deploy.ssh import checks, disk, probe
+from corral.deploy.ssh.checks import Facts, Login, Met
+from corral.deploy.ssh.disk import Disk
+from corral.deploy.ssh.remote import Machines, Remote
+from corral.node.config import ClusterConfig, load
+
+ANSWER_SECONDS: Final = 60.0
+MEET_SECONDS: Final = 12.0  # only when a node is not reached
+
+Configure = Callable[[Mapping[NodeId, str]], ClusterConfig]  # from the address of each node
+
+
+class Asked(NamedTuple):
+    """The wishes of the operator."""
+
+    directory: Path
+    destinations: dict[NodeId, tuple[str, str]]  # the name of each node, and its destination for ssh
+    addresses: dict[NodeId, str]  # HOST:PORT, where the operator has given one
+    port: int  # of the others
+    prefix: str
+    device: str  # empty without a filesystem
+    mountpoint: str
+    overwrite: bool
+
+    @property
+    def names(self) -> dict[NodeId, str]:
+        return {node: name for node, (name, _) in self.destinations.items()}
+
+    def table(self, cluster: str) -> str:
+        """The filesystem as `corral gfs mkfs --table` names it: that on /srv/shared is CLUSTER:shared."""
+        return f"{cluster}:{Path(self.mountpoint).name}" if self.device else ""
+
+    @property
+    def is_new(self) -> bool:
+        return not (self.directory / "cluster.toml").exists()
+
+
+def refuse(troubles: Iterable[str]) -> None:
+    """Raises ClusterError with all troubles, so that one run shows what there is to do on all machines."""
+    found = list(troubles)
+    if found:
+        raise Troubles(found)
+
+
+@final
+class Survey:
+    def __init__(
+        self, asked: Asked, configure: Configure, machines: Machines, ask_secret: Callable[[str], str]
+    ) -> None:
+        self._ask_secret = ask_secret
+        self._asked = asked
+        self._configure = configure
+        self._machines = machines
+        self.logins: dict[NodeId, Login] = {}
+        self.facts: dict[NodeId, Facts] = {}
+
+    async def log_in(self) -> None:
+        """Finds out with which rights and with which Python each machine can be examined."""
+        output = await self._machines.on_each(
+            lambda _, remote: remote.run(checks.LOGIN, seconds=ANSWER_SECONDS, root=False)
+        )
+        names = self._asked.names
+        self.logins = {node: checks.parse_login(names[node], text) for node, text in output.items()}
+        await self._become_root()
+        refuse(checks.login_problems(names, self.logins, time.time()))
+
+    async def _become_root(self) -> None:
+        """Where sudo wants a password, the user is asked once for all machines."""
+        remotes, names = self._machines.remotes, self._asked.names
+        for node, login in self.logins.items():
+            remotes[node].sudo |= login.sudo and login.user != 0
+        asking = [node for node, login in self.logins.items() if login.user != 0 and not remotes[node].sudo]
+        if asking and sys.stdin.isatty():
+            listed = ", ".join(names[node] for node in asking)
+            password = self._ask_secret(f"password for sudo on {listed}")
+            await self._machines.on_each(lambda _, remote: remote.use_sudo(password), asking)
+        for node, login in self.logins.items():
+            self.logins[node] = msgspec.structs.replace(login, sudo=remotes[node].sudo)
+
+    def configuration(self) -> ClusterConfig:
+        """That of the cluster in the directory, or a new one. Raises ConfigurationError if it is not what is asked
+        for."""
+        asked = self._asked
+        found = {node: f"{host}:{asked.port}" for node, host in checks.addresses(self.logins).items()}
+        if asked.is_new:
+            if asked.directory.exists() and any(asked.directory.iterdir()):
+                raise ClusterError(f"{asked.directory} is not empty and has no cluster; name a new directory")
+            return self._configure({**found, **asked.addresses})
+        config = load(asked.directory / "cluster.toml")
+        kept = {entry.id: entry.address for entry in config.nodes if entry.id in found}
+        wanted = msgspec.structs.replace(self._configure({**found, **kept, **asked.addresses}), uuid=config.uuid)
+        differing = [name for name in config.__struct_fields__ if getattr(config, name) != getattr(wanted, name)]
+        if differing:
+            raise ConfigurationError(
+                f"{asked.directory} has a cluster that differs in: {', '.join(differing)}. Give the arguments with "
+                "which it was made (without --fence, if that table was edited since), or name a new directory for a "
+                "new cluster. To change the nodes of a cluster, see 'More nodes, or fewer' in docs/guide/operating.md"
+            )
+        return config
+
+    async def examine(self, config: ClusterConfig) -> None:
+        """Everything else that can prevent the cluster. Raises ClusterError."""
+        asked, names = self._asked, self._asked.names
+        output = await self._machines.on_each(
+            lambda node, _: self.probe(node, "examine", asked.prefix, asked.device, asked.mountpoint)
+        )
+        self.facts = {node: checks.decode(names[node], text, Facts) for node, text in output.items()}
+        troubles = [
+            trouble
+            for node, fact in self.facts.items()
+            for trouble in checks.machine_problems(
+                names[node], fact, config.uuid, asked.prefix, asked.device, asked.mountpoint
+            )
+        ]
+        if asked.device:
+            override = "" if asked.overwrite else shlex.join(["corral", *sys.argv[1:], "--yes"])
+            troubles += disk.problems(names, self.disks, asked.device, asked.table(config.name), config.uuid, override)
+        refuse(troubles)
+        await self._let_meet(config)
+
+    async def _let_meet(self, config: ClusterConfig) -> None:
+        """Nodes that are not running yet listen at their addresses and call each other."""
+        addresses = {node: config.node(node).address for node, fact in self.facts.items() if not fact.running}
+        if len(addresses) < 2:
+            return
+        given = [f"{node}={address}" for node, address in addresses.items()]
+        output = await self._machines.on_each(
+            lambda node, _: self.probe(node, "meet", str(node), f"{MEET_SECONDS:g}", *given), list(addresses)
+        )
+        met = {node: checks.decode(self._asked.names[node], text, Met) for node, text in output.items()}
+        refuse(checks.network_problems(self._asked.names, addresses, met))
+
+    @property
+    def disks(self) -> dict[NodeId, Disk]:
+        return {node: fact.disk for node, fact in self.facts.items() if fact.disk is not None}
+
+    async def probe(self, node: NodeId, *arguments: str, **variables: str) -> str:
+        """Runs probe.py on a machine."""
+        return await _run_probe(self._machines.remotes[node], self.logins[node], arguments, variables)
+
+
+async def _run_probe(remote: Remote, login: Login, arguments: tuple[str, ...], variables: Mapping[str, str]) -> str:
+    settings = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
+    script = f"{settings}exec {shlex.join([login.python or 'python3', '-', *arguments])}"
+    return await remote.run(script, given=Path(probe.__file__), seconds=ANSWER_SECONDS)

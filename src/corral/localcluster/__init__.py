@@ -1,0 +1,1 @@
+"""A whole cluster on one machine, for `corral up` and `corral demo`."""

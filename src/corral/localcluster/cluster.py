@@ -1,0 +1,309 @@
+"""A whole cluster on this machine, for `corral up`, `down` and `node`.
+
+All processes run in the background and are found again through pid files. `down` ends all of them, also after crashes.
+Every wait has a bound and reports its cause.
+"""
+
+import asyncio
+import contextlib
+import shlex
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Final, final
+
+from corral.asking import ask, is_served
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.base.words import count, without_times
+from corral.base.world import ProcessId
+from corral.localcluster.layout import Layout, NodeFiles
+from corral.localcluster.mounts import Mounts
+from corral.localcluster.underlay import Underlay
+from corral.monitor.gathering import waits_at
+from corral.monitor.remedies import remedy_of
+from corral.mount import processes
+from corral.node.config import ClusterConfig
+
+READY_SECONDS: Final = 60.0
+READY_SECONDS_EACH: Final = 5.0  # in addition, for each node that starts at the same time
+STARTS: Final = 10  # attempts to start a node that is killed during its start
+LONG_SECONDS: Final = 10.0  # a command says why it takes longer
+POLL_SECONDS: Final = 0.05
+SPARE_JOURNALS: Final = 3
+SIZE_EACH_JOURNAL: Final = 8 << 20  # of an image for each journal, which takes an eighth of that
+
+Progress = Callable[[str], None]
+
+__all__ = ["LocalCluster", "ask"]
+
+
+@final
+class LocalCluster:
+    def __init__(
+        self,
+        layout: Layout,
+        config: ClusterConfig,
+        progress: Progress,
+        *,
+        enter: processes.Enter = processes.here,
+    ) -> None:
+        self.layout: Final = layout
+        self.config: Final = config
+        self.mounts: Final = Mounts(layout, enter, progress)
+        self.progress = progress
+        self._started: dict[NodeId, ProcessId] = {}  # the processes that this command started
+        self._enter = enter
+        self._underlay = Underlay.of(layout.underlay, config) if layout.underlay.exists() else None
+
+    # -- one node
+
+    def files(self, node: NodeId) -> NodeFiles:
+        self.config.node(node)  # raises an error that lists the nodes
+        return self.layout.node(node)
+
+    def corrald(self, node: NodeId) -> ProcessId | None:
+        return processes.read_pid_file(self.files(node).pid)
+
+    def participants(self, node: NodeId) -> list[ProcessId]:
+        return processes.read_participants(self.files(node).participants)
+
+    def start(self, node: NodeId) -> bool:
+        """Starts corrald, after removing the remains of an earlier crash. Returns False if it runs already."""
+        files = self.files(node)
+        files.state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with processes.alone(files.log):
+            if self._underlay is not None:  # also for a corrald that waits for a daemon that has ended
+                with processes.alone(self.layout.underlay):
+                    self._underlay.start()
+            if self.corrald(node) is not None:
+                return False
+            self.mounts.release_dead(node)
+            self._spawn(node, files)
+        return True
+
+    def _spawn(self, node: NodeId, files: NodeFiles) -> None:
+        argv = [
+            *self._enter(node), sys.executable, "-m", "corral.corrald",
+            "--config", str(self.layout.config), "--node", str(node),
+            "--state", str(files.state), "--socket", str(files.socket),
+        ]  # fmt: skip
+        self._started[node] = processes.spawn(argv, log=files.log, pid_file=files.pid)
+
+    def stop(self, node: NodeId) -> None:
+        """Leaves cleanly: unmounts, then sends SIGTERM to corrald."""
+        self.mounts.unmount(node)
+        corrald = self.corrald(node)
+        if corrald is not None:
+            processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
+        self._sweep(node)
+
+    def kill(self, node: NodeId, only: str | None = None) -> bool:
+        """Sends SIGKILL to corrald and its participants at the same moment, or only to one kind. Returns False if there
+        was none."""
+        found = self._signal(node, only, signal.SIGKILL)
+        processes.wait_gone(self._chosen(node, only), processes.END_SECONDS)
+        return found
+
+    def pause(self, node: NodeId, only: str | None = None) -> bool:
+        return self._signal(node, only or "corrald", signal.SIGSTOP)
+
+    def resume(self, node: NodeId, only: str | None = None) -> bool:
+        return self._signal(node, only or "corrald", signal.SIGCONT)
+
+    def _signal(self, node: NodeId, only: str | None, number: signal.Signals) -> bool:
+        chosen = self._chosen(node, only)
+        for process in chosen:
+            processes.send(process, number)
+        return bool(chosen)
+
+    def _chosen(self, node: NodeId, only: str | None) -> list[ProcessId]:
+        corrald = self.corrald(node)
+        chosen = [corrald] if corrald is not None and only in (None, "corrald") else []
+        if only is None:
+            chosen += self.participants(node)
+        elif only == "mount":
+            mount = self.mounts.server(node)
+            chosen += [mount] if mount is not None else []
+        return chosen
+
+    def _sweep(self, node: NodeId) -> None:
+        """Removes everything that may have outlived its corrald: participants, a dead mount, the socket files."""
+        processes.end(self.participants(node), grace=2.0)
+        self.mounts.clear_dead(node)
+        files = self.files(node)
+        page = files.socket.with_name(f"{files.socket.name}.page")
+        for path in (files.socket, files.socket.with_name("lock.sock"), page, files.pid, files.mount_pid):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    # -- all nodes
+
+    def up(self) -> None:
+        started = [node for node in self.config.node_ids if self.start(node)]
+        if started:
+            self.progress(f"started corrald on node {', '.join(map(str, started))}")
+        self.wait_ready(self.config.node_ids, READY_SECONDS + READY_SECONDS_EACH * len(self.config.nodes))
+
+    def wait_ready(self, nodes: Iterable[NodeId], seconds: float = READY_SECONDS) -> None:
+        """Waits until all of these nodes are in one active view and their lock services answer."""
+        wanted = sorted(nodes)
+        deadline = time.monotonic() + seconds
+        reported = ""
+        attempts = dict.fromkeys(wanted, STARTS)
+        while True:
+            for node in wanted:
+                if self.corrald(node) is None:
+                    attempts[node] -= 1
+                    self._revive(node, attempts[node])
+            waits_for = self._not_ready(wanted)
+            if not waits_for:
+                return
+            if without_times(waits_for) != reported:
+                reported = without_times(waits_for)
+                self.progress(f"waiting for {waits_for}")
+            if time.monotonic() > deadline:
+                raise ClusterError(
+                    f"after {seconds:g} s still waiting for {waits_for}; see {self.layout.root}/node*/log"
+                )
+            time.sleep(POLL_SECONDS)
+
+    def _revive(self, node: NodeId, left: int) -> None:
+        """Starts a node again whose corrald has ended. When many nodes start at once on few processors, one with late
+        heartbeats is fenced, which kills it. A corrald that ran before this command may also have been about to end."""
+        process = self._started.get(node)
+        if process is not None and not processes.was_killed(process):
+            raise ClusterError(f"corrald of node {node} has ended: {processes.last_line(self.files(node).log)}")
+        if not left:
+            raise ClusterError(
+                f"corrald of node {node} was killed {STARTS} times while it started, probably by the other nodes: "
+                f"this machine is too busy to send heartbeats in time; try fewer nodes, or a larger --detect"
+            )
+        why = "has ended" if process is None else "was too slow and has been fenced"
+        self.progress(f"node {node} {why}; starting it again")
+        self.start(node)
+
+    def _not_ready(self, wanted: list[NodeId]) -> str:
+        for node in wanted:
+            files = self.files(node)
+            if not files.socket.exists():
+                return f"node {node} to open its socket"
+            try:
+                status = asyncio.run(ask(str(files.socket), "cman.status"))
+            except ClusterError:
+                return f"node {node} to answer"
+            if not status["members"]:
+                return "the first view"
+            if not status["active"] or not set(wanted) <= set(status["members"]):
+                missing = sorted(set(wanted) - set(status["members"]))
+                return f"node {node} to see node {missing[0]}" if missing else f"node {node}: {status['waits_for']}"
+            if not asyncio.run(is_served(str(files.socket.with_name("lock.sock")))):
+                return f"the lock service of node {node}"
+        return ""
+
+    def mount_all(self, size: int) -> None:
+        """Creates the filesystem if there is none, and mounts it on every node."""
+        with processes.alone(self.layout.root):
+            if not self.layout.disk.exists():
+                from corral.mount import images
+
+                nodes = len(self.config.nodes)
+                # Programs that use `corral.open_filesystem` need journals in addition to those of the mounts.
+                journals = nodes + max(0, min(SPARE_JOURNALS, size // SIZE_EACH_JOURNAL - nodes))
+                self.progress(f"creating a filesystem for {count(nodes, 'node')} on {self.layout.disk}")
+                images.mkfs(
+                    self.layout.disk, size, cluster=self.config.name, name="home", journals=journals, tell=self.progress
+                )
+        for node in self.config.node_ids:
+            self.mounts.mount(node)
+
+    def fsck(self) -> str:
+        """Checks the unmounted image and returns the result in one line. Raises ClusterError when there is a
+        problem."""
+        from corral.mount import images
+
+        report = images.check(self.layout.disk, tell=self.progress)
+        if not report.clean:
+            first = report.findings[0]
+            raise ClusterError(f"fsck of {self.layout.disk}: {images.summary(report)}; first: {first.message}")
+        return images.summary(report)
+
+    def down(self) -> None:
+        """Unmounts, leaves cleanly where possible, and ends every process."""
+        for node in self.config.node_ids:
+            self.resume(node)
+            for process in self.participants(node):
+                processes.send(process, signal.SIGCONT)
+        for node in self.config.node_ids:
+            self.mounts.unmount(node)
+        # One after the other, so that as many nodes as possible leave in good order while there is a quorum.
+        seconds = len(self.config.nodes) * self.config.detect_ns / 1e9
+        if seconds > LONG_SECONDS:
+            self.progress(f"the nodes leave one after the other, which takes about {seconds:.0f} seconds")
+        for node in reversed(self.config.node_ids):
+            corrald = self.corrald(node)
+            if corrald is not None:
+                processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
+        for node in self.config.node_ids:
+            self._sweep(node)
+        if self._underlay is not None:
+            self._underlay.stop()
+
+    def abandon(self) -> None:
+        """Kills every process and detaches every mount. It first pauses every corrald, because a survivor would fence
+        the nodes that were killed before it, and with them recent participants such as the calling process."""
+        for node in self.config.node_ids:
+            self.pause(node)
+        for node in self.config.node_ids:
+            mount = self.mounts.server(node)
+            self.kill(node)
+            if mount is not None:
+                processes.kill([mount])
+            self._sweep(node)
+        if self._underlay is not None:
+            self._underlay.stop()
+
+    def keep_logs(self, directory: Path) -> None:
+        """Copies every log. Each mount first logs the causes for which it waits, as it does on SIGUSR1."""
+        directory.mkdir(parents=True, exist_ok=True)
+        for node in self.config.node_ids:
+            mount = self.mounts.server(node)
+            if mount is not None:
+                processes.send(mount, signal.SIGUSR1)
+        time.sleep(0.5)
+        for node in self.config.node_ids:
+            for log in (self.files(node).log, self.files(node).mount_log):
+                if log.exists():
+                    shutil.copy(log, directory / f"node{node}-{log.name}")
+
+    def _remedy(self, node: NodeId, entry: dict[str, Any]) -> str:
+        """The next step for the operator; empty if the node works, or if the operator can only wait."""
+        start = f"corral node start {node} --dir {shlex.quote(str(self.layout.root))}"
+        if not entry["running"]:
+            return f"start it with: {start}"
+        if entry["dead_mount"]:
+            return f"mount it again with: {start}"
+        return remedy_of(entry.get("waits_for", ""))
+
+    def status(self) -> dict[str, Any]:
+        nodes: dict[str, Any] = {}
+        for node in self.config.node_ids:
+            files = self.files(node)
+            mounted, served = self.mounts.is_mounted(node), self.mounts.is_served(node)
+            entry: dict[str, Any] = {
+                "running": self.corrald(node) is not None,
+                "mounted": mounted and served,
+                "dead_mount": mounted and not served,
+            }
+            if entry["running"]:
+                try:
+                    entry.update(asyncio.run(ask(str(files.socket), "cman.status")))
+                    entry.update(asyncio.run(waits_at(str(files.socket))))
+                except ClusterError as error:
+                    entry["error"] = str(error)
+            entry["remedy"] = self._remedy(node, entry)
+            nodes[str(node)] = entry
+        return {"cluster": self.config.name, "directory": str(self.layout.root), "nodes": nodes}

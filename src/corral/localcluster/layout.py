@@ -1,0 +1,196 @@
+"""The files of `corral up`, and the creation of a new local cluster.
+
+DIR/cluster.toml   the configuration        DIR/nodeI/corrald.sock  DIR/nodeI/mnt  DIR/nodeI/log  DIR/nodeI/pid
+DIR/pki/           certificates             DIR/nodeI/state/        the state of node I
+DIR/disk.img       the shared disk         DIR/underlay/           another cluster below it (underlay.py)
+"""
+
+import os
+import pwd
+import random
+import shlex
+import shutil
+import socket
+import uuid
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from corral.api.fence import process_fencing
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.ids import NodeId
+from corral.base.time import Seconds, from_seconds
+from corral.deploy.firststate import first_states
+from corral.localcluster.underlay import Underlay
+from corral.mount import processes
+from corral.node.config import DETECT_MAX, DETECT_MIN, NODES_MAX, ClusterConfig, CmanTable, NodeConfig, load, write
+from corral.real.process import machine_id
+
+# Below Linux's ephemeral ports, so that the kernel does not give one to another program.
+PORTS: Final = range(20000, 30000)
+
+
+class NodeFiles(NamedTuple):
+    """The files of one node of a local cluster."""
+
+    root: Path
+
+    @property
+    def socket(self) -> Path:
+        return self.root / "corrald.sock"
+
+    @property
+    def state(self) -> Path:
+        return self.root / "state"
+
+    @property
+    def participants(self) -> Path:
+        return self.state / "participants"
+
+    @property
+    def log(self) -> Path:
+        return self.root / "log"
+
+    @property
+    def pid(self) -> Path:
+        return self.root / "pid"
+
+    @property
+    def mount(self) -> Path:
+        return self.root / "mnt"
+
+    @property
+    def mount_pid(self) -> Path:
+        return self.root / "mount.pid"
+
+    @property
+    def mount_log(self) -> Path:
+        return self.root / "mount.log"
+
+
+class Layout(NamedTuple):
+    root: Path
+
+    @property
+    def config(self) -> Path:
+        return self.root / "cluster.toml"
+
+    @property
+    def pki(self) -> Path:
+        return self.root / "pki"
+
+    @property
+    def disk(self) -> Path:
+        return self.root / "disk.img"
+
+    @property
+    def underlay(self) -> Path:
+        return self.root / "underlay"
+
+    def node(self, node: NodeId) -> NodeFiles:
+        return NodeFiles(self.root / f"node{node}")
+
+    def load(self) -> ClusterConfig:
+        if not self.config.exists():
+            raise ClusterError(
+                f"there is no cluster in {self.root}; `corral up --dir {shlex.quote(str(self.root))}` creates one"
+            )
+        owner = self.config.stat().st_uid
+        if os.geteuid() not in (0, owner):
+            # The caller could neither signal nor query its processes, and silence would look like success.
+            raise ClusterError(
+                f"the cluster in {self.root} belongs to {_name(owner)}; run this command as that user or as root"
+            )
+        return load(self.config)
+
+
+def _name(user: int) -> str:
+    try:
+        return pwd.getpwuid(user).pw_name
+    except KeyError:
+        return f"user {user}"
+
+
+def free_port(taken: set[int]) -> int:
+    """A loopback port that is free for TCP and UDP now. No other process gets the same port from here until this one
+    ends, when the nodes that it starts listen: it cannot bind the name that stands for the port."""
+    for _ in range(200):
+        port = random.SystemRandom().choice(PORTS)
+        if port in taken:
+            continue
+        claim = socket.socket(socket.AF_UNIX)
+        try:
+            claim.bind(f"\0corral-port-{port}")
+            with (
+                socket.socket(socket.AF_INET, socket.SOCK_STREAM) as tcp,
+                socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp,
+            ):
+                tcp.bind(("127.0.0.1", port))
+                udp.bind(("127.0.0.1", port))
+        except OSError:
+            claim.close()
+            continue
+        claim.detach()  # it stays open until this process ends
+        taken.add(port)
+        return port
+    raise ClusterError(f"no free port on 127.0.0.1 between {PORTS.start} and {PORTS.stop}; end programs that use them")
+
+
+def make(
+    layout: Layout, nodes: int, *, name: str = "local", detect: Seconds = 0.5, over: str = "native"
+) -> ClusterConfig:
+    """A new local cluster: configuration, certificates, first state. `over`: the provider of its membership. Raises
+    ConfigurationError or ClusterError."""
+    if over != "native" and (missing := Underlay.missing(over)):
+        raise ClusterError(missing)
+    if not 1 <= nodes <= NODES_MAX:
+        raise ConfigurationError(f"a cluster has 1 to {NODES_MAX} nodes, not {nodes}")
+    if not DETECT_MIN <= detect <= DETECT_MAX:  # true for NaN as well
+        raise ConfigurationError(f"detect is {DETECT_MIN:g} to {DETECT_MAX:g} seconds, not {detect:g}")
+    try:
+        layout.root.mkdir(mode=0o755, parents=True, exist_ok=True)
+        with processes.alone(layout.root):
+            if layout.config.exists():
+                return layout.load()  # another command created the cluster first
+            if any(layout.root.iterdir()):
+                raise ClusterError(f"{layout.root} is not empty and has no cluster; name an empty or new directory")
+            return _fill(layout, nodes, name, detect, over)
+    except OSError as error:
+        raise ClusterError(f"no cluster can be created in {layout.root}: {error.strerror or error}") from None
+
+
+def _fill(layout: Layout, nodes: int, name: str, detect: Seconds, over: str) -> ClusterConfig:
+    """Creates all files of a new cluster, or none, because half a cluster would prevent the next attempt."""
+    from corral.real import pki  # it loads a large library, which no other command for a cluster needs
+
+    taken: set[int] = set()
+    entries = tuple(NodeConfig(node, f"127.0.0.1:{free_port(taken)}", f"node{node}") for node in range(1, nodes + 1))
+    config = ClusterConfig(
+        name,
+        str(uuid.uuid4()),
+        from_seconds(detect),
+        from_seconds(5 * detect),
+        entries,
+        process_fencing(range(1, nodes + 1), machine=machine_id()),
+        CmanTable(over, two_node=nodes == 2),
+    )
+    temporary = layout.config.with_suffix(".new")
+    try:
+        pki.create_authority(layout.pki, name)
+        for entry in entries:
+            pki.create_node(layout.pki, entry.id)
+            layout.node(entry.id).root.mkdir()
+        first_states(config, lambda node: layout.node(node).state)
+        if over != "native":
+            program = Underlay.of(layout.underlay, config).make()
+            config = msgspec.structs.replace(config, cman=msgspec.structs.replace(config.cman, program=program))
+        # This file is written last: a directory with cluster.toml has a complete cluster.
+        write(config, temporary)
+        os.replace(temporary, layout.config)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        for part in (layout.pki, layout.underlay, *(layout.node(entry.id).root for entry in entries)):
+            shutil.rmtree(part, ignore_errors=True)
+        raise
+    return config

@@ -1,0 +1,259 @@
+"""Makes metrics from corrald's answers.
+
+An answer may be missing, or may come from another version without some of its fields. Then the metrics that need it are
+missing too. The names of lockspaces and mount points come from users, so at most LABELS_MAX of each are labels at a
+time, the first by name; `corral_labels_left_out` counts the others.
+"""
+
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, final
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
+
+from corral.base.text import encodable, printable
+from corral.comm.engine import Statistics as Traffic
+from corral.monitor.metrics.asking import Answers
+
+LABELS_MAX: Final = 100
+BLOCK: Final = 4096  # bytes of a journal's block
+FAILURES: Final = {"refused": "not_queued", "deadlock": "deadlocks", "timeout": "timed_out", "cancelled": "cancelled"}
+DROPPED: Final = ("heartbeat", "undecodable", "recovery", "fence", "group")
+
+
+def at(answer: Any, *path: str) -> Any:
+    """The value at a path of nested maps; None if it is missing."""
+    for key in path:
+        answer = answer.get(key) if isinstance(answer, Mapping) else None
+    return answer
+
+
+def times(factor: float, value: Any) -> float | None:
+    """The value in another unit; None if it is no number."""
+    return value * factor if isinstance(value, int | float) else None
+
+
+def flag(value: Any) -> int | None:
+    return None if value is None else int(bool(value))
+
+
+@final
+class Families:
+    """Collects samples, and leaves out those without a number. Two participants can have the same labels, such as two
+    programs that use one filesystem. Their values are added, because Prometheus refuses equal samples."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, tuple[type[Metric], str, dict[tuple[tuple[str, str], ...], list[float]]]] = {}
+
+    def gauge(self, name: str, text: str, value: Any, **labels: str) -> None:
+        self._add(GaugeMetricFamily, name, text, (value,), labels)
+
+    def state(self, name: str, text: str, value: int | None, **labels: str) -> None:
+        """A gauge that is 0 or 1: it is 1 if that is so for any participant with these labels."""
+        self._add(GaugeMetricFamily, name, text, (value,), labels, max)
+
+    def counter(self, name: str, text: str, value: Any, **labels: str) -> None:
+        """`name` without `_total`, which the library appends."""
+        self._add(CounterMetricFamily, name, text, (value,), labels)
+
+    def summary(self, name: str, text: str, number: Any, total: Any, **labels: str) -> None:
+        self._add(SummaryMetricFamily, name, text, (number, total), labels)
+
+    def _add(
+        self,
+        kind: type[Metric],
+        name: str,
+        text: str,
+        values: tuple[Any, ...],
+        labels: Mapping[str, str],
+        combine: Callable[[float, float], float] = operator.add,
+    ) -> None:
+        if not all(isinstance(value, int | float) for value in values):
+            return
+        samples = self._found.setdefault(name, (kind, text, {}))[2]
+        shown = tuple((label, printable(value)) for label, value in labels.items())
+        present = samples.setdefault(shown, [0.0] * len(values))
+        present[:] = [combine(before, value) for before, value in zip(present, values, strict=True)]
+
+    def __iter__(self) -> Iterator[Metric]:
+        for name, (kind, text, samples) in self._found.items():
+            family: Any = kind(name, text, labels=[label for label, _ in next(iter(samples))])  # type: ignore[call-arg]
+            for labels, values in samples.items():
+                family.add_metric([value for _, value in labels], *values)
+            yield family
+
+
+def families(answers: Answers, seconds: float) -> Iterable[Metric]:
+    """`seconds`: the time that the answers took."""
+    found = Families()
+    corrald = answers.corrald
+    found.gauge("corral_up", "1 if corrald answers.", int("cman.status" in corrald))
+    found.gauge("corral_scrape_duration_seconds", "The time that corrald took to answer.", seconds)
+    if "cman.status" in corrald:
+        _membership(found, corrald["cman.status"])
+    _statistics(found, corrald.get("statistics"))
+    _fencing(found, corrald.get("fence.status"))
+    left_out = {"lockspace": 0, "mountpoint": 0}
+    if "figures" in corrald:
+        left_out["lockspace"] = _participants(found, corrald["figures"])
+    shown = sorted(answers.mounts, key=lambda mount: str(mount["path"]))
+    for mount in shown[:LABELS_MAX]:
+        text = "0 if the process of this mount has ended, so that programs get errors there."
+        found.state("corral_mount_up", text, int(mount["served"]), mountpoint=encodable(mount["path"]))
+    left_out["mountpoint"] = len(shown[LABELS_MAX:])
+    for label, number in left_out.items():
+        text = f"Names without metrics of their own, because there are more than {LABELS_MAX}."
+        found.gauge("corral_labels_left_out", text, number, label=label)
+    return found
+
+
+def _membership(found: Families, status: Mapping[str, Any]) -> None:
+    names = {node["id"]: node["name"] for node in status["nodes"]}
+    here = names.get(status["node"], "")
+    labels = {"cluster": status["cluster"], "node": here, "provider": status.get("provider", "native")}
+    found.gauge("corral_node_info", "Always 1; the labels describe this node.", 1, **labels)
+    found.gauge("corral_nodes", "Nodes in the configuration.", len(names))
+    found.gauge("corral_members", "Members of the present view.", len(status["members"]))
+    found.gauge("corral_quorate", "1 if the view has a quorum.", int(status["quorate"]))
+    found.gauge("corral_active", "1 if failed nodes are fenced and services may run.", int(status["active"]))
+    text = "1 if this node waits for something; `corral status` names it."
+    found.gauge("corral_waiting", text, int(bool(status["waits_for"])))
+    text = "A number that rises with each start of this node, also after it was left out of a view."
+    found.gauge("corral_incarnation", text, status["incarnation"])
+    for node in status["nodes"]:
+        if node["link"] != "self":
+            text = "1 if this node receives the heartbeats of the other one."
+            found.gauge("corral_link_up", text, int(node["link"] == "up"), peer=node["name"] or f"node {node['id']}")
+
+
+def _statistics(found: Families, answer: Any) -> None:
+    text = "Time for which this node may go on without an answer of a quorum."
+    found.gauge("corral_lease_remaining_seconds", text, at(answer, "lease_seconds"))
+    text = "Leases that ended before their renewal, so that services of this node were suspended."
+    found.counter("corral_lease_lapses", text, at(answer, "lapses"))
+    found.counter("corral_view_changes", "Views that this node has installed.", at(answer, "views"))
+    for service, times in (at(answer, "recovery") or {}).items():
+        text = "Time for which services were stopped by a failure, a join or a leave, with the wait for fencing."
+        found.summary("corral_recovery_seconds", text, at(times, "count"), at(times, "seconds"), service=service)
+    found.counter("corral_nodes_fenced", "Failed nodes that were fenced, by any node.", at(answer, "fenced"))
+    text = "Attempts of this node to fence another one that failed."
+    found.counter("corral_fence_failures", text, at(answer, "fence_failures"))
+    found.counter("corral_evictions", "Participants of this node that corrald has ended.", at(answer, "evictions"))
+    text = "Connections that corrald's socket has refused."
+    found.counter("corral_connections_refused", text, at(answer, "callers_refused"))
+    for service in DROPPED:
+        text = "Messages of other nodes that were invalid or came too late."
+        found.counter("corral_messages_dropped", text, at(answer, "dropped", service), service=service)
+    traffic = dict(zip(Traffic._fields, at(answer, "comm") or (), strict=False))
+    text = "Messages between the corralds, without heartbeats."
+    found.counter("corral_network_sent_bytes", text, traffic.get("bytes_sent"))
+    found.counter("corral_network_received_bytes", text, traffic.get("bytes_received"))
+    found.counter("corral_network_resends", "Messages that were sent again.", traffic.get("resends"))
+    _event_loop(found, at(answer, "loop"), "corrald")
+
+
+def _event_loop(found: Families, loop: Any, process: str) -> None:
+    text = "Delays of the event loop, measured 40 times a second."
+    delay = times(1e-9, at(loop, "delay_ns"))
+    found.summary("corral_event_loop_delay_seconds", text, at(loop, "pulses"), delay, process=process)
+    text = "The longest delay of the event loop since its start."
+    longest = times(1e-9, at(loop, "longest_stall_ns"))
+    found.gauge("corral_event_loop_longest_delay_seconds", text, longest, process=process)
+    text = "Delays of the event loop that exceed 0.25 s."
+    found.counter("corral_event_loop_stalls", text, at(loop, "stalls"), process=process)
+
+
+def _fencing(found: Families, answer: Any) -> None:
+    if answer is not None:
+        found.gauge("corral_fence_victims", "Failed nodes that are not fenced yet.", len(answer["victims"]))
+        text = "1 if the fence devices do not let this node use the shared storage."
+        found.gauge("corral_storage_refused", text, int(bool(answer.get("storage"))))
+    setup = at(answer, "fence_setup")
+    if setup is not None:
+        text = "Causes for which fencing may fail, such as a missing agent; `corral status` names them."
+        is_known = setup["checked"] or setup["problems"]
+        found.gauge("corral_fence_problems", text, len(setup["problems"]) if is_known else None)
+        text = "Members of an earlier version, whose [fence] table cannot be compared with that of this node."
+        found.gauge("corral_fence_tables_unknown", text, sum(each["table"] == "unknown" for each in setup["tables"]))
+
+
+def _participants(found: Families, participants: list[dict[str, Any]]) -> int:
+    """Returns the number of lockspaces that were left out."""
+    silent = 0
+    lockspaces = []
+    for participant in participants:
+        figures = participant["figures"]
+        if figures is None:
+            silent += 1
+            continue
+        found.gauge("corral_lock_clients", "Connections to the lock service.", at(figures, "clients", "clients"))
+        _event_loop(found, figures.get("loop"), participant["purpose"])
+        filesystems = [name for name in figures if name.startswith("gfs:")]
+        for name in filesystems:
+            _filesystem(found, name.removeprefix("gfs:"), figures[name], figures.get("fuse"))
+        for name in figures:
+            # A filesystem has a lockspace of the same name for itself, with a lock for each file in use.
+            if name.startswith("dlm:") and name.replace("dlm:", "gfs:", 1) not in filesystems:
+                lockspaces.append((name.removeprefix("dlm:"), figures[name]))
+    found.gauge("corral_participants", "Processes of this node that have locks or files.", len(participants))
+    text = "Participants that did not report their figures in time, or cannot."
+    found.gauge("corral_participants_silent", text, silent)
+    lockspaces.sort(key=lambda entry: entry[0])
+    for name, figures in lockspaces[:LABELS_MAX]:
+        _lockspace(found, name, figures)
+    return len(lockspaces[LABELS_MAX:])
+
+
+def _lockspace(found: Families, name: str, figures: Any) -> None:
+    text = "Locks that clients of this node have, also unlocked ones that are kept for fast use."
+    found.gauge("corral_locks_held", text, at(figures, "held"), lockspace=name)
+    for state in ("requesting", "converting"):
+        text = "Requests of clients of this node that are not granted yet: for a new lock, or for another mode."
+        found.gauge("corral_locks_waiting", text, at(figures, state), lockspace=name, request=state)
+    text = "Requests of clients of this node that were granted."
+    found.counter("corral_locks_granted", text, at(figures, "granted"), lockspace=name)
+    for reason, key in FAILURES.items():
+        text = "Requests of clients of this node that were not granted."
+        found.counter("corral_locks_failed", text, at(figures, key), lockspace=name, reason=reason)
+    text = "Requests that waited for longer than 5 s."
+    found.counter("corral_locks_waited_long", text, at(figures, "warned"), lockspace=name)
+    text = "1 while a recovery of the lockspace runs."
+    found.state("corral_lockspace_suspended", text, flag(at(figures, "suspended")), lockspace=name)
+
+
+def _filesystem(found: Families, name: str, figures: Any, fuse: Any) -> None:
+    labels = {"filesystem": name, "mountpoint": at(fuse, "mountpoint") or ""}  # a program needs no mount point
+    text = "1 after the mount has given up, because it could not trust its own writes any more."
+    withdrawn = None if at(figures, "slot") is None else int(at(figures, "withdrawn") is not None)
+    found.state("corral_filesystem_withdrawn", text, withdrawn, **labels)
+    text = "1 while a recovery of the filesystem runs."
+    found.state("corral_filesystem_suspended", text, flag(at(figures, "gate_closed")), **labels)
+    text = "The part of the journal that has changes which are not in place yet."
+    found.gauge("corral_journal_used_bytes", text, times(BLOCK, at(figures, "journal_used")), **labels)
+    size = times(BLOCK, at(figures, "journal_blocks"))
+    found.gauge("corral_journal_size_bytes", "The size of the journal.", size, **labels)
+    found.counter("corral_journal_commits", "Commits of the journal.", at(figures, "journal", "commits"), **labels)
+    text = "Data of programs that is not on the disk yet."
+    found.gauge("corral_filesystem_dirty_bytes", text, at(figures, "dirty_bytes"), **labels)
+    text = "Writes that wait because programs write faster than the disk does."
+    found.gauge("corral_filesystem_writes_waiting", text, at(figures, "writes_waiting"), **labels)
+    text = "Damaged blocks that were read."
+    found.counter("corral_filesystem_damaged_blocks", text, at(figures, "damaged"), **labels)
+    text = "Data that was read from the shared disk."
+    found.counter("corral_disk_read_bytes", text, at(figures, "device", "read_bytes"), **labels)
+    text = "Data that was written to the shared disk."
+    found.counter("corral_disk_written_bytes", text, at(figures, "device", "write_bytes"), **labels)
+    found.counter("corral_disk_flushes", "Flushes of the shared disk.", at(figures, "device", "flushes"), **labels)
+    text = "Data that programs have read, without that in the kernel's cache."
+    found.counter("corral_filesystem_read_bytes", text, at(fuse, "read_bytes"), **labels)
+    text = "Data that programs have written."
+    found.counter("corral_filesystem_written_bytes", text, at(fuse, "write_bytes"), **labels)
+    found.gauge("corral_filesystem_waiting", "Operations that wait now.", at(fuse, "waiting"), **labels)
+    for operation, number in (at(fuse, "requests") or {}).items():
+        text = "Operations that the kernel has requested."
+        found.counter("corral_filesystem_operations", text, number, **labels, operation=operation.lower())

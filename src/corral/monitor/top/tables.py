@@ -1,0 +1,113 @@
+"""The tables of `corral top`: which columns each has, and the rows in their order."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from corral.monitor.activity import Activity
+from corral.monitor.top.text import measurable, rate, size, span
+
+
+class Column(NamedTuple):
+    """`width` 0: all the room that is left. `keeps`: of the columns of a narrow screen, those with a high value stay.
+    `wide`: a part of the room that a screen wider than 80 cells has."""
+
+    title: str
+    key: str  # the field of a row by which it sorts; empty: it does not
+    width: int
+    show: Callable[[Any], str]
+    keeps: int
+    right: bool = False
+    wide: float = 0.0
+
+
+class Table(NamedTuple):
+    name: str
+    rows: Callable[[Activity], Sequence[Any]]
+    columns: tuple[Column, ...]
+    sort: str  # the first order
+
+    @property
+    def keys(self) -> list[str]:
+        return [column.key for column in self.columns if column.key]
+
+
+def _holders(row: Any) -> str:
+    return " ".join([row.mode, *row.holders]) if row.holders else ""
+
+
+def _program(row: Any) -> str:
+    return f"{row.pid or ''} {row.program}".strip() or "a program"
+
+
+def _unless_zero(number: str) -> str:
+    """A column of zeros would hide the other numbers."""
+    return "" if number == "0" else number
+
+
+NAME: Final = 0
+_SPACE: Final = Column("space", "space", 9, lambda row: row.space, 2, wide=0.1)
+_REQUESTS: Final = Column("req/s", "requests", 6, lambda row: rate(row.requests), 9, right=True)
+_WAITING: Final = Column("waiting", "waiting", 7, lambda row: str(row.waiting or ""), 6, right=True)
+_WAITED: Final = Column("wait/s", "waited", 7, lambda row: _unless_zero(span(row.waited)), 7, right=True)
+
+LOCKS: Final = Table(
+    "locks",
+    lambda activity: activity.locks,
+    (
+        Column("lock", "name", NAME, lambda row: row.name, 10),
+        _SPACE,
+        _REQUESTS,
+        _WAITING,
+        _WAITED,
+        Column("held by", "", 16, _holders, 4, wide=0.3),
+    ),
+    "requests",
+)
+FILES: Final = Table(
+    "files",
+    lambda activity: activity.files,
+    (
+        Column("file", "name", NAME, lambda row: row.name, 10),
+        _SPACE,
+        _REQUESTS,
+        Column("read/s", "read", 6, lambda row: _unless_zero(size(row.read)), 5, right=True),
+        Column("write/s", "written", 7, lambda row: _unless_zero(size(row.written)), 4, right=True),
+        _WAITING,
+        _WAITED,
+    ),
+    "requests",
+)
+WAITS: Final = Table(
+    "waits",
+    lambda activity: activity.waits,
+    (
+        Column("waits", "waited", 6, lambda row: span(row.waited), 9, right=True),
+        Column("program", "program", 17, _program, 7, wide=0.2),
+        Column("on", "node", 8, lambda row: row.node, 5, wide=0.1),
+        Column("for", "name", NAME, lambda row: row.name, 10),
+        _SPACE,
+        Column("mode", "", 4, lambda row: row.mode, 3),
+        Column("held by", "", 12, lambda row: " ".join(row.holders), 6, wide=0.2),
+    ),
+    "waited",
+)
+TABLES: Final = {table.name: table for table in (LOCKS, FILES, WAITS)}
+TEXTS: Final = frozenset({"name", "space", "node", "program"})  # keys that sort upwards
+
+
+def chosen(table: Table, activity: Activity, sort: str, wanted: str) -> list[Any]:
+    """The rows that are in use and contain the text `wanted`, in upper or lower case, by the column `sort`."""
+    wanted = wanted.casefold()
+    rows = [row for row in table.rows(activity) if _is_used(row) and (not wanted or wanted in _words(row))]
+    rows.sort(key=lambda row: (row.space, row.name))  # a fixed order of equal rows
+    rows.sort(key=lambda row: getattr(row, sort), reverse=sort not in TEXTS)
+    return rows
+
+
+def _is_used(row: Any) -> bool:
+    return bool(row.waited or getattr(row, "requests", 0) or getattr(row, "waiting", 0))
+
+
+def _words(row: Any) -> str:
+    words = [row.name, row.space, *getattr(row, "holders", ()), getattr(row, "node", ""), getattr(row, "program", "")]
+    return measurable("\n".join(words)).casefold()

@@ -1,0 +1,197 @@
+"""Mounts: one process each, which is started in the background and found again through its mount."""
+
+import asyncio
+import contextlib
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from corral.asking import ask
+from corral.base.errors import ClusterError
+from corral.base.words import without_times
+from corral.base.world import ProcessId
+from corral.fuse.mounting import is_dead
+from corral.fuse.mounttable import mounted_at, namespaces_with
+from corral.mount import callers, processes, servers
+from corral.mount.result import Watched
+
+MOUNT_SECONDS: Final = 20.0  # while the cluster waits for nothing
+WATCH_SECONDS: Final = 30.0  # more for a mount that has logged a warning: it may watch whether its disk is in use
+COMMIT_SECONDS: Final = 60.0  # for the data that a mount still has to write when it ends
+LOOK_SECONDS: Final = 1.0
+LOG_NAME_MAX: Final = 200  # characters of a mountpoint in the name of its log
+
+Progress = Callable[[str], None]
+
+
+def silent(_sentence: str) -> None:
+    pass
+
+
+def start_mount(
+    socket: str,
+    device: Path,
+    mountpoint: Path,
+    *,
+    log: Path,
+    pid_file: Path,
+    enter: Sequence[str] = (),
+    options: str = "",
+    progress: Progress = silent,
+) -> None:
+    """Returns when it is mounted, however long the cluster needs to become active. Raises ClusterError with the last
+    message of the mount's process. `socket` is empty for a mount without a cluster."""
+    argv = [
+        *enter, sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
+        str(device), str(mountpoint), "--foreground", "--await-confirmation", *(["-o", options] if options else []),
+    ]  # fmt: skip
+    if log.exists():  # it may have the reason why the mount before has ended; a caller may have locked this file
+        with contextlib.suppress(OSError):  # a full disk must not prevent the mount
+            shutil.copyfile(log, log.with_name(f"{log.name}.1"))
+    log.write_bytes(b"")
+    if mounted_at(str(mountpoint)) is None and mountpoint.is_dir() and any(mountpoint.iterdir()):
+        progress(f"{mountpoint} is not empty; its files are hidden while the filesystem is mounted there")
+    with _dead_device(mountpoint) as dead, callers.confirmation() as confirmation:
+        process = processes.spawn(argv, log=log, pid_file=pid_file, stdin=confirmation)
+        try:
+            _wait_mounted(process, socket, mountpoint, dead, log, progress)
+        except BaseException:
+            processes.end([process])  # otherwise it would be mounted later, although this call has failed
+            raise
+
+
+def _wait_mounted(
+    process: ProcessId, socket: str, mountpoint: Path, dead: int | None, log: Path, progress: Progress
+) -> None:
+    now = time.monotonic()
+    deadline, look, reported = now + MOUNT_SECONDS, now + LOOK_SECONDS, ""
+    looks = 0  # at a log with a warning; the last line of a mount that has ended or succeeded is seen only once
+    while (mounted := mounted_at(str(mountpoint))) is None or mounted.device == dead:
+        if not processes.is_alive(process):
+            raise ClusterError(f"{mountpoint} is not mounted: {processes.last_line(log)}")
+        now = time.monotonic()
+        if now > look:
+            waits_for = cluster_waits_for(socket) if socket else ""
+            look = time.monotonic() + LOOK_SECONDS
+            if waits_for:
+                deadline = max(deadline, look + MOUNT_SECONDS)
+            if log.stat().st_size and (looks := looks + 1) == 2:
+                deadline += WATCH_SECONDS
+                progress(processes.last_line(log))
+            if waits_for and without_times(waits_for) != reported:
+                reported = without_times(waits_for)
+                progress(f"the mount waits for {waits_for}")
+        if now > deadline:
+            raise ClusterError(f"{mountpoint} was not mounted in {MOUNT_SECONDS:g} s; see {log}")
+        time.sleep(0.02)
+
+
+def cluster_waits_for(socket: str, *, suspended: bool = False) -> str:
+    """The cause for which the cluster waits, also while it recovers what a failed node held; empty when all services
+    run. `suspended`: only while mounts cannot write."""
+    try:
+        status = asyncio.run(ask(socket, "cman.status"))
+    except ClusterError as error:
+        return str(error)
+    return "" if suspended and status["active"] else str(status["waits_for"])
+
+
+def end_left_behind(participants: Path, device: Path, progress: Progress) -> None:
+    """Ends earlier mounts of this filesystem that only containers or open files still use. Each of them uses a journal
+    and locks like another node, and its users would never see the next mount."""
+    left = servers.left_behind(participants, device)
+    for process in left:
+        connection = servers.connection_of(process)
+        if not connection:
+            continue  # it is unmounted everywhere, and writes what is left
+        users = ", ".join(map(str, namespaces_with(connection)))
+        users_named = f"other mount namespaces (of process {users})" if users else "files that were open at `umount -l`"
+        progress(
+            f"an earlier mount (process {process.pid}) is still in use by {users_named}; it ends, and they get I/O "
+            "errors "
+            "until they are started again"
+        )
+    for sentence in end_mounts(left, progress):
+        progress(sentence)
+
+
+def end_mounts(
+    chosen: Collection[ProcessId], progress: Progress, *, seconds: float = COMMIT_SECONDS, waits_for: str = ""
+) -> list[str]:
+    """Sends SIGTERM, after which each mount unmounts and writes its data. A mount that has neither ended nor written
+    anything for `seconds` is killed. `waits_for`: the cause for which the cluster prevents writes, if it does. Returns
+    a sentence for each mount whose data may be missing on the disk."""
+    watched = {process: Watched(process) for process in chosen}
+    for process in chosen:
+        processes.send(process, signal.SIGTERM)
+        processes.send(process, signal.SIGCONT)
+    left = processes.wait_gone(chosen, LOOK_SECONDS)
+    if left:
+        pids = ", ".join(str(process.pid) for process in left)
+        reason = f"; they cannot write, because the node waits for {waits_for}" if waits_for else ""
+        progress(f"waiting until mounts have written their data (process {pids}){reason}")
+    written = None
+    while left and written != (written := [processes.bytes_written(process) for process in left]):
+        left = processes.wait_gone(left, seconds)
+    for process in left:
+        progress(
+            f"the mount of process {process.pid} has written nothing for {seconds:g} s and is killed: data that "
+            "programs wrote in the last seconds without fsync may be lost"
+        )
+    processes.kill(left)
+    missing = {process: each.missing() for process, each in watched.items()}
+    return [f"the mount of process {process.pid} ended: {why}" for process, why in missing.items() if why]
+
+
+@contextlib.contextmanager
+def _dead_device(mountpoint: Path) -> Iterator[int | None]:
+    """The device number of a dead mount that will be replaced. It is held open, so that the kernel does not reuse the
+    number."""
+    mounted = mounted_at(str(mountpoint))
+    if mounted is None:
+        yield None
+        return
+    held = os.open(mountpoint, os.O_PATH)
+    try:
+        yield mounted.device
+    finally:
+        os.close(held)
+
+
+def mount_in_background(
+    socket: str, device: Path, mountpoint: Path, participants: Path, options: str, progress: Progress
+) -> None:
+    """For `corral gfs mount`. The log and the pid file are in the node's state directory, one of each per
+    mountpoint."""
+    name = "mount" + str(mountpoint).replace("/", "-")[-LOG_NAME_MAX:]
+    log = participants.with_name(f"{name}.log")
+    with processes.alone(log):
+        refuse_used(mountpoint)  # again, because another command may have mounted it in the meantime
+        end_left_behind(participants, device, progress)
+        start_mount(
+            socket, device, mountpoint,
+            log=log, pid_file=log.with_suffix(".pid"), options=options, progress=progress,
+        )  # fmt: skip
+
+
+def record(device: Path, mountpoint: Path, options: str) -> None:
+    """Has mount(8) note an option of its own for this mount, x-corral. If umount(8) gets an absolute path, it calls its
+    helper, which waits until everything is on the disk, only for a mount with such a note."""
+    argv = ["mount", "-i", "-o", f"remount,{options},x-corral", str(device), str(mountpoint)]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # the mount works without it
+        subprocess.run(argv, capture_output=True, timeout=MOUNT_SECONDS, check=False)
+
+
+def refuse_used(mountpoint: Path) -> None:
+    """Raises ClusterError if a filesystem is already mounted there."""
+    if mounted_at(str(mountpoint)) is not None and not is_dead(str(mountpoint)):
+        raise ClusterError(
+            f"{mountpoint} is a mountpoint already; unmount it with: umount {shlex.quote(str(mountpoint))}"
+        )

@@ -1,0 +1,63 @@
+"""Mounts that need no corrald: which ones they are, how they open their device, and where they log."""
+
+import hashlib
+import os
+import socket
+import stat
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from corral.base.errors import ClusterError
+from corral.gfs.owner import HOST_SIZE, Writer
+from corral.gfs.volume import VolumeOptions
+from corral.mount.options import MountOptions
+from corral.participant.localmount import LocalMount, ReadingMount
+from corral.real.disk import is_read_only, may_be_shared
+from corral.real.process import boot_id
+from corral.real.world import RealWorld
+
+ROOT_DIRECTORY: Final = Path("/run/corral-mounts")  # not /run/corral, which systemd removes when corrald stops
+
+
+def is_standalone(device: str, options: MountOptions) -> bool:
+    """Raises ClusterError if the options do not suit each other or the device."""
+    if not options.recovery and not options.read_only:
+        raise ClusterError("a mount with `norecovery` cannot write; use `-o ro,norecovery`")
+    if not is_read_only(device):
+        return options.local or not options.recovery
+    if not options.read_only:
+        raise ClusterError(f"{device} cannot be written; mount it with `-o ro`, or make it writable")
+    return True
+
+
+async def open_mount(
+    world: RealWorld, device: str, options: MountOptions, volume: VolumeOptions
+) -> LocalMount | ReadingMount:
+    """Opens the device, which the world closes. Raises OSError."""
+    if not options.recovery or is_read_only(device):
+        return ReadingMount(world, await world.disk(device, read_only=True), volume, exact=options.recovery)
+    disk = await world.disk(device, shared=may_be_shared(device), alone=True)
+    return LocalMount(world, disk, volume, _this_mount(device))
+
+
+def _this_mount(device: str) -> Writer:
+    """The lock that keeps other processes away belongs to the inode of the device, so the name contains that inode."""
+    found = os.stat(device)
+    place = f"{boot_id()} {found.st_dev} {found.st_ino} {found.st_rdev}"
+    host = os.fsencode(socket.gethostname())[:HOST_SIZE]
+    return Writer(hashlib.sha256(place.encode()).digest()[:16], os.getpid(), 0, host)
+
+
+def log_directory() -> Path:
+    """For the logs and pid files of mounts in the background. Raises ClusterError."""
+    user = os.geteuid()
+    for directory in [ROOT_DIRECTORY] * (user == 0) + [Path(tempfile.gettempdir(), f"corral-mounts-{user}")]:
+        try:
+            directory.mkdir(mode=0o700, exist_ok=True)
+            found = directory.lstat()
+        except OSError:
+            continue
+        if stat.S_ISDIR(found.st_mode) and found.st_uid == user and os.access(directory, os.W_OK):
+            return directory
+    raise ClusterError(f"{directory} cannot hold the log of the mount; set TMPDIR, or mount with --foreground")
