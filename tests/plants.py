@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from corral.fence.engine import FenceEngine
-from corral.gfs.format import BlockDamaged
-from corral.gfs.replay import JournalDamaged
-from corral.gfs.superblock import MountRefused
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.journal.replay import JournalDamaged
 from corral.sim.harness import Body, Failed
 from corral.sim.harness import run as run_body
 from tests.conformance import test_world_plants, world_suite

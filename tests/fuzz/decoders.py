@@ -22,9 +22,9 @@ from corral.dlm import wire as dlm_wire
 from corral.event import wire as event_messages
 from corral.fence import wire as fence_wire
 from corral.fuse import protocol as fuse
-from corral.gfs import format as gfs_format
-from corral.gfs import superblock
-from corral.gfs import wire as gfs_wire
+from corral.gfs.disk import format as gfs_format
+from corral.gfs.disk import superblock
+from corral.gfs.locking.posix import wire as gfs_wire
 from corral.group import wire as group_messages
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire

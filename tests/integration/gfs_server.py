@@ -15,8 +15,9 @@ from corral.api.gfs import Filesystem, Notifier
 from corral.fuse.mount import mount as serve
 from corral.fuse.mounting import Options
 from corral.fuse.negotiation import Limits
-from corral.gfs import fsck, mkfs
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.real.world import RealWorld
 
 SIZE = 256 << 20

@@ -15,8 +15,9 @@ from corral.base.errors import LockLost
 from corral.base.time import MILLISECOND
 from corral.files import Files
 from corral.files.gate import Gate
-from corral.gfs import fsck, mkfs
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.localcluster.demo.plain import PlainFiles
 from corral.localcluster.demo.trees import Differs, compare, copy
 from corral.real.world import RealWorld

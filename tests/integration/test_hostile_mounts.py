@@ -17,7 +17,7 @@ import pytest
 from corral.fuse import journals
 from corral.fuse.mounting import abort_and_detach
 from corral.fuse.mounttable import mounted_at
-from corral.gfs import format as fmt
+from corral.gfs.disk import format as fmt
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from tests.integration.fuse_support import needs_fuse

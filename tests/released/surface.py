@@ -275,9 +275,12 @@ def argparse_command(module: str, arguments: list[str]) -> Described:
 
 
 def mount_options() -> dict[str, str]:
-    from corral.cli.mountoptions import parse
-
     from corral.base.errors import ClusterError
+
+    try:
+        from corral.mount.options import parse
+    except ModuleNotFoundError:  # the release 0.1.0 is recorded
+        from corral.cli.mountoptions import parse
 
     found = dict.fromkeys(MOUNT_OPTIONS.split(), "accepted")
     for option in found:

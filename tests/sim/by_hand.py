@@ -9,13 +9,13 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import Completed, World
-from corral.gfs import mkfs
-from corral.gfs.device import Device
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.owner import UNNAMED, Ownership
+from corral.gfs.disk.superblock import read as read_superblock
+from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.format import BLOCK
-from corral.gfs.owner import UNNAMED, Ownership
-from corral.gfs.superblock import read as read_superblock
-from corral.gfs.system import read_master, ring_of
+from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
 from corral.participant.endpoint import native_endpoint
 from corral.participant.identitylock import hold_identity

@@ -25,10 +25,12 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.time import FOREVER, MILLISECOND, SECOND
 from corral.base.view import Round
 from corral.base.world import ProcessId, World
-from corral.gfs import fsck, journal, mkfs
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.glock import STATE_NAMES
+from corral.gfs.journal import journal
+from corral.gfs.locking.glock import STATE_NAMES
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from corral.localcluster.demo.checks import Failed, check_records
 from corral.participant.endpoint import native_endpoint

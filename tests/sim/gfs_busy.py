@@ -12,9 +12,9 @@ from random import Random
 from typing import Any
 
 from corral.api.gfs import ROOT, Caller, Changes
-from corral.gfs import mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
 from tests.sim.gfs_crash import (
     BLOCKS,

@@ -21,9 +21,10 @@ from typing import Any
 
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.base.time import SECOND
-from corral.gfs import fsck, mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from tests.sim.gfs_story import tell, told
 from tests.sim.notation import Story

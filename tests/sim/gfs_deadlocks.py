@@ -18,8 +18,8 @@ from typing import Any
 
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
-from corral.gfs.glock import PLOCK
-from corral.gfs.ranges import F_RDLCK, F_UNLCK, F_WRLCK
+from corral.gfs.locking.glock import PLOCK
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.participant.recordwaits import RecordWaits
 from tests.sim.gfs_crash import ViolationError
 from tests.sim.gfs_nodes import NODES, Cluster, Node, sleep

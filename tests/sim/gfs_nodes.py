@@ -16,9 +16,10 @@ from typing import Any
 from corral.api.gfs import ROOT, Caller, LockRange
 from corral.base.ids import MemberId
 from corral.base.view import Round, Slotted
-from corral.gfs import fsck, mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from tests.sim.gfs_crash import ViolationError, Workload, forget_removed, read_tree, shape
 from tests.sim.gfs_story import tell, told

@@ -10,22 +10,22 @@ import pytest
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Write
-from corral.gfs import replay
 from corral.gfs.allocation import Space
-from corral.gfs.content import Content
 from corral.gfs.data import DataCache, FileData
-from corral.gfs.deadlocks import Deadlocks
 from corral.gfs.demotion import Demotion
-from corral.gfs.device import Device
-from corral.gfs.glock import IDLE, Glock, GlockTable
-from corral.gfs.inode import Inode
-from corral.gfs.journal import Journal, Transaction
-from corral.gfs.locks import Locks
-from corral.gfs.ordered import OrderedWrites
-from corral.gfs.recordlocks import RecordLocks
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.journal import replay
+from corral.gfs.journal.journal import Journal, Transaction
+from corral.gfs.journal.ordered import OrderedWrites
+from corral.gfs.journal.replay import JournalState
+from corral.gfs.locking.glock import IDLE, Glock, GlockTable
+from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.posix.deadlocks import Deadlocks
+from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.content import Content
 from corral.gfs.recovery import JournalRecovery
-from corral.gfs.replay import JournalState
-from corral.gfs.rgrp import Rgrp
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 

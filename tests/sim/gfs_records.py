@@ -17,8 +17,8 @@ from random import Random
 from typing import Any
 
 from corral.api.gfs import ROOT, LockRange
-from corral.gfs.glock import PLOCK
-from corral.gfs.recordlocks import TABLES_MAX
+from corral.gfs.locking.glock import PLOCK
+from corral.gfs.locking.posix.recordlocks import TABLES_MAX
 from tests.sim.gfs_crash import ViolationError
 from tests.sim.gfs_nodes import ME, NODES, Cluster, Node, NodeWorld, sleep
 from tests.sim.gfs_story import tell

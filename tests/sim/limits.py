@@ -9,8 +9,11 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from corral.gfs import allocation, data, extent, inodetable, journal, ordered, prefetch, room
-from corral.gfs import format as fmt
+from corral.gfs import allocation, data, inodetable, room
+from corral.gfs.disk import extent
+from corral.gfs.disk import format as fmt
+from corral.gfs.journal import journal, ordered
+from corral.gfs.ops import prefetch
 
 CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (inodetable, "INODES_MAX", (6, 12, 20_000)),

@@ -12,22 +12,22 @@ from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.recovery_events import LocalGone, LocalLeave
 from corral.cman.secondvote import SecondVote
 from corral.dlm.recovery import Recovery
-from corral.gfs import replay
-from corral.gfs.content import Content
 from corral.gfs.data import DataCache, FileData
 from corral.gfs.demotion import Demotion
-from corral.gfs.flocks import Flocks
-from corral.gfs.glock import EX
-from corral.gfs.handles import Handles
-from corral.gfs.inode import Inode
-from corral.gfs.keptnames import KeptNames
-from corral.gfs.kernelcaches import KernelCaches
-from corral.gfs.kernelview import KernelView
-from corral.gfs.lockedreads import LockedReads
-from corral.gfs.names import Names
-from corral.gfs.ranges import F_RDLCK, F_UNLCK
-from corral.gfs.recordlocks import RecordLocks
-from corral.gfs.sizedreads import SizedReads
+from corral.gfs.disk.inode import Inode
+from corral.gfs.journal import replay
+from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.kernel.keptnames import KeptNames
+from corral.gfs.kernel.lockedreads import LockedReads
+from corral.gfs.kernel.sizedreads import SizedReads
+from corral.gfs.kernel.view import KernelView
+from corral.gfs.locking.glock import EX
+from corral.gfs.locking.posix.flocks import Flocks
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK
+from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.content import Content
+from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.names import Names
 from corral.gfs.totals import Totals
 from corral.ipc.control import Deregister, StartRound
 from corral.ipc.page import PageReader

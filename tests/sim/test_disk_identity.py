@@ -9,11 +9,12 @@ import pytest
 from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs import fsck, tune
-from corral.gfs.claim import WATCH, Claim
-from corral.gfs.format import BLOCK, CANDIDATE_AT, OWNER_AT, SUPERBLOCK_AT
-from corral.gfs.inuse import refuse_mounted
-from corral.gfs.owner import LOOK_INTERVAL, Writer
+from corral.gfs.disk.format import BLOCK, CANDIDATE_AT, OWNER_AT, SUPERBLOCK_AT
+from corral.gfs.disk.owner import LOOK_INTERVAL, Writer
+from corral.gfs.tools import tune
+from corral.gfs.tools.claim import WATCH, Claim
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.inuse import refuse_mounted
 from corral.gfs.volume import VolumeOptions
 from corral.participant.localmount import LocalMount, ReadingMount
 from corral.sim.disk import Flushed, Landed

@@ -9,7 +9,7 @@ from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs import mkfs
+from corral.gfs.tools import mkfs
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant

@@ -2,8 +2,8 @@
 
 import pytest
 
-from corral.gfs import kernelcaches
-from corral.gfs.sweep import Sweep
+from corral.gfs.kernel import caches as kernelcaches
+from corral.gfs.kernel.sweep import Sweep
 from corral.sim import harness
 from tests.sim import mount_crowds, mount_names, mount_views, mounts
 

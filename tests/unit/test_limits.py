@@ -13,8 +13,8 @@ from corral.api import group
 from corral.base import limits
 from corral.base.errors import ClusterError
 from corral.files.paths import Files
-from corral.gfs import format as disk
-from corral.gfs.superblock import TABLE_SIZE
+from corral.gfs.disk import format as disk
+from corral.gfs.disk.superblock import TABLE_SIZE
 from corral.node.config import parse
 from corral.node.eventlog import EventLog
 from corral.recipes.election import IDENTITY_MAX

@@ -48,9 +48,9 @@ def named(requirements: Iterable[str]) -> set[str]:
 
 def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
-    extras["metrics"] = {SOURCE / "cli" / "metrics" / f"{name}.py" for name in ("families", "serving")}
-    extras["otel"] = {SOURCE / "providers" / "tracing.py"}
-    extras["web"] = {SOURCE / "cli" / "web" / f"{name}.py" for name in ("access", "serving")}
+    extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in ("families", "serving")}
+    extras["otel"] = {SOURCE / "locks" / "tracing.py"}
+    extras["web"] = {SOURCE / "monitor" / "web" / f"{name}.py" for name in ("access", "serving")}
     assert named(PROJECT["dependencies"]) == imported(set(SOURCE.rglob("*.py")).difference(*extras.values()))
     for extra, paths in extras.items():
         # The package opentelemetry-api has the module opentelemetry.

@@ -25,13 +25,15 @@ from corral.fuse.heldreplies import HeldReplies
 from corral.fuse.notify import _Writers
 from corral.fuse.operations import Operations
 from corral.fuse.session import Session
-from corral.gfs import deadlocks, inuse, system
-from corral.gfs.extent import ExtentTree
-from corral.gfs.format import OWNER_AT
-from corral.gfs.glock import NOEXP, RGRP, SH, Glock, GlockTable, Holder
-from corral.gfs.locks import Locks
-from corral.gfs.owner import Ownership, write_record
-from corral.gfs.superblock import MountRefused
+from corral.gfs.disk import system
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.format import OWNER_AT
+from corral.gfs.disk.owner import Ownership, write_record
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, GlockTable, Holder
+from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.posix import deadlocks
+from corral.gfs.tools import inuse
 from corral.locks.watching import Watching
 from corral.node.agents.guarded import GuardedDisks
 from corral.node.agents.pacemaker import PacemakerAgent

@@ -24,7 +24,7 @@ from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.client.corrald import CorraldClient
 from corral.fuse.mounting import in_time
 from corral.fuse.mounttable import SUBTYPE, mounts
-from corral.gfs.glock import FLOCK
+from corral.gfs.locking.glock import FLOCK
 from corral.monitor.diskwaits import disk_waits
 from corral.monitor.flockwaits import flocked
 from corral.monitor.glocknames import parse

@@ -16,7 +16,7 @@ from corral.cli.local import Size
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.cli.tune import tune
 from corral.fuse.mounting import remount
-from corral.gfs.superblock import lock_table
+from corral.gfs.disk.superblock import lock_table
 from corral.mount import callers
 from corral.mount.options import parse
 

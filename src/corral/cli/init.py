@@ -157,7 +157,7 @@ def _roll_out(
     ssh_config: Path | None,
 ) -> None:
     from corral.deploy.ssh.rollout import Console, roll_out
-    from corral.gfs.superblock import lock_table
+    from corral.gfs.disk.superblock import lock_table
 
     if (device is None) != (mount is None):
         raise click.UsageError("--device and --mount belong together")

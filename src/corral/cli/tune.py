@@ -6,7 +6,7 @@ from uuid import UUID
 import click
 
 from corral.cli.output import print_lines, tell
-from corral.gfs.superblock import lock_table
+from corral.gfs.disk.superblock import lock_table
 
 
 @click.command()

@@ -1,0 +1,11 @@
+"""The shared-disk filesystem. It begins with `mount.py`, `filesystem.py` and `volume.py`.
+
+    disk/       the structures on the disk, and the device
+    journal/    transactions, commits and their replay
+    locking/    glocks, which protect the caches; posix/ has the locks that programs take
+    kernel/     the kernel's caches of the mount, and their coherence
+    ops/        the operations on names and files
+    tools/      mkfs, fsck and tune, which work on a filesystem that is not mounted
+
+The folders help to find things. They are not layers.
+"""

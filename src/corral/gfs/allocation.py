@@ -13,12 +13,12 @@ from errno import EIO, ENOSPC
 from typing import Final, final
 
 from corral.base.time import SECOND
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import EX, SH
-from corral.gfs.inode import Inode
-from corral.gfs.meta import Meta
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.meta import Meta
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.locking.glock import EX, SH
 from corral.gfs.placement import GroupOrder
-from corral.gfs.rgrp import Rgrp
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 

@@ -2,7 +2,7 @@
 
 The same task publishes this slot's changes of the totals when they are due, so that this needs no commit of its own.
 While nothing changes, the journal still gets a header every SIGN_INTERVAL, which shows other machines that the
-filesystem is mounted (inuse.py).
+filesystem is mounted (tools/inuse.py).
 """
 
 from contextlib import suppress

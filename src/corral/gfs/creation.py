@@ -6,11 +6,11 @@ Formal numbers come from a range that belongs to this slot. The next range is ta
 from typing import Final, final
 
 from corral.api.gfs import Caller
-from corral.gfs import format as fmt
-from corral.gfs.directory import Directory
-from corral.gfs.glock import EX, INODE, TRY, TRY_CALLBACK, Glock
-from corral.gfs.inode import S_IFDIR, S_IFMT, Inode
-from corral.gfs.rgrp import Rgrp
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.inode import S_IFDIR, S_IFMT, Inode
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.locking.glock import EX, INODE, TRY, TRY_CALLBACK, Glock
 from corral.gfs.volume import Volume
 
 S_ISGID: Final = 0o2000

@@ -18,13 +18,13 @@ from errno import EIO
 from typing import TYPE_CHECKING, Any, Final, final
 
 from corral.base.world import Buffer, World
-from corral.gfs.device import Device
-from corral.gfs.format import BLOCK
-from corral.gfs.ordered import OrderedWrites
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.room import PLACE, Room
 
 if TYPE_CHECKING:
-    from corral.gfs.inode import Inode
+    from corral.gfs.disk.inode import Inode
 
 CHUNK_BLOCKS: Final = 64
 CHUNK: Final = CHUNK_BLOCKS * BLOCK

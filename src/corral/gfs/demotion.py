@@ -1,6 +1,6 @@
 """Giving up a glock, wholly or down to SH: nothing that it protects may be left behind when its mode is lowered.
 
-`locks.py` starts a demotion when another node requests a conflicting lock, or when the cache must shrink.
+`locking/glocks.py` starts a demotion when another node requests a conflicting lock, or when the cache must shrink.
 
 A file that is open, or that the kernel knows, needs no lock of its own while this node holds the inode's glock, because
 a node frees an inode only under that glock in EX. Before the inode's glock is given up, the iopen glock is taken in SH
@@ -10,9 +10,9 @@ a node frees an inode only under that glock in EX. Before the inode's glock is g
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
-from corral.gfs.glock import EX, FLOCK, INODE, IOPEN, PLOCK, RGRP, SH, UN, Glock
-from corral.gfs.inode import Inode
-from corral.gfs.recordlocks import RecordLocks
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX, FLOCK, INODE, IOPEN, PLOCK, RGRP, SH, UN, Glock
+from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.volume import Volume
 
 

@@ -35,27 +35,27 @@ from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.base.world import World
-from corral.gfs import format as fmt
 from corral.gfs.allocation import Allocation
 from corral.gfs.commits import PeriodicCommits
-from corral.gfs.content import Content
 from corral.gfs.creation import Creation
 from corral.gfs.demotion import Demotion
-from corral.gfs.device import Device
-from corral.gfs.filelocks import FileLocks
-from corral.gfs.files import Files
-from corral.gfs.flocks import Flocks
-from corral.gfs.glock import EX, PHASE_NAMES, STATE_NAMES
-from corral.gfs.handles import Handles
-from corral.gfs.jadd import Journals
-from corral.gfs.listing import Listing
-from corral.gfs.names import Names
-from corral.gfs.prefetch import Prefetch
-from corral.gfs.recordlocks import RecordLocks
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.superblock import Superblock
+from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
+from corral.gfs.locking.posix.filelocks import FileLocks
+from corral.gfs.locking.posix.flocks import Flocks
+from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.content import Content
+from corral.gfs.ops.files import Files
+from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.jadd import Journals
+from corral.gfs.ops.listing import Listing
+from corral.gfs.ops.names import Names
+from corral.gfs.ops.prefetch import Prefetch
+from corral.gfs.ops.references import References
+from corral.gfs.ops.renames import Renames
 from corral.gfs.recovery import JournalRecovery
-from corral.gfs.references import References
-from corral.gfs.renames import Renames
-from corral.gfs.superblock import Superblock
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume, VolumeOptions
 

@@ -5,12 +5,12 @@ from errno import ESTALE
 from typing import Final, final
 
 from corral.api.gfs import ROOT
-from corral.gfs import format as fmt
-from corral.gfs.glock import INODE, IOPEN
-from corral.gfs.inode import Inode
-from corral.gfs.kernelcaches import KernelCaches
-from corral.gfs.kernelview import KernelView, Place
-from corral.gfs.locks import Locks
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.inode import Inode
+from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.kernel.view import KernelView, Place
+from corral.gfs.locking.glock import INODE, IOPEN
+from corral.gfs.locking.glocks import Locks
 
 INODES_MAX: Final = 20_000  # above this number, an inode stays only while it is in use
 DEPTH_MAX: Final = 64  # directories in a path

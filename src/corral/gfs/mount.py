@@ -12,18 +12,18 @@ from collections.abc import Callable
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
 from corral.base.world import Disk, World, always
-from corral.gfs.device import Device, Guard
+from corral.gfs.disk.device import Device, Guard
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.owner import Ownership
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.disk.superblock import read as read_superblock
+from corral.gfs.disk.system import read_master, read_rindex_entries, ring_of
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import EX, JOURNAL, NOEXP, RGRP
-from corral.gfs.journal import Journal
-from corral.gfs.owner import Ownership
-from corral.gfs.replay import JournalState, read_headers, replay_slot
-from corral.gfs.rgrp import Rgrp
-from corral.gfs.ring import Ring
-from corral.gfs.superblock import MountRefused
-from corral.gfs.superblock import read as read_superblock
-from corral.gfs.system import read_master, read_rindex_entries, ring_of
+from corral.gfs.journal.journal import Journal
+from corral.gfs.journal.replay import JournalState, read_headers, replay_slot
+from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.glock import EX, JOURNAL, NOEXP, RGRP
 from corral.gfs.volume import Volume, VolumeOptions
 
 

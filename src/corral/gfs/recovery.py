@@ -19,13 +19,13 @@ from typing import Any, Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.view import Round, Slotted
-from corral.gfs import format as fmt
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import EX, JOURNAL, NOEXP, Glock
-from corral.gfs.jadd import Journals
-from corral.gfs.references import References
-from corral.gfs.replay import JournalDamaged, JournalState, replay_slot
-from corral.gfs.rgrp import Rgrp
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.journal.replay import JournalDamaged, JournalState, replay_slot
+from corral.gfs.locking.glock import EX, JOURNAL, NOEXP, Glock
+from corral.gfs.ops.jadd import Journals
+from corral.gfs.ops.references import References
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 

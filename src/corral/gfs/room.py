@@ -17,7 +17,7 @@ from typing import Any, Final, final
 
 from corral.base.time import MILLISECOND, Instant, Nanoseconds
 from corral.base.world import World
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
 
 PLACE: Final = 8
 LOAD_MAX: Final = 12288  # 48 MiB, however fast the device is

@@ -9,9 +9,9 @@ its journal adds them.
 from typing import Final, final
 
 from corral.api.gfs import FilesystemUsage
-from corral.gfs import format as fmt
-from corral.gfs.glock import EX, SH, TRY
-from corral.gfs.inode import Inode
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX, SH, TRY
 from corral.gfs.volume import Volume
 
 

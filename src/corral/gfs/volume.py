@@ -16,19 +16,19 @@ from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs import format as fmt
 from corral.gfs.data import DataCache, FileData
-from corral.gfs.device import Device
-from corral.gfs.extent import END, Extent, ExtentTree
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import EX, INODE, INVALIDATING, IO, RGRP, SH, SYNCING, Glock
-from corral.gfs.inode import Inode
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.extent import END, Extent, ExtentTree
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.superblock import Superblock
 from corral.gfs.inodetable import InodeTable
-from corral.gfs.journal import Journal
-from corral.gfs.kernelcaches import KernelCaches
-from corral.gfs.locks import Locks
-from corral.gfs.rgrp import Rgrp
-from corral.gfs.superblock import Superblock
+from corral.gfs.journal.journal import Journal
+from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, RGRP, SH, SYNCING, Glock
+from corral.gfs.locking.glocks import Locks
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
@@ -43,7 +43,7 @@ class VolumeOptions:
     """`commit_ns`: the longest time until an acknowledged change of names is durable without fsync.
     `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is. It only
     replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may keep
-    the names of much used directories for a moment (keptnames.py)."""
+    the names of much used directories for a moment (kernel/keptnames.py)."""
 
     def __init__(
         self,

@@ -11,16 +11,16 @@ from typing import Any, Final, TypeVar
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.base.world import Disk, World
-from corral.gfs import fsck
-from corral.gfs import tune as tuning
-from corral.gfs.claim import WATCH, Claim
-from corral.gfs.fsck import Report
-from corral.gfs.inuse import close_record, refuse_mounted
-from corral.gfs.mkfs import Made
-from corral.gfs.mkfs import format as make
-from corral.gfs.overlay import Overlay
-from corral.gfs.replay import JournalDamaged
-from corral.gfs.superblock import MountRefused
+from corral.gfs.disk.overlay import Overlay
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.journal.replay import JournalDamaged
+from corral.gfs.tools import tune as tuning
+from corral.gfs.tools.claim import WATCH, Claim
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.fsck.check import Report
+from corral.gfs.tools.inuse import close_record, refuse_mounted
+from corral.gfs.tools.mkfs import Made
+from corral.gfs.tools.mkfs import format as make
 from corral.real.claim import may_have_writer
 from corral.real.disk import is_read_only, may_be_shared
 from corral.real.world import RealWorld

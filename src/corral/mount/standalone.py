@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from corral.base.errors import ClusterError
-from corral.gfs.owner import HOST_SIZE, Writer
+from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
 from corral.participant.localmount import LocalMount, ReadingMount

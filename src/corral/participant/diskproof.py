@@ -41,12 +41,12 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs.claim import WATCH
-from corral.gfs.format import LOCKS_MAX
-from corral.gfs.glock import JOURNAL, lock_name
-from corral.gfs.inuse import read_signs, refuse_foreign, refuse_others, watch
-from corral.gfs.owner import LOOK_INTERVAL, Ownership, new_ticket
-from corral.gfs.superblock import MountRefused, Superblock
+from corral.gfs.disk.format import LOCKS_MAX
+from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, new_ticket
+from corral.gfs.disk.superblock import MountRefused, Superblock
+from corral.gfs.locking.glock import JOURNAL, lock_name
+from corral.gfs.tools.claim import WATCH
+from corral.gfs.tools.inuse import read_signs, refuse_foreign, refuse_others, watch
 from corral.locks.space import Blocking
 from corral.participant import identitylock as identity_lock
 from corral.participant.backend import NativeBackend

@@ -9,8 +9,8 @@ from typing import Final
 
 from corral.api.dlm import EX, NOQUEUE, PR, VALBLK, Completion, Request
 from corral.base.world import World
-from corral.gfs.format import LOCKS_MAX
-from corral.gfs.superblock import MountRefused, Superblock
+from corral.gfs.disk.format import LOCKS_MAX
+from corral.gfs.disk.superblock import MountRefused, Superblock
 
 NAME: Final = b"identity"
 TRIES: Final = 10  # several mounts may begin at the same moment

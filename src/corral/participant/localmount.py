@@ -15,14 +15,14 @@ from typing import Final, final
 from corral.api.gfs import Notifier
 from corral.base.errors import ClusterError
 from corral.base.world import Disk, World, always
-from corral.gfs.device import Device
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.overlay import Overlay
+from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.inuse import read_signs, refuse_others
 from corral.gfs.mount import attach, begin
-from corral.gfs.overlay import Overlay
-from corral.gfs.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket
-from corral.gfs.superblock import MountRefused
-from corral.gfs.superblock import read as read_superblock
+from corral.gfs.tools.inuse import read_signs, refuse_others
 from corral.gfs.volume import VolumeOptions
 from corral.participant.diskproof import log_watching
 from corral.participant.mount import UNMOUNTABLE, sentence

@@ -4,7 +4,7 @@ Two service groups are named after the filesystem: `dlm:NAME` for its locks, and
 member's slot in the second group is the number of its journal. When a round starts, the journals of failed slots are
 replayed. Until the round finishes, the gate of the glock layer is closed.
 
-Between the two joins the mount is admitted (disk_proof.py): it proves that it sees the disk of the other mounts, and
+Between the two joins the mount is admitted (diskproof.py): it proves that it sees the disk of the other mounts, and
 that no other cluster uses that disk.
 
 Errors in a round
@@ -40,15 +40,15 @@ from corral.base.ids import MemberId
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.base.world import Disk, World
-from corral.gfs.claim import WATCH
-from corral.gfs.device import Device
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import LOCKS_MAX, BlockDamaged
+from corral.gfs.disk.owner import Ownership, Writer
+from corral.gfs.disk.superblock import MountRefused, Superblock
+from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.format import LOCKS_MAX, BlockDamaged
+from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.mount import attach, begin
-from corral.gfs.owner import Ownership, Writer
-from corral.gfs.replay import JournalDamaged
-from corral.gfs.superblock import MountRefused, Superblock
-from corral.gfs.superblock import read as read_superblock
+from corral.gfs.tools.claim import WATCH
 from corral.gfs.volume import VolumeOptions
 from corral.locks.space import Blocking, Completed, LockSpace, PendingLock
 from corral.participant.backend import NativeBackend

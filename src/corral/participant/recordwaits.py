@@ -1,5 +1,5 @@
-"""Runs the search for deadlocks among record locks (`gfs/deadlocks.py`) over the service group of a filesystem, and
-answers operators who ask for the waits of a mount."""
+"""Runs the search for deadlocks among record locks (`gfs/locking/posix/deadlocks.py`) over the service group of a
+filesystem, and answers operators who ask for the waits of a mount."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,10 +11,10 @@ from corral.base.ids import MemberId
 from corral.base.time import Nanoseconds
 from corral.base.world import World
 from corral.driver import Driver, each
-from corral.gfs.deadlocks import SEARCH_NS, Cause, Deadlocked, Deadlocks, Explain, Explained, Key, key_of
-from corral.gfs.ranges import F_WRLCK
-from corral.gfs.recordlocks import RecordLocks
-from corral.gfs.wire import CODEC, RecordWait
+from corral.gfs.locking.posix.deadlocks import SEARCH_NS, Cause, Deadlocked, Deadlocks, Explain, Explained, Key, key_of
+from corral.gfs.locking.posix.ranges import F_WRLCK
+from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.locking.posix.wire import CODEC, RecordWait
 
 
 @final

@@ -21,6 +21,7 @@ from click.testing import CliRunner
 
 from corral import asking
 from corral.api.event import Event
+from corral.base import words
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
 from corral.cli import event, fence, local, nodes, nodestatus, output
@@ -31,16 +32,17 @@ from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
 from corral.localcluster import cluster as localcluster
+from corral.localcluster import mounts as localmounts
 from corral.localcluster import underlay
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.mounts import Mounts
-from corral.monitor import remedies
+from corral.monitor import gathering, remedies
 from corral.mount import control as mounts
 from corral.mount import images, processes
 from corral.mount import options as mountoptions
 from corral.node.config import load
-from corral.real import pki
+from corral.real import clock, pki
 from corral.real.process import boot_id, start_time
 from corral.real.world import RealWorld
 
@@ -471,13 +473,13 @@ def test_the_programs_that_keep_a_directory_busy_are_named(tmp_path):
 def test_a_command_that_unmounts_does_not_warn_about_itself(made, monkeypatch):
     def said_when_used_by(*pids):
         said = []
-        monkeypatch.setattr(mounts, "users_of", lambda _path: dict.fromkeys(pids, "program"))
+        monkeypatch.setattr(localmounts, "users_of", lambda _path: dict.fromkeys(pids, "program"))
         Mounts(made, progress=said.append).unmount(1)
         return " ".join(said)
 
-    monkeypatch.setattr(mounts, "mounted_at", lambda path: SimpleNamespace(path=path, device=0))
-    monkeypatch.setattr(mounts, "end_mounts", lambda *_, **__: [])
-    monkeypatch.setattr(mounts, "_cluster_waits_for", lambda _socket, **_: "")
+    monkeypatch.setattr(localmounts, "mounted_at", lambda path: SimpleNamespace(path=path, device=0))
+    monkeypatch.setattr(localmounts, "end_mounts", lambda *_, **__: [])
+    monkeypatch.setattr(localmounts, "cluster_waits_for", lambda _socket, **_: "")
     monkeypatch.setattr(Mounts, "server", lambda *_: ProcessId(1, 1, ""))
     assert said_when_used_by(os.getpid()) == ""
     assert "is in use by program (7): these programs get I/O errors" in said_when_used_by(os.getpid(), 7)
@@ -485,16 +487,16 @@ def test_a_command_that_unmounts_does_not_warn_about_itself(made, monkeypatch):
 
 def test_a_long_wait_is_reported_once():
     fence = "a fence: node 3 failed; it is fenced in {} s unless it joins clean before"
-    assert output.without_times(fence.format(5.3)) == output.without_times(fence.format(4))
-    assert output.without_times(fence.format(5.3)) != output.without_times(fence.format(5.3).replace("3 f", "2 f"))
+    assert words.without_times(fence.format(5.3)) == words.without_times(fence.format(4))
+    assert words.without_times(fence.format(5.3)) != words.without_times(fence.format(5.3).replace("3 f", "2 f"))
 
 
 # --- status ----------------------------------------------------------------------------------------------------------
 
 
 def test_a_mount_without_its_process_is_not_mounted(made, monkeypatch):
-    monkeypatch.setattr(mounts, "mounted_at", lambda _path: SimpleNamespace(device=0))
-    monkeypatch.setattr(mounts, "is_dead", lambda _path: True)
+    monkeypatch.setattr(localmounts, "mounted_at", lambda _path: SimpleNamespace(device=0))
+    monkeypatch.setattr(localmounts, "is_dead", lambda _path: True)
     done = corral("status", "--dir", made.root)
     assert done.exit_code == 1
     (row,) = [line for line in done.output.splitlines() if line.startswith("1 ")]
@@ -512,8 +514,8 @@ def test_a_mount_without_a_process_is_dead_although_this_user_cannot_look_at_it(
 
     monkeypatch.setattr(mounting, "mounted_at", lambda _path: SimpleNamespace(type="fuse.corral"))
     monkeypatch.setattr(mounting.os, "statvfs", hidden)
-    monkeypatch.setattr(nodestatus, "mounts", lambda: [MountEntry(1 << 30, "/srv/data", "fuse.corral", "/dev/sdb")])
-    assert nodestatus.mounts_of("/run/corral/corrald.sock", ()) == [
+    monkeypatch.setattr(gathering, "mounts", lambda: [MountEntry(1 << 30, "/srv/data", "fuse.corral", "/dev/sdb")])
+    assert gathering.mounts_of("/run/corral/corrald.sock", ()) == [
         {"path": "/srv/data", "device": "/dev/sdb", "served": False}
     ]
     assert not mounting.is_dead("/srv/data")
@@ -700,10 +702,10 @@ def test_a_wait_for_a_missing_node_has_a_next_step():
 
 def test_all_times_in_json_have_the_same_form():
     now = time.time()
-    happened = output.since_boot(time.clock_gettime_ns(time.CLOCK_BOOTTIME) - 60_000_000_000)
+    happened = clock.since_boot(time.clock_gettime_ns(time.CLOCK_BOOTTIME) - 60_000_000_000)
     assert abs(now - 60 - happened) < 30
-    assert output.timestamp(1_700_000_000.5) == "2023-11-14T22:13:20.500+00:00"
-    assert output.timestamp(0) == ""
+    assert clock.timestamp(1_700_000_000.5) == "2023-11-14T22:13:20.500+00:00"
+    assert clock.timestamp(0) == ""
     published = Event(1, "orders.new", b"7", priority=2, node=1, pid=44, at=1_700_000_000.5)
     assert event._document(published)["time"] == "2023-11-14T22:13:20.500+00:00"
 

@@ -16,13 +16,12 @@ from click.testing import CliRunner
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from corral.cli import metrics as command
 from corral.cli.main import main
 from corral.monitor.metrics import serving
 from corral.monitor.metrics.asking import Answers
 from corral.monitor.metrics.families import LABELS_MAX, families
 
-PACKAGE = Path(command.__file__).parent
+PACKAGE = Path(serving.__file__).parent
 RULES = (PACKAGE / "rules.yml").read_text()
 DASHBOARD = json.loads((PACKAGE / "dashboard.json").read_text())
 LOOP = {"longest_stall_ns": 2_000_000, "stalls": 1, "pulses": 40, "delay_ns": 500_000_000}

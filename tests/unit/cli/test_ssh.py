@@ -19,8 +19,8 @@ from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import Disk
 from corral.deploy.ssh.probe import Meeting
 from corral.deploy.ssh.wheels import Platform, Wheel
-from corral.gfs.format import BLOCK, SUPERBLOCK_AT
-from corral.gfs.superblock import Superblock
+from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
+from corral.gfs.disk.superblock import Superblock
 from corral.localcluster.layout import free_port
 from corral.node.config import ClusterConfig, load
 

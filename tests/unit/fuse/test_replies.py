@@ -6,7 +6,7 @@ import pytest
 
 from corral.api.gfs import Attributes, Dirent, Entry
 from corral.fuse import replies
-from corral.gfs.listing import dirent_size
+from corral.gfs.ops.listing import dirent_size
 
 SECOND = 1_000_000_000
 

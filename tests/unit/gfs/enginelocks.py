@@ -18,7 +18,7 @@ from corral.base.view import Round, Slotted
 from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import Blocked, ClientGone, Done, Finish, RoundDone, Start, Stop, Submit
 from corral.dlm.wire import CODEC
-from corral.gfs.format import LOCKS_MAX
+from corral.gfs.disk.format import LOCKS_MAX
 from corral.locks.handles import HandleTable, Operation
 
 CLIENT = 1

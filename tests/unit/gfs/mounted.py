@@ -6,9 +6,10 @@ from tests.sim.gfs_crash import forget_removed
 from tests.unit.gfs.world import MemoryDisk, World
 
 from corral.api.gfs import ROOT, Caller, Changes
-from corral.gfs import fsck, mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import Volume, VolumeOptions
 
 ME = Caller(1000, 100, 1)

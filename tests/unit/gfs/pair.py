@@ -8,7 +8,7 @@ from tests.sim.gfs_nodes import ME, Cluster
 from tests.unit.gfs.world import World
 
 from corral.api.gfs import ROOT, Changes
-from corral.gfs.glock import INODE
+from corral.gfs.locking.glock import INODE
 
 O_RDONLY, O_WRONLY, O_RDWR, O_APPEND = 0, 1, 2, 0o2000
 

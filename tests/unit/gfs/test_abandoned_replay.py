@@ -5,9 +5,9 @@ import asyncio
 from corral.api.gfs import ROOT, Caller
 from corral.base.time import SECOND
 from corral.base.world import World
-from corral.gfs import mkfs
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
 from corral.sim.disk import Landed
 from corral.sim.simulation import Simulation
 

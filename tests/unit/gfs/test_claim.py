@@ -9,12 +9,13 @@ import pytest
 from tests.unit.gfs.world import MemoryDisk, World
 
 from corral.base.time import SECOND
-from corral.gfs import fsck, mkfs
-from corral.gfs.claim import SETTLE, WATCH, Claim
-from corral.gfs.device import Device
-from corral.gfs.format import BLOCK, CLAIM_AT
-from corral.gfs.inuse import refuse_mounted
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK, CLAIM_AT
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.claim import SETTLE, WATCH, Claim
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.inuse import refuse_mounted
 
 PLACE = slice(CLAIM_AT * BLOCK, (CLAIM_AT + 1) * BLOCK)
 Command = Callable[[Claim], Coroutine[Any, Any, Any]]

@@ -5,13 +5,13 @@ from random import Random
 import pytest
 from tests.unit.gfs.world import World
 
-from corral.gfs import directory as module
-from corral.gfs import format as fmt
-from corral.gfs.directory import Directory, Leaf, TableBlock
-from corral.gfs.dirents import Dirents, dirent_length
-from corral.gfs.format import BlockDamaged, name_hash
-from corral.gfs.glock import INODE, Glock
-from corral.gfs.meta import Meta
+from corral.gfs.disk import directory as module
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Directory, Leaf, TableBlock
+from corral.gfs.disk.dirents import Dirents, dirent_length
+from corral.gfs.disk.format import BlockDamaged, name_hash
+from corral.gfs.disk.meta import Meta
+from corral.gfs.locking.glock import INODE, Glock
 
 
 class Space:

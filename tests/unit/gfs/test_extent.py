@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 from tests.unit.gfs.world import World
 
-from corral.gfs import extent as module
-from corral.gfs import format as fmt
-from corral.gfs.extent import END, ExtentTree, pack_items
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import INODE, Glock
-from corral.gfs.meta import Meta
+from corral.gfs.disk import extent as module
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extent import END, ExtentTree, pack_items
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.meta import Meta
+from corral.gfs.locking.glock import INODE, Glock
 
 BLOCKS = 1 << 30
 

@@ -7,10 +7,10 @@ from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.test_placement import FILES, make_files, two_nodes
 
 from corral.api.gfs import ROOT, Dirent
-from corral.gfs import prefetch
-from corral.gfs.format import name_hash
-from corral.gfs.glock import EX, INODE, SH
-from corral.gfs.prefetch import BESIDE_MAX
+from corral.gfs.disk.format import name_hash
+from corral.gfs.locking.glock import EX, INODE, SH
+from corral.gfs.ops import prefetch
+from corral.gfs.ops.prefetch import BESIDE_MAX
 
 
 def held_after(call: str, *names: bytes, state: int, files: int = FILES, listed: bool = False) -> int:

@@ -4,7 +4,7 @@ from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
 
 
 def test_a_node_flushes_the_device_before_it_commits_what_another_one_handed_over() -> None:

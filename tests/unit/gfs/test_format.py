@@ -1,11 +1,11 @@
-"""docs/format/disk.md and corral.gfs.format agree, and damaged blocks are detected."""
+"""docs/format/disk.md and corral.gfs.disk.format agree, and damaged blocks are detected."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-from corral.gfs import format as fmt
+from corral.gfs.disk import format as fmt
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "format" / "disk.md"
 ROW = re.compile(r"^\| (\d+) \| (\d+) \| (\w+) \|")

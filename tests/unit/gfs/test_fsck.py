@@ -8,13 +8,13 @@ from random import Random
 import pytest
 from tests.unit.gfs.mounted import Mounted
 
-from corral.gfs import format as fmt
-from corral.gfs.device import Device
-from corral.gfs.glock import INODE, Glock
-from corral.gfs.inode import Inode
-from corral.gfs.replay import JournalDamaged, scan
-from corral.gfs.superblock import MountRefused
-from corral.gfs.system import read_system_inode
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.disk.system import read_system_inode
+from corral.gfs.journal.replay import JournalDamaged, scan
+from corral.gfs.locking.glock import INODE, Glock
 
 BLOCK = fmt.BLOCK
 

@@ -10,9 +10,9 @@ from tests.sim.gfs_nodes import Cluster
 from tests.unit.gfs.world import World
 
 from corral.api.gfs import ROOT, Caller, Changes
-from corral.gfs import format as fmt
-from corral.gfs import journal
-from corral.gfs.glock import SH
+from corral.gfs.disk import format as fmt
+from corral.gfs.journal import journal
+from corral.gfs.locking.glock import SH
 
 CALLER = Caller(0, 0, 1)
 

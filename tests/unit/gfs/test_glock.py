@@ -6,7 +6,7 @@ import pytest
 
 from corral.api.dlm import CW, EUNLOCK, EXPEDITE, NL, NOQUEUE, NOQUEUEBAST, PR, Completion
 from corral.api.dlm import EX as DLM_EX
-from corral.gfs.glock import (
+from corral.gfs.locking.glock import (
     EX,
     IDLE,
     INODE,

@@ -8,11 +8,11 @@ from tests.unit.gfs.mounted import ME, Mounted
 from tests.unit.gfs.world import MemoryDisk, World
 
 from corral.base.time import SECOND
-from corral.gfs import format as fmt
-from corral.gfs import mkfs
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.mount import mount
-from corral.gfs.replay import JournalDamaged
-from corral.gfs.superblock import MountRefused
+from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
 
 BLOCK = fmt.BLOCK

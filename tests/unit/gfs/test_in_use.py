@@ -3,8 +3,8 @@
 from tests.unit.gfs.mounted import Mounted
 
 from corral.gfs.commits import SIGN_INTERVAL
-from corral.gfs.format import BLOCK
-from corral.gfs.inuse import WATCH, refuse_mounted
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.tools.inuse import WATCH, refuse_mounted
 from corral.gfs.volume import VolumeOptions
 
 

@@ -12,8 +12,8 @@ from tests.unit.gfs.pair import O_APPEND, O_RDONLY, O_RDWR, O_WRONLY, Pair, unti
 
 from corral.api.gfs import O_DIRECT, ROOT, Changes
 from corral.base.time import SECOND
-from corral.gfs.glock import EX, INODE, INVALIDATING, IOPEN, SH, UN
-from corral.gfs.kernelcaches import FOREVER_VALID, RECEIVED_MAX
+from corral.gfs.kernel.caches import FOREVER_VALID, RECEIVED_MAX
+from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IOPEN, SH, UN
 
 
 @pytest.fixture

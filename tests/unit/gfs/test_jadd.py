@@ -12,9 +12,9 @@ from tests.unit.gfs.world import BLOCK, MemoryDisk, World
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
-from corral.gfs import fsck
-from corral.gfs.device import Device
-from corral.gfs.superblock import read as read_superblock
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.superblock import read as read_superblock
+from corral.gfs.tools.fsck import check as fsck
 
 
 def journals(disk: MemoryDisk) -> int:

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 from tests.unit.gfs.world import MemoryDisk, World
 
-from corral.gfs import format as fmt
-from corral.gfs import journal as journal_module
-from corral.gfs.device import Device
-from corral.gfs.glock import INODE, Glock
-from corral.gfs.journal import Journal
-from corral.gfs.meta import Meta
-from corral.gfs.replay import JournalDamaged, clean_header, put_in_place, scan, write_clean_header
-from corral.gfs.ring import Ring
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.meta import Meta
+from corral.gfs.journal import journal as journal_module
+from corral.gfs.journal.journal import Journal
+from corral.gfs.journal.replay import JournalDamaged, clean_header, put_in_place, scan, write_clean_header
+from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.glock import INODE, Glock
 
 pytestmark = pytest.mark.interpreted  # `Cell` derives from a class that is compiled
 

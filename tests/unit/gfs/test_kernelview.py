@@ -7,7 +7,7 @@ import pytest
 from tests.unit.gfs.explorer import VIEW_FIELDS, Bound, State, Violation, explore
 
 import corral
-from corral.gfs.kernelview import KernelView
+from corral.gfs.kernel.view import KernelView
 
 CHANGES = (
     *(("write", at) for at in (0, 2, 3)),
@@ -144,7 +144,7 @@ def writes_to_views(source):
 
 def test_only_the_events_of_the_view_change_its_state():
     assert writes_to_views("inode.view.size_min = 0\nother.caches |= True\nview.lookups\nself.epoch = 1") == [1, 2]
-    files = sorted((Path(corral.__file__).parent / "gfs").glob("*.py"))
+    files = sorted((Path(corral.__file__).parent / "gfs").rglob("*.py"))
     assert len(files) > 20
     sources = {path.name: path.read_text() for path in files}
     assert [name for name, source in sources.items() if "view" in source and writes_to_views(source)] == []

@@ -9,8 +9,11 @@ from tests.unit.gfs.mounted import Mounted
 from tests.unit.gfs.world import BLOCK, World
 
 from corral.base.world import Write
-from corral.gfs import allocation, fsck, fsckbitmap, mkfs
-from corral.gfs.rgrp import Rgrp
+from corral.gfs import allocation
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck import bitmap as fsckbitmap
+from corral.gfs.tools.fsck import check as fsck
 from corral.sim.disk import each_in_order
 
 GROUPS = 4000

@@ -8,10 +8,10 @@ import pytest
 from tests.unit.gfs.mounted import ME, Mounted
 from tests.unit.gfs.world import BLOCK
 
-from corral.gfs import extent
-from corral.gfs import format as fmt
-from corral.gfs.content import SEEK_DATA, SEEK_HOLE
-from corral.gfs.device import PARALLEL
+from corral.gfs.disk import extent
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import PARALLEL
+from corral.gfs.ops.content import SEEK_DATA, SEEK_HOLE
 
 EXTENTS = 2000  # in 12 nodes
 

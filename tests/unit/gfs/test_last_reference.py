@@ -10,9 +10,9 @@ from tests.unit.gfs.world import World
 
 from corral.api.gfs import O_TRUNC, ROOT
 from corral.base.time import SECOND
-from corral.gfs.format import BLOCK
-from corral.gfs.glock import EX
-from corral.gfs.inode import Inode
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX
 
 
 def test_a_freed_dinode_is_no_file_before_its_commit_is_durable_either() -> None:

@@ -6,9 +6,9 @@ from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
-from corral.gfs.glock import IOPEN
-from corral.gfs.lingering import PAUSE_MIN
-from corral.gfs.references import FREEING_MAX, PAUSE_MAX
+from corral.gfs.kernel.lingering import PAUSE_MIN
+from corral.gfs.locking.glock import IOPEN
+from corral.gfs.ops.references import FREEING_MAX, PAUSE_MAX
 
 
 class Site(Pair):

@@ -8,9 +8,9 @@ from tests.sim.gfs_nodes import ME, Cluster
 from tests.unit.gfs.world import World
 
 from corral.api.gfs import ROOT
-from corral.gfs.glock import EX
-from corral.gfs.inode import Inode
-from corral.gfs.renames import RENAME_EXCHANGE
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX
+from corral.gfs.ops.renames import RENAME_EXCHANGE
 
 
 class Three:

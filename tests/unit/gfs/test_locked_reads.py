@@ -7,8 +7,8 @@ from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import O_RDWR, Pair, until
 
 from corral.api.gfs import Changes, LockRange
-from corral.gfs.glock import EX, SH
-from corral.gfs.ranges import F_UNLCK, F_WRLCK
+from corral.gfs.locking.glock import EX, SH
+from corral.gfs.locking.posix.ranges import F_UNLCK, F_WRLCK
 
 
 class Locking:

@@ -13,11 +13,11 @@ import pytest
 from tests.unit.gfs.world import World
 
 from corral.api.gfs import LockRange
-from corral.gfs.glock import PLOCK
-from corral.gfs.locks import Locks
-from corral.gfs.locktable import Table
-from corral.gfs.ranges import F_RDLCK, F_UNLCK, F_WRLCK
-from corral.gfs.recordlocks import RecordLocks
+from corral.gfs.locking.glock import PLOCK
+from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.posix.locktable import Table
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
+from corral.gfs.locking.posix.recordlocks import RecordLocks
 
 SIZE = 12  # bytes of the small world
 WAITS = 1  # in the place of an error

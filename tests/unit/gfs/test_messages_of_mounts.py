@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from corral.base.ids import MemberId
-from corral.gfs import wire
+from corral.gfs.locking.posix import wire
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", MemberId: "MemberId", list[MemberId]: "array of MemberId"}

@@ -4,8 +4,8 @@ import pytest
 from tests.unit.gfs.mounted import Mounted
 from tests.unit.gfs.world import BLOCK, MemoryDisk, World
 
-from corral.gfs import mkfs
-from corral.gfs.format import SUPERBLOCK_AT
+from corral.gfs.disk.format import SUPERBLOCK_AT
+from corral.gfs.tools import mkfs
 
 DOS = bytes(446) + b"\x00\x20\x21\x00\x83\x15\x50\x05" + b"\x00\x08\x00\x00\x00\x00\x02\x00" + bytes(48) + b"\x55\xaa"
 FAT = b"\xeb\x3c\x90mkfs.fat".ljust(54, b"\0") + b"FAT16   " + DOS[62:]

@@ -14,11 +14,11 @@ from tests.unit.gfs.pair import until
 
 from corral.api.gfs import O_APPEND, O_DSYNC, O_SYNC, ROOT, Changes, LockRange
 from corral.base.time import SECOND
-from corral.gfs import format as fmt
-from corral.gfs import reserve
-from corral.gfs.format import FREE, USED, name_hash
-from corral.gfs.glock import EX
-from corral.gfs.rgrp import get, set_range
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import FREE, USED, name_hash
+from corral.gfs.disk.rgrp import get, set_range
+from corral.gfs.locking.glock import EX
+from corral.gfs.ops import reserve
 
 RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
 
@@ -753,7 +753,7 @@ def test_an_owner_that_a_dinode_cannot_hold_is_refused(changes: Changes) -> None
 def test_flags_of_open_are_those_of_the_platform() -> None:
     """On ARM and POWER O_DIRECT has the number that O_DIRECTORY has elsewhere."""
     program = (
-        "import os; os.O_DIRECT = 0o200000; from corral.gfs import handles; print(handles.O_DIRECT == os.O_DIRECT)"
+        "import os; os.O_DIRECT = 0o200000; from corral.gfs.ops import handles; print(handles.O_DIRECT == os.O_DIRECT)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "True"

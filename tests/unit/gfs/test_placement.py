@@ -9,10 +9,10 @@ from tests.unit.gfs.world import BLOCK, World
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
-from corral.gfs import reserve
 from corral.gfs.commits import PUBLISH_INTERVAL
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.glock import EX, RGRP
+from corral.gfs.locking.glock import EX, RGRP
+from corral.gfs.ops import reserve
 from corral.gfs.placement import GroupOrder
 
 O_WRONLY = 1

@@ -8,7 +8,7 @@ from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT
 from corral.gfs import inodetable
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
 
 
 class Stopped:

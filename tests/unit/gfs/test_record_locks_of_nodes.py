@@ -11,10 +11,10 @@ from tests.unit.gfs.enginelocks import Engines
 from tests.unit.gfs.world import World
 
 from corral.api.gfs import ROOT, LockRange
-from corral.gfs.format import LOCKS_MAX
-from corral.gfs.glock import PLOCK
-from corral.gfs.ranges import F_RDLCK, OFFSET_MAX
-from corral.gfs.recordlocks import Table
+from corral.gfs.disk.format import LOCKS_MAX
+from corral.gfs.locking.glock import PLOCK
+from corral.gfs.locking.posix.ranges import F_RDLCK, OFFSET_MAX
+from corral.gfs.locking.posix.recordlocks import Table
 
 O_RDWR = 2
 

@@ -2,8 +2,8 @@
 
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
-from corral.gfs.deadlocks import AGAIN, SEARCH_NS, VISITED_MAX, Deadlocked, Deadlocks, Explain, Explained
-from corral.gfs.wire import FindHolders, Holders, RecordHolder, RecordWait
+from corral.gfs.locking.posix.deadlocks import AGAIN, SEARCH_NS, VISITED_MAX, Deadlocked, Deadlocks, Explain, Explained
+from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
 
 ONE, TWO = MemberId(1, 1, 1), MemberId(2, 1, 1)
 OWNER = 70

@@ -7,9 +7,9 @@ import pytest
 
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
-from corral.gfs import format as fmt
-from corral.gfs.locktable import Table, decode
-from corral.gfs.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges, Span
+from corral.gfs.disk import format as fmt
+from corral.gfs.locking.posix.locktable import Table, decode
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges, Span
 
 ME = MemberId(1, 1750000000, 3)
 OTHER = MemberId(2, 1750000001, 4)

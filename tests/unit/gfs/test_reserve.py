@@ -6,8 +6,8 @@ from tests.unit.gfs.mounted import Mounted
 from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair
 
 from corral.api.gfs import ROOT
-from corral.gfs.format import BLOCK
-from corral.gfs.reserve import FALLOC_KEEP_SIZE, SPARE
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops.reserve import FALLOC_KEEP_SIZE, SPARE
 from corral.gfs.totals import Totals
 
 

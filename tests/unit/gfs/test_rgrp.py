@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from corral.gfs import format as fmt
-from corral.gfs.format import BlockDamaged
-from corral.gfs.glock import RGRP, Glock
-from corral.gfs.rgrp import Rgrp, count_state, first_free, free_run, get, set_range
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.rgrp import Rgrp, count_state, first_free, free_run, get, set_range
+from corral.gfs.locking.glock import RGRP, Glock
 
 
 def fresh(blocks: int = 512) -> Rgrp:

@@ -11,7 +11,7 @@ from corral.api.gfs import O_DIRECT, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs import room
 from corral.gfs.data import Pass
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
 from corral.gfs.room import Room
 
 FILE_BLOCKS = 512

@@ -6,7 +6,7 @@ import pytest
 from tests.sim.gfs_nodes import ME
 from tests.unit.gfs.pair import O_RDONLY, O_RDWR, O_WRONLY, Pair
 
-from corral.gfs.glock import EX
+from corral.gfs.locking.glock import EX
 
 
 class Reader:

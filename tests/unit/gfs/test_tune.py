@@ -4,8 +4,8 @@ import pytest
 from tests.unit.gfs.mounted import Mounted
 
 from corral.base.errors import OutOfRange
-from corral.gfs import tune
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.tools import tune
 
 
 def crashed() -> Mounted:

@@ -12,9 +12,9 @@ from corral.api.gfs import ROOT, Changes
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import Write
 from corral.gfs import data as cache
-from corral.gfs import mkfs
-from corral.gfs.glock import EX
+from corral.gfs.locking.glock import EX
 from corral.gfs.mount import mount
+from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
 from corral.sim.simulation import Simulation
 

@@ -1,7 +1,7 @@
 """The connection of a program to the group service of its node, which carries all its groups.
 
 Messages that its members send in one turn of the event loop leave at the end of the turn, in batches.
-`group_window.py` limits the bytes in transit.
+`window.py` limits the bytes in transit.
 """
 
 import asyncio

@@ -14,8 +14,8 @@ from typing import Annotated, Final
 import msgspec
 
 from corral.base.ids import NodeId
-from corral.gfs import superblock
-from corral.gfs.format import BLOCK, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk import superblock
+from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT, BlockDamaged
 
 MARK_AT: Final = SUPERBLOCK_AT - 1
 _MARK: Final = b"corral init "

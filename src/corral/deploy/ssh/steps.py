@@ -15,7 +15,7 @@ from corral.deploy import units as unit
 from corral.deploy.archives import STATE
 from corral.deploy.ssh.checks import Facts, Login
 from corral.deploy.ssh.disk import MARK_AT
-from corral.gfs.format import BLOCK
+from corral.gfs.disk.format import BLOCK
 
 FSTAB_OPTIONS: Final = (
     "_netdev,nofail,x-systemd.requires=corrald.service,x-systemd.wanted-by=corrald.service,"

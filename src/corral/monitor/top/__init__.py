@@ -1,10 +1,8 @@
 """`corral top`: the activity of the cluster in a terminal (docs/guide/monitoring.md).
 
-command.py      the command, and its three forms of output
 tables.py       the columns of each table, their order and filter
 screen.py       one screen as lines of text, from the activity and the state of the keys
 text.py         names and numbers that fit into a column and do not disturb the terminal
-terminal.py     the terminal: keyboard, signals, and its state before
 
 The data comes from `monitor/activity.py`, which knows nothing of terminals.
 """

@@ -4,8 +4,6 @@ A process of its own serves it, as for the metrics: a slow browser cannot delay 
 when corrald does not. The page shows a state that has *parts* (`cluster`, `lease`, `mounts`, `locks`, `recoveries`).
 Each part is sent to the browsers and stored only when it has changed.
 
-command.py     the command
-asking.py      one connection to corrald, which is opened again when it breaks
 watching.py    asks again and again, and passes on what has changed
 parts.py, lockgraph.py, timeline.py    make the parts from corrald's answers
 board.py       the present parts, for the browsers that wait for changes

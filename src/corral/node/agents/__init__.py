@@ -6,5 +6,4 @@ process.py, manual.py, dummy.py   built in
 runner.py    any program of the FenceAgentAPI; metadata.py reads the metadata of such a program
 storage.py   this node's own key on storage that such programs guard; guarded.py compares a mounted disk with it
 pacemaker.py asks Pacemaker; cib.py reads its devices, and catalog.py knows what they prove
-hostfiles.py the questions about programs and block devices that the machine answers
 """

@@ -1,0 +1,189 @@
+"""Reads, writes and flushes of the shared disk, in blocks. Every write of a mount passes here.
+
+`guard` is called before each write. While the lease of this node has lapsed, it returns a future for which the write
+waits, and if the lease is lost for good, it raises an error. Writes in order are one call of the disk, which asks
+`may_write` between two of them. `unflushed` is true if a write has not been followed by a flush.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeVar, final
+
+from corral.base.world import Buffer, Disk, World, Write, always
+from corral.gfs.disk.format import BLOCK, BlockDamaged
+
+GATHER_MAX: Final = 2 << 20  # bytes in one gathered write
+PARALLEL: Final = 4  # transfers in flight for one caller
+
+T = TypeVar("T")
+Guard = Callable[[], Awaitable[None] | None]
+Run = tuple[int, list[Buffer]]  # block number, and buffers for one gathered write
+
+
+def gather(runs: Iterable[tuple[int, Buffer]]) -> list[Run]:
+    """`runs`: (block number, whole blocks) in ascending order. Neighbours become one write."""
+    gathered: list[Run] = []
+    end = -1
+    size = 0
+    for number, buffer in runs:
+        if number == end and size < GATHER_MAX:
+            gathered[-1][1].append(buffer)
+        else:
+            gathered.append((number, [buffer]))
+            size = 0
+        size += len(buffer)
+        end = number + len(buffer) // BLOCK
+    return gathered
+
+
+@final
+class Device:
+    __slots__ = (
+        "_blocks",
+        "_writes_durable",
+        "_written",
+        "disk",
+        "flushed",
+        "flushes",
+        "guard",
+        "may_write",
+        "read_bytes",
+        "reads",
+        "unplaced",
+        "world",
+        "write_bytes",
+        "writes",
+    )
+
+    def __init__(
+        self, world: World, disk: Disk, guard: Guard | None = None, may_write: Callable[[], bool] = always
+    ) -> None:
+        self.world = world
+        self.disk = disk
+        self.guard = guard
+        self.may_write = may_write  # called from any thread
+        self.reads = 0
+        self.read_bytes = 0
+        self.writes = 0
+        self.write_bytes = 0
+        self.flushes = 0  # begun
+        self.flushed = 0  # the newest of them that has succeeded: everything written before it began is durable
+        self.unplaced: dict[int, bytes] = {}  # images in a journal that a check without repair reads as the blocks
+        self._blocks = 0  # the newest known size, because asking for it is a system call
+        self._written = 0  # writes completed
+        self._writes_durable = 0  # how many of them a flush has made durable
+
+    @property
+    def blocks(self) -> int:
+        self._blocks = self.disk.size // BLOCK
+        return self._blocks
+
+    @property
+    def unflushed(self) -> bool:
+        return self._written > self._writes_durable
+
+    async def read(self, number: int, count: int = 1) -> bytearray:
+        if number < 0 or (number + count > self._blocks and number + count > self.blocks):
+            raise BlockDamaged(number, "lies beyond the end of the device")  # the pointer to it is wrong
+        self.reads += 1
+        content = await self.disk.read(number * BLOCK, count * BLOCK)
+        self.read_bytes += count * BLOCK
+        if self.unplaced:
+            for at in range(count):
+                image = self.unplaced.get(number + at)
+                if image is not None:
+                    content[at * BLOCK : (at + 1) * BLOCK] = image
+        return content
+
+    async def read_runs(self, runs: Sequence[tuple[int, int]]) -> list[bytearray]:
+        """The content of each run: its first block and its length. Several reads run at the same time."""
+        if len(runs) == 1:
+            return [await self.read(*runs[0])]
+        found: dict[tuple[int, int], bytearray] = {}
+
+        async def read(run: tuple[int, int]) -> None:
+            found[run] = await self.read(*run)
+
+        await self._parallel(runs, read)
+        return [found[run] for run in runs]
+
+    async def write(self, number: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
+        """One gathered write of whole blocks. `flush`: on return, it and all writes that had returned before the call
+        are durable."""
+        while self.guard is not None and (wait := self.guard()) is not None:
+            await wait
+        self.writes += 1
+        self.flushes += flush
+        begun, covered = self.flushes, self._written
+        try:
+            await self.disk.write(number * BLOCK, buffers, flush=flush)
+        finally:
+            self._written += 1  # also a failed write may have reached the device in part
+        self.write_bytes += sum(len(buffer) for buffer in buffers)
+        if flush:
+            self._durable(begun, covered + 1 if self._written == covered + 1 else covered)
+
+    async def write_in_order(self, writes: Sequence[Write]) -> None:
+        """Each write begins when the one before has ended, and is durable if it has `flush`."""
+        while writes:
+            while self.guard is not None and (wait := self.guard()) is not None:
+                await wait
+            flushes = sum(write.flush for write in writes)
+            self.flushes += flushes
+            begun, covered = self.flushes, self._written
+            try:
+                done = await self.disk.write_in_order(writes, lambda: self.may_write())
+            finally:
+                self._written += 1  # they count as one write, which is durable if the last one is
+            if flushes and done == len(writes):
+                self._durable(begun, covered + (writes[-1].flush and self._written == covered + 1))
+            for write in writes[:done]:
+                self.writes += bool(write.buffers)
+                self.write_bytes += sum(len(buffer) for buffer in write.buffers)
+            writes = writes[done:]
+
+    async def flush(self) -> None:
+        """Everything whose write had returned before the call is durable."""
+        self.flushes += 1
+        begun, covered = self.flushes, self._written
+        await self.disk.flush()
+        self._durable(begun, covered)
+
+    def _durable(self, flush: int, writes: int) -> None:
+        """Another flush may have ended first."""
+        self.flushed = max(self.flushed, flush)
+        self._writes_durable = max(self._writes_durable, writes)
+
+    async def write_runs(self, runs: Iterable[tuple[int, Buffer]]) -> None:
+        """`runs`: as for `gather`. Several writes run at the same time."""
+        await self.write_gathered(gather(runs))
+
+    async def write_gathered(self, gathered: Sequence[Run]) -> None:
+        if len(gathered) == 1:
+            await self.write(*gathered[0])
+        else:
+            await self._parallel(gathered, lambda run: self.write(*run))
+
+    async def _parallel(self, transfers: Sequence[T], transfer: Callable[[T], Awaitable[None]]) -> None:
+        if not transfers:
+            return
+        waiting = iter(transfers)
+        done = self.world.future()
+        failed: list[OSError | BlockDamaged] = []
+        working = min(PARALLEL, len(transfers))
+
+        async def worker() -> None:
+            nonlocal working
+            try:
+                for each in waiting:
+                    await transfer(each)
+            except (OSError, BlockDamaged) as error:
+                failed.append(error)
+            working -= 1
+            if working == 0 and not done.done():
+                done.set_result(None)
+
+        for _ in range(working):
+            self.world.spawn(worker(), "gfs: transfer blocks")
+        await done
+        if failed:
+            raise failed[0]

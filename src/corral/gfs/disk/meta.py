@@ -1,0 +1,45 @@
+"""A metadata block in memory, as the journal sees it, and the source of blocks for structures that grow."""
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol, TypeAlias
+
+from corral.gfs.disk.format import seal
+from corral.gfs.locking.glock import Glock
+
+Read: TypeAlias = Callable[[int], Awaitable[bytearray]]  # returns the block with this number
+
+
+class Meta:
+    """Base of every journaled object. Subclasses give `kind` and `pack()`.
+
+    `dirty`: in the running transaction. `freed`: its block was freed, so no more images of it are written. The object
+    is authoritative; its bytes are made when a commit takes its snapshot, once for each commit.
+    """
+
+    __slots__ = ("dirty", "freed", "generation", "glock", "number")
+
+    kind = 0
+
+    def __init__(self, number: int, glock: Glock) -> None:
+        self.number = number
+        self.glock = glock
+        self.generation = 0
+        self.dirty = False
+        self.freed = False
+
+    def pack(self) -> bytearray:
+        """The block without its header. May return the buffer in use, because `seal` copies it."""
+        raise NotImplementedError
+
+    def seal(self) -> bytes:
+        self.generation += 1
+        return seal(self.pack(), self.kind, self.number, self.generation)
+
+
+class BlockSource(Protocol):
+    """For a directory or an extent tree that grows or shrinks: blocks from a resource group that the caller holds, and
+    the journal."""
+
+    def allocate_block(self) -> int: ...
+    def free_block(self, meta: Meta) -> None: ...
+    def add(self, meta: Meta) -> None: ...

@@ -1,0 +1,126 @@
+"""Reads and checks the superblock or one of its copies. An error tells the operator what to do."""
+
+import re
+from typing import Final
+
+import msgspec
+
+from corral.base.errors import OutOfRange
+from corral.base.text import quoted
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import SUPER, SUPERBLOCK_AT, BlockDamaged
+
+TABLE_SIZE: Final = 64  # bytes of the field `lock_table`, which ends with a zero
+TABLE: Final = re.compile("[ -9;-~]+:[ -9;-~]+")  # two names in printable ASCII, without another colon
+
+
+class MountRefused(Exception):
+    """This device cannot be mounted. The message contains the reason and the next step."""
+
+
+class Superblock(msgspec.Struct, frozen=True):
+    """The facts that never change while mounted. Field meanings: docs/format/disk.md, section 2."""
+
+    version: int
+    block_size: int
+    compatible: int
+    read_only_compatible: int
+    incompatible: int
+    uuid: bytes
+    created_ns: int
+    blocks: int
+    master: int
+    root: int
+    rgrps: int
+    rgrp_blocks: int
+    journals: int
+    cluster_blocks: int
+    copy_1: int
+    copy_2: int
+    lock_table: bytes  # zero-padded
+
+    @property
+    def table(self) -> str:
+        """cluster:name"""
+        return self.lock_table.rstrip(b"\0").decode("ascii", "replace")
+
+    @property
+    def cluster(self) -> str:
+        return self.table.partition(":")[0]
+
+    @property
+    def name(self) -> str:
+        return self.table.partition(":")[2]
+
+    @property
+    def is_under_repair(self) -> bool:
+        return bool(self.incompatible & fmt.UNDER_REPAIR)
+
+    def image(self, number: int) -> bytes:
+        """The sealed block for address `number`."""
+        block = bytearray(fmt.BLOCK)
+        SUPER.pack_into(block, fmt.HEADER_SIZE, *msgspec.structs.astuple(self))
+        return fmt.seal(block, fmt.SUPERBLOCK, number, 1)
+
+
+def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: bool = False) -> Superblock:
+    """`repair`: accepts a filesystem that is under repair. Raises BlockDamaged or MountRefused."""
+    fmt.check(block, fmt.SUPERBLOCK, number)
+    superblock = Superblock(*SUPER.unpack_from(block, fmt.HEADER_SIZE))
+    if superblock.version != fmt.VERSION:
+        raise MountRefused(
+            f"the filesystem has format version {superblock.version}, this corral reads version {fmt.VERSION}: "
+            "use the corral release that made it, or copy its data and run mkfs"
+        )
+    unknown = superblock.incompatible & ~fmt.FEATURES_INCOMPATIBLE
+    if unknown == fmt.UNDER_REPAIR and not repair:
+        raise MountRefused(
+            "the filesystem is under repair on some node, or its repair was interrupted: wait for the end of "
+            "`corral gfs fsck --repair`, or run it again"
+        )
+    if unknown & ~fmt.UNDER_REPAIR:
+        raise MountRefused(
+            f"the filesystem uses features unknown here (incompatible bits {unknown:#x}): use a newer corral"
+        )
+    unknown = superblock.read_only_compatible & ~fmt.FEATURES_READ_ONLY
+    if unknown:
+        raise MountRefused(f"features unknown here forbid writing (read-only bits {unknown:#x}): use a newer corral")
+    if superblock.block_size != fmt.BLOCK or superblock.blocks > device_blocks:
+        raise MountRefused(
+            f"the filesystem has {superblock.blocks} blocks of {superblock.block_size} bytes, the device only "
+            f"{device_blocks} of {fmt.BLOCK}: was it cut off?"
+        )
+    limit = superblock.blocks
+    if not (fmt.SUPERBLOCK_AT < superblock.master < limit and fmt.SUPERBLOCK_AT < superblock.root < limit):
+        raise BlockDamaged(number, "points outside the filesystem")
+    return superblock
+
+
+async def read(device: Device, *, repair: bool = False) -> tuple[Superblock, list[str]]:
+    """The superblock, and the errors of the copies that were tried before it. `repair`: as in `parse`. Raises
+    MountRefused."""
+    problems: list[str] = []
+    places = [SUPERBLOCK_AT, device.blocks - 1]
+    for number in places:
+        if number <= 0 or number >= device.blocks:
+            continue
+        try:
+            return parse(await device.read(number), number, device.blocks, repair=repair), problems
+        except BlockDamaged as error:
+            problems.append(f"superblock {'copy ' if problems else ''}at {error}")
+    raise MountRefused(
+        "no superblock found: "
+        + ("; ".join(problems) or "it is too small to hold one")
+        + "; is this a corral filesystem? mkfs makes one"
+    )
+
+
+def lock_table(table: str) -> bytes:
+    """The field for a filesystem that is called `table`. Raises OutOfRange if it cannot be called so."""
+    if not TABLE.fullmatch(table) or len(table) >= TABLE_SIZE:
+        raise OutOfRange(
+            f"a filesystem is called CLUSTER:NAME, such as home:data, each part in ASCII and without a colon, together "
+            f"at most {TABLE_SIZE - 1} characters, and not {quoted(table)}"
+        )
+    return table.encode().ljust(TABLE_SIZE, b"\0")

@@ -1,0 +1,1 @@
+"""The journal of one slot: its transactions, their blocks on the disk, and their replay."""

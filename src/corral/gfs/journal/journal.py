@@ -1,0 +1,538 @@
+"""The journal of one slot while its filesystem is mounted: transactions, commits, checkpoints, hand-overs.
+
+An operation changes metadata objects without awaiting in between, and adds them to the running transaction (`add`). A
+commit takes a snapshot of all of them at once, so that each operation is in one commit as a whole. A commit writes and
+flushes the file data, then writes header, descriptors, revokes and images in one write, and flushes again
+(docs/format/disk.md, section 7). If programs have only overwritten data, the commit contains nothing but new times of
+their files, so the second flush is enough.
+
+One task serves all jobs (commit, checkpoint, hand-over, sign), one after the other, and callers with jobs of the same
+kind share one round. Because it is a task of its own, a cancelled fsync does not interrupt a commit.
+
+    running --commit--> durable, images pending --checkpoint / hand-over--> in place --tail moves--> forgotten
+
+Invariants:
+  GFS-4  an image is written in place only after its commit is durable.
+  GFS-5  a freed block is given out again only after the commit that freed (and revoked) it is durable.
+  GFS-6  data is written and flushed before a commit that changes more than times is written.
+  GFS-7  ring space is reused only after a durable header has moved the tail past it.
+  GFS-8  when a glock leaves EX no image of its blocks can be replayed from here: all in place, and revoked or
+         behind the tail.
+"""
+
+from collections.abc import Callable, Iterable
+from errno import EIO
+from typing import Any, Final, Protocol, final
+
+from corral.base.world import Buffer, World
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.meta import Meta
+from corral.gfs.journal import logblocks
+from corral.gfs.journal.ordered import OrderedWrites
+from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.glock import Glock
+
+COMMIT: Final = 0
+CHECKPOINT: Final = 1
+HANDOVER: Final = 2
+SIGN: Final = 3
+
+IN_FLIGHT: Final = 1 << 63  # in `logged`: the commit has no sequence number yet
+SPARE: Final = 2  # ring blocks kept for the empty commit that moves the tail
+RUNNING_MAX: Final = 2048  # objects in one transaction, whatever the journal's size
+HANDOVER_ALL: Final = 1024  # with at most so many pending images, a hand-over writes all of them to their places
+
+
+class DirtyData(Protocol):
+    """The file data that must be on the device before a commit (data.py)."""
+
+    def take(self) -> list[tuple[int, Buffer]] | None: ...
+    def taken_ended(self, error: OSError | None = None) -> None: ...
+    async def write_all(self) -> None: ...
+
+
+@final
+class Commit:
+    """A commit at or after the tail. `pins`: the number of its images that are not in place yet and that no
+    newer commit replaces."""
+
+    __slots__ = ("length", "numbers", "pins", "position", "sequence")
+
+    def __init__(self, sequence: int, position: int, length: int, numbers: list[int]) -> None:
+        self.sequence = sequence
+        self.position = position
+        self.length = length
+        self.numbers = numbers
+        self.pins = 0
+
+
+@final
+class Pending:
+    """The newest committed image of a block that is not in place yet."""
+
+    __slots__ = ("commit", "image", "pinned")
+
+    def __init__(self, image: bytes, commit: Commit) -> None:
+        self.image = image
+        self.commit = commit
+        self.pinned = True
+        commit.pins += 1
+
+    def unpin(self) -> None:
+        """A header that is written from now on need not keep the commit for this image."""
+        if self.pinned:
+            self.pinned = False
+            self.commit.pins -= 1
+
+
+@final
+class Log:
+    """The blocks of a commit that is not entered yet. Its header moves the tail past the oldest `passed` commits."""
+
+    __slots__ = ("blocks", "passed")
+
+    def __init__(self, blocks: list[bytes], passed: int) -> None:
+        self.blocks = blocks
+        self.passed = passed
+
+
+@final
+class Transaction:
+    """The changes since the last snapshot."""
+
+    __slots__ = (
+        "flush_first",
+        "freed_dinodes",
+        "freed_images",
+        "metas",
+        "number",
+        "revokes",
+        "times_only",
+        "to_zero",
+        "when_durable",
+    )
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.metas: list[Meta] = []
+        self.revokes: set[int] = set()  # blocks whose older images a replay must not write
+        self.freed_images: list[int] = []  # freed blocks with a committed image, which is not written in place any more
+        self.freed_dinodes: list[int] = []
+        self.to_zero: list[int] = []  # of these, the blocks that are overwritten with zeros
+        self.when_durable: list[Callable[[], None]] = []  # make freed blocks available
+        self.times_only = True  # nothing but times of files has changed
+        # The number of a flush of the device that must come before the commit, or of a later one; see `_hand_over`.
+        self.flush_first = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.metas or self.revokes or self.when_durable)
+
+
+@final
+class Job:
+    __slots__ = ("future", "glock", "kind", "number")
+
+    def __init__(self, kind: int, number: int, glock: Glock | None, future: Any) -> None:
+        self.kind = kind
+        self.number = number
+        self.glock = glock
+        self.future = future
+
+
+class Journal:
+    """`begun()` is called at the first change of each transaction, `failed(reason)` once, if the journal cannot be
+    written.
+
+    The writes of one batch of jobs are collected in `OrderedWrites`. The journal's own state (sequence, position, tail)
+    changes when a write is added there, because the next one builds on it. What others rely on (`durable`, `pending`,
+    freed blocks, `logged` of a glock) changes when the writes have ended. After an error the journal is not written any
+    more."""
+
+    def __init__(
+        self,
+        world: World,
+        device: Device,
+        ring: Ring,
+        *,
+        slot: int,
+        uuid: bytes,
+        sequence: int,
+        position: int,
+        data: DirtyData,
+        begun: Callable[[], None],
+        failed: Callable[[str], None],
+    ) -> None:
+        self.world = world
+        self.device = device
+        self.ring = ring
+        self.slot = slot
+        self.uuid = uuid
+        self.sequence = sequence  # of the next commit
+        self.position = position  # of the next commit in the ring
+        self.durable = 0  # number of the newest durable transaction
+        self.running = Transaction(1)
+        self.limit = min(RUNNING_MAX, max(8, ring.blocks // 4))
+        # The most new blocks in one step. As many old blocks may change in the same step, and all of them must fit into
+        # the journal together with a full transaction.
+        self.step_max = max(8, (ring.blocks - self.limit) // 2 - 16)
+        self.commits: list[Commit] = []
+        self.used = 0  # ring blocks at or after the durable tail
+        self._passed = 0  # of these, released by the newest header, which may not be durable yet
+        self.logged: dict[int, tuple[int, Glock]] = {}  # block -> (newest sequence with its image, its glock)
+        self.pending: dict[int, Pending] = {}
+        self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "handovers": 0, "revokes": 0}
+        self.broken: OSError | None = None
+        self.in_flight: dict[int, bytes] = {}  # images of the commit being written
+        self.freed_dinodes: set[int] = set()  # dinodes freed by a transaction that is not durable yet
+        self._data = data
+        self._begun = begun
+        self._failed = failed
+        self._jobs: list[Job] = []
+        self._serving = False
+
+    # --- called by operations, without waiting -----------------------------------------------------------------------
+
+    def add(self, meta: Meta, *, times_only: bool = False) -> None:
+        """Adds an object that this step has changed or will change to the running transaction."""
+        if not times_only:
+            self.running.times_only = False
+        if not meta.dirty:
+            if not self.running.metas:
+                self._begun()
+            if meta.glock.arrived:
+                meta.glock.arrived = False
+                self.running.flush_first = self.device.flushes + 1
+            meta.dirty = True
+            meta.glock.dirty += 1
+            self.running.metas.append(meta)
+
+    def free(self, number: int, meta: Meta | None = None) -> None:
+        """This step has freed a metadata block, so a replay must not write it any more."""
+        self.running.times_only = False
+        if meta is not None:
+            self.add(meta)  # has no image, but keeps the glock here until the commit that frees the block
+            meta.freed = True
+        entry = self.logged.pop(number, None)
+        if entry is not None:
+            entry[1].logged.discard(number)
+            self.running.revokes.add(number)
+            self.running.freed_images.append(number)
+
+    def end_dinode(self, number: int, *, everywhere: bool) -> None:
+        """This step has freed a dinode. From now on, this node finds no file in its block, although the last image
+        still exists. `everywhere`: zeros are written to the block before it is used again, so that a stale reference on
+        another node finds no file either. A replay sees the revoke and does the same."""
+        self.running.times_only = False
+        self.freed_dinodes.add(number)
+        self.running.freed_dinodes.append(number)
+        if everywhere:
+            self.running.revokes.add(number)
+            self.running.to_zero.append(number)
+
+    def when_durable(self, call: Callable[[], None]) -> None:
+        self.running.when_durable.append(call)
+
+    @property
+    def full(self) -> bool:
+        """Whether the running transaction is as large as this journal allows. Operations then wait for a commit."""
+        return len(self.running.metas) >= self.limit
+
+    @property
+    def all_durable(self) -> bool:
+        """Whether every change up to now is durable, file data included."""
+        return self.durable >= self.running.number - 1 and not self.running
+
+    def newest_image(self, number: int) -> bytes | None:
+        """The image of a block that was committed, or is being committed, and is not in its place yet. None if the
+        device has the newest content."""
+        if number in self.freed_dinodes:
+            return fmt.ZERO_BLOCK
+        image = self.in_flight.get(number)
+        if image is None:
+            entry = self.pending.get(number)
+            image = entry.image if entry is not None else None
+        return image
+
+    # --- jobs, for which the caller waits ----------------------------------------------------------------------------
+
+    async def commit(self) -> None:
+        """On return, every change made before the call is durable."""
+        if not self.all_durable:
+            await self._request(COMMIT, None)
+
+    async def checkpoint(self) -> None:
+        """On return, all committed images are in place and behind the tail."""
+        await self._request(CHECKPOINT, None)
+
+    async def sign(self) -> None:
+        """Writes a header, which shows other machines that the journal has an owner (tools/inuse.py). Committed images
+        are put in their places first, so that a survivor of this node would have nothing to replay."""
+        await self._request(SIGN, None)
+
+    async def handover(self, glock: Glock) -> None:
+        """On return, no block of this glock has yet to be committed or written in place, or can be replayed (GFS-8)."""
+        if glock.dirty or glock.logged or self._serving:
+            await self._request(HANDOVER, glock)
+
+    async def open(self) -> None:
+        """Before the first operation. From now until `close`, the newest header is without the mark UNMOUNT, which
+        shows every machine that the journal has an owner (tools/inuse.py)."""
+        await self._write_header(flush=False)
+
+    async def close(self) -> None:
+        """After the last operation. On return, everything is in place and the newest header is marked UNMOUNT. If this
+        mount has written none, the newest header is from the mount before or from the replay, and has that mark
+        already."""
+        while self.running or self._serving:
+            await self._request(COMMIT, None)
+        await self.checkpoint()
+        assert not self.running, "GFS-8"
+        if self.counts["commits"] == 0:
+            return
+        await self._write_header(fmt.UNMOUNT)
+
+    async def _write_header(self, flags: int = 0, *, flush: bool = True) -> None:
+        writes = OrderedWrites(self.device)
+        self._add_log(writes, [], [], flags, flush=flush)
+        await writes.carry_out()
+
+    async def _request(self, kind: int, glock: Glock | None) -> None:
+        if self.broken is not None:
+            raise self._error()
+        number = self.running.number if self.running else self.running.number - 1
+        job = Job(kind, number, glock, self.world.future())
+        self._jobs.append(job)
+        if not self._serving:
+            self._serving = True
+            self.world.spawn(self._serve(), "gfs: journal")
+        if await job.future is not None:
+            raise self._error()
+
+    def _error(self) -> OSError:
+        return OSError(EIO, f"the journal of slot {self.slot} cannot be written: this mount has withdrawn")
+
+    # --- the task that serves the jobs -------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        while self._jobs:
+            jobs, self._jobs = self._jobs, []
+            try:
+                if self.broken is None:
+                    await self._serve_batch(jobs)
+            except OSError as error:
+                self.broken = error
+                self._failed(f"journal of slot {self.slot}: {error.strerror or error}")
+                self._data.taken_ended(error)
+            for job in jobs:
+                if not job.future.done():
+                    job.future.set_result(self.broken)
+        self._serving = False
+
+    async def _serve_batch(self, jobs: list[Job]) -> None:
+        writes = OrderedWrites(self.device)
+        glocks = [job.glock for job in jobs if job.glock is not None]
+        wanted = max((job.number for job in jobs if job.kind == COMMIT), default=0)
+        if wanted > self.durable or any(glock.dirty for glock in glocks):
+            await self._commit(writes)
+        if glocks:
+            await self._hand_over(writes, glocks)
+        if any(job.kind == CHECKPOINT for job in jobs) or self.used > self.ring.blocks // 2:
+            await self._checkpoint(writes)
+        await writes.carry_out()
+        assert all(not glock.logged for glock in glocks if glock.dirty == 0), "GFS-8"
+        if any(job.kind == SIGN for job in jobs):
+            await self._sign()
+
+    async def _sign(self) -> None:
+        if self.pending:
+            writes = OrderedWrites(self.device)
+            await self._checkpoint(writes)
+            await writes.carry_out()
+            return
+        log = self._log([], [], 0)
+        try:
+            await self.device.write(self.ring.address(self.position), log.blocks, flush=True)
+        except OSError:
+            return  # nothing is missing on the disk, and it may work again when the next one is due
+        _release(self._enter(log, [], durable=True))
+
+    async def _commit(self, writes: OrderedWrites) -> None:
+        transaction = self.running
+        self.running = Transaction(transaction.number + 1)
+        images: list[tuple[Meta, bytes]] = []
+        freed: list[tuple[int, Glock]] = []
+        for meta in transaction.metas:
+            meta.dirty = False
+            meta.glock.dirty -= 1
+            meta.glock.logged.add(meta.number)
+            if meta.freed:
+                freed.append((meta.number, meta.glock))  # otherwise another node could find the file until then
+            else:
+                images.append((meta, meta.seal()))
+                # Entered now, not when it is written, so that a block that is freed in between is revoked.
+                self.logged[meta.number] = (IN_FLIGHT, meta.glock)
+        self.in_flight = {meta.number: image for meta, image in images}
+        await self._add_data(writes, transaction)
+        if images or transaction.revokes:
+            await self._make_room(writes, logblocks.length(len(images), len(transaction.revokes)))
+            self._add_log(writes, images, sorted(transaction.revokes), 0)
+        self.in_flight = {}
+        for number in transaction.freed_images:
+            entry = self.pending.pop(number, None)
+            if entry is not None:
+                entry.unpin()
+        if transaction.to_zero:
+            await writes.add_runs((number, fmt.ZERO_BLOCK) for number in sorted(transaction.to_zero))
+        writes.then(lambda: _release(freed))
+        writes.then(lambda: self._committed(transaction))
+
+    async def _add_data(self, writes: OrderedWrites, transaction: Transaction) -> None:
+        """GFS-6. Writes all dirty data. Otherwise a crash could lose an older write and keep a newer one."""
+        runs = self._data.take()
+        if runs is None:
+            await self._data.write_all()
+        else:
+            await writes.add_runs(runs)
+            writes.then(self._data.taken_ended)
+        if not transaction.times_only and (
+            runs or self.device.unflushed or self.device.flushed < transaction.flush_first
+        ):
+            writes.flush()
+
+    def _committed(self, transaction: Transaction) -> None:
+        self.freed_dinodes.difference_update(transaction.freed_dinodes)
+        for call in transaction.when_durable:
+            call()  # GFS-5
+        self.durable = transaction.number
+
+    async def _make_room(self, writes: OrderedWrites, length: int) -> None:
+        if length + SPARE > self.ring.blocks - self.used:
+            await self._checkpoint(writes)
+        if length + SPARE > self.ring.blocks - self.used:
+            raise OSError(EIO, f"a transaction of {length} blocks does not fit a journal of {self.ring.blocks}")
+
+    def _add_log(
+        self,
+        writes: OrderedWrites,
+        images: list[tuple[Meta, bytes]],
+        revokes: list[int],
+        flags: int,
+        *,
+        flush: bool = True,
+    ) -> None:
+        """One commit, which moves the tail as far as possible. An empty commit needs no `flush` if its space is not
+        needed yet."""
+        log = self._log(images, revokes, flags)
+        at = 0
+        for number, count in self.ring.runs(self.position, len(log.blocks)):
+            writes.add(number, log.blocks[at : at + count])
+            at += count
+        if flush:
+            writes.flush()
+        passed = self._enter(log, images, durable=flush)
+        writes.then(lambda: _release(passed))
+
+    def _log(self, images: list[tuple[Meta, bytes]], revokes: list[int], flags: int) -> Log:
+        assert logblocks.length(len(images), len(revokes)) <= self.ring.blocks - self.used, "GFS-7"
+        passed = 0
+        while passed < len(self.commits) and self.commits[passed].pins == 0:
+            passed += 1
+        oldest = self.commits[passed] if passed < len(self.commits) else None
+        place = self.position, self.sequence
+        tail = (oldest.position, oldest.sequence) if oldest else place
+        head = logblocks.Head(self.slot, self.uuid, flags, self.world.wall_ns())
+        blocks = logblocks.blocks(
+            self.ring, place, tail, head, [(meta.number, image) for meta, image in images], revokes
+        )
+        self.counts["revokes"] += len(revokes)
+        return Log(blocks, passed)
+
+    def _enter(self, log: Log, images: list[tuple[Meta, bytes]], *, durable: bool) -> list[tuple[int, Glock]]:
+        """The journal goes on behind this commit. Returns what `_move_tail` does."""
+        length = len(log.blocks)
+        commit = Commit(self.sequence, self.position, length, [meta.number for meta, _ in images])
+        for meta, image in images:
+            if meta.number in self.logged:
+                self.logged[meta.number] = (commit.sequence, meta.glock)
+            older = self.pending.get(meta.number)
+            if older is not None:
+                older.unpin()
+            self.pending[meta.number] = Pending(image, commit)
+        self.sequence += 1
+        self.position = (self.position + length) % self.ring.blocks
+        passed = self._move_tail(log.passed, durable=durable)
+        self.commits.append(commit)
+        self.used += length
+        self.counts["commits"] += 1
+        self.counts["commit_blocks"] += length
+        return passed
+
+    def _move_tail(self, passed: int, *, durable: bool) -> list[tuple[int, Glock]]:
+        """The header has the new tail. Commits before the tail cannot be replayed any more, and need no revokes.
+        Returns their blocks, for `_release` when the header is written."""
+        self._passed += sum(commit.length for commit in self.commits[:passed])
+        if durable:
+            self.used -= self._passed
+            self._passed = 0
+        released: list[tuple[int, Glock]] = []
+        for commit in self.commits[:passed]:
+            for number in commit.numbers:
+                entry = self.logged.get(number)
+                if entry is not None and entry[0] == commit.sequence:
+                    del self.logged[number]
+                    released.append((number, entry[1]))
+        del self.commits[:passed]
+        return released
+
+    async def _checkpoint(self, writes: OrderedWrites, *, flush: bool = True) -> None:
+        self.counts["checkpoints"] += 1
+        await self._put_in_place(writes, sorted(self.pending))
+        if self.commits:
+            self._add_log(writes, [], [], 0, flush=flush)  # GFS-7: the space can be used again when this is durable
+
+    async def _put_in_place(self, writes: OrderedWrites, numbers: Iterable[int]) -> None:
+        entries = [(number, self.pending[number]) for number in numbers]
+        entries = [(number, entry) for number, entry in entries if entry.pinned]
+        if not entries:
+            return
+        await writes.add_runs((number, entry.image) for number, entry in entries)
+        writes.flush()
+        for _, entry in entries:
+            entry.unpin()
+
+        def in_place() -> None:
+            for number, entry in entries:
+                if self.pending.get(number) is entry:
+                    del self.pending[number]
+
+        writes.then(in_place)
+
+    async def _hand_over(self, writes: OrderedWrites, glocks: list[Glock]) -> None:
+        self.counts["handovers"] += len(glocks)
+        if not any(glock.logged for glock in glocks):
+            return
+        if len(self.pending) <= HANDOVER_ALL:
+            # A node that requests one file usually requests others next. So the same flush puts everything that is
+            # committed in its place and behind the tail, and the next hand-overs have nothing to wait for. The header
+            # with the new tail needs no flush: a survivor that replays this journal reads it from the device's cache.
+            # After a power loss it may be missing, but then no other node has committed a newer image of these blocks,
+            # because it flushes the device before it writes such a commit (`flush_first`).
+            await self._checkpoint(writes, flush=self.used > self.ring.blocks // 2)
+            return
+        numbers = sorted(set().union(*(glock.logged for glock in glocks)))
+        await self._put_in_place(writes, [number for number in numbers if number in self.pending])
+        revokes = [number for number in numbers if number in self.logged]
+        if revokes:
+            await self._make_room(writes, logblocks.length(0, len(revokes)))
+            revokes = [number for number in revokes if number in self.logged]  # the tail may have passed some
+        if revokes:
+            self._add_log(writes, [], revokes, 0)
+            revoked = [(number, self.logged.pop(number)[1]) for number in revokes if number in self.logged]
+            writes.then(lambda: _release(revoked))
+
+
+def _release(blocks: list[tuple[int, Glock]]) -> None:
+    """No image of these blocks can be replayed any more, and none is missing in its place, so the glocks may go."""
+    for number, glock in blocks:
+        glock.logged.discard(number)

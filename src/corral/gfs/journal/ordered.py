@@ -1,0 +1,64 @@
+"""Writes that must reach the device one after the other, in as few jobs as possible.
+
+A job in a thread wakes that thread and then the event loop, which takes longer than a fast disk needs for a block. So
+file data, journal and images of a commit are collected here and carried out in one job. Only if there is much to
+write, several threads write at the same time.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, final
+
+from corral.base.world import Buffer, Write
+from corral.gfs.disk.device import Device, Run, gather
+from corral.gfs.disk.format import BLOCK
+
+FEW: Final = 8  # places that one thread writes one after the other
+LITTLE: Final = 512 << 10  # bytes that it writes there
+
+
+@final
+class OrderedWrites:
+    __slots__ = ("_calls", "_device", "_writes")
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._writes: list[Write] = []
+        self._calls: list[Callable[[], None]] = []
+
+    def add(self, number: int, buffers: Sequence[Buffer]) -> None:
+        self._writes.append(Write(number * BLOCK, buffers))
+
+    def flush(self) -> None:
+        """What was added before is durable before the next write begins."""
+        if self._writes:
+            offset, buffers, _ = self._writes.pop()
+            self._writes.append(Write(offset, buffers, flush=True))
+        else:
+            self._writes.append(Write(0, (), flush=True))
+
+    async def add_runs(self, runs: Iterable[tuple[int, Buffer]]) -> None:
+        """`runs`: as for `Device.write_runs`. If this is much, it is on the device when this returns."""
+        gathered = gather(runs)
+        if len(gathered) > FEW or (len(gathered) > 1 and _size(gathered) > LITTLE):
+            await self.carry_out()
+            await self._device.write_gathered(gathered)
+        else:
+            for number, buffers in gathered:
+                self.add(number, buffers)
+
+    def then(self, call: Callable[[], None]) -> None:
+        """Calls it when everything that was added before is on the device, and flushed where that was wanted."""
+        self._calls.append(call)
+
+    async def carry_out(self) -> None:
+        """Raises OSError if a write has failed. Then no later one was begun, and nothing is called."""
+        writes, self._writes = self._writes, []
+        if writes:
+            await self._device.write_in_order(writes)
+        calls, self._calls = self._calls, []
+        for call in calls:
+            call()
+
+
+def _size(gathered: list[Run]) -> int:
+    return sum(len(buffer) for _, buffers in gathered for buffer in buffers)

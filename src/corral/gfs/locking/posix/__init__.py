@@ -1,0 +1,1 @@
+"""The locks that programs take on files: `fcntl` record locks and `flock`."""

@@ -1,0 +1,57 @@
+"""Locks that applications take on files: record locks (`fcntl`), flock(2), and their end with the open file."""
+
+from typing import Final, final
+
+from corral.api.gfs import LockRange
+from corral.gfs.kernel.lockedreads import LockedReads
+from corral.gfs.locking.glock import FLOCK, PLOCK
+from corral.gfs.locking.posix.flocks import Flocks
+from corral.gfs.locking.posix.ranges import F_UNLCK
+from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.handles import Handles
+from corral.gfs.volume import Volume
+
+
+@final
+class FileLocks:
+    """`flocks` serves flock(2) if other nodes can mount the filesystem; otherwise `records` does."""
+
+    def __init__(self, volume: Volume, handles: Handles, records: RecordLocks, flocks: Flocks) -> None:
+        self.volume: Final = volume
+        self.handles: Final = handles
+        self.records: Final = records
+        self.flocks: Final = flocks
+        self.reads: Final = LockedReads(volume)
+
+    async def getlk(self, ino: int, handle: int, owner: int, lock: LockRange) -> LockRange:
+        self.volume.refuse()
+        conflict = await self.records.conflict(PLOCK, self.handles.inode_of(ino, handle).number, owner, lock)
+        return conflict or LockRange(lock.start, lock.end, F_UNLCK)
+
+    async def setlk(self, ino: int, handle: int, owner: int, lock: LockRange, *, wait: bool, flock: bool) -> None:
+        volume = self.volume
+        volume.refuse()
+        inode = self.handles.inode_of(ino, handle)
+        if not flock:
+            await self.records.set(PLOCK, inode.number, owner, handle, lock, wait=wait)
+        elif volume.locks.table.local:
+            await self.records.set_whole(FLOCK, inode.number, owner, handle, lock, wait=wait)
+        else:
+            await self.flocks.set(inode.number, owner, handle, lock.type, wait=wait)
+        if lock.type != F_UNLCK:
+            await self.reads.prepare(inode)
+
+    async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
+        await self.records.drop_owner(PLOCK, self.handles.inode_of(ino, handle).number, lock_owner)
+
+    async def drop_handle(self, handle: int, flock_owner: int | None) -> None:
+        """Ends the locks of an open file. Linux gives `flock_owner` only if flock was used, and does not report the end
+        of locks that F_OFD_SETLK took."""
+        found = self.handles.by_number.get(handle)
+        if found is None:
+            return
+        number = found.inode.number
+        await self.records.drop_handle(PLOCK, number, handle)
+        if flock_owner is not None:
+            await self.records.drop_handle(FLOCK, number, handle)
+            await self.flocks.drop_handle(number, flock_owner, handle)

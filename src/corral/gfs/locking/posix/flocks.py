@@ -1,0 +1,136 @@
+"""flock(2) between mounts: one lock of the lock manager for each open file description that has one.
+
+Requests of processes that share a description are served one after the other, so that none of them waits for a lock
+that the description already has.
+
+The kernel identifies the owner of a lock by the address of its open file. The next file that is opened often has the
+same address, and may request its lock before the close of the first one is reported here. So the handle of the open
+file is kept with each lock. The new file takes over the lock of the old one, and the late report does not end it.
+"""
+
+from contextlib import suppress
+from errno import EAGAIN, EINTR
+from typing import Any, Final, final
+
+from corral.api.dlm import EX, NOORDER, NOQUEUE, PR, Completion, Lockspace, Request
+from corral.base.errors import ClusterError
+from corral.base.world import World
+from corral.gfs.locking.glock import FLOCK, lock_name
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK
+
+_DLM_EAGAIN: Final = -11
+
+
+class _Request:
+    """A lock that is being requested. `turns`: futures of the requests that wait for its end."""
+
+    __slots__ = ("turns", "wait")
+
+    def __init__(self, wait: bool) -> None:
+        self.wait = wait
+        self.turns: list[Any] = []
+
+
+@final
+class Flocks:
+    def __init__(self, world: World, lockspace: Lockspace | None) -> None:
+        self._world = world
+        self._lockspace = lockspace
+        self._held: dict[tuple[int, int], tuple[int, int, int]] = {}  # (file, owner) -> (lock, mode, open file)
+        self._requests: dict[tuple[int, int], _Request] = {}
+
+    async def drop_handle(self, file: int, owner: int, opened: int) -> None:
+        """The last descriptor of the open file was closed."""
+        held = self._held.get((file, owner))
+        if held is not None and held[2] == opened:
+            await self.set(file, owner, opened, F_UNLCK, wait=True)
+
+    async def set(self, file: int, owner: int, opened: int, kind: int, *, wait: bool) -> None:
+        """Takes, changes or releases (F_UNLCK) the lock of a description. Raises EAGAIN (`wait` false) or EINTR."""
+        key = (file, owner)
+        if kind != F_UNLCK:
+            while (other := self._requests.get(key)) is not None:
+                if other.wait and not wait:
+                    raise OSError(EAGAIN, "locked")
+                turn = self._world.future()
+                other.turns.append(turn)
+                await turn
+            self._requests[key] = mine = _Request(wait)
+        try:
+            await self._change(key, opened, kind, wait=wait)
+        finally:
+            if kind != F_UNLCK:
+                del self._requests[key]
+                for turn in mine.turns:
+                    if not turn.done():
+                        turn.set_result(None)
+
+    async def _change(self, key: tuple[int, int], opened: int, kind: int, *, wait: bool) -> None:
+        """A change of the mode succeeds at once or loses the lock, as in Linux. Otherwise two processes that both have
+        a shared lock and request an exclusive one would wait for each other."""
+        mode = PR if kind == F_RDLCK else EX
+        held = self._held.pop(key, None)
+        if held is not None:
+            lock, had, _ = held
+            if kind != F_UNLCK and (had == mode or await self._convert(lock, mode)):
+                self._held[key] = (lock, mode, opened)
+                return
+            await self._submit(Request("unlock", lock=lock))
+            if kind != F_UNLCK and not wait:
+                raise OSError(EAGAIN, "locked")
+        if kind == F_UNLCK:
+            return
+        name = lock_name(FLOCK, key[0])
+        # As in Linux, a lock is granted if it is compatible with those that are held, even if others wait.
+        request = Request("lock", name, mode, NOORDER if wait else NOORDER | NOQUEUE)
+        handle, completion = await self._submit(request)
+        if completion.status == _DLM_EAGAIN:
+            raise OSError(EAGAIN, "locked")
+        if completion.status:
+            raise OSError(EINTR, "the lock request was cancelled")
+        self._held[key] = (handle, mode, opened)
+
+    async def _convert(self, lock: int, mode: int) -> bool:
+        _, completion = await self._submit(Request("convert", mode=mode, flags=NOQUEUE, lock=lock))
+        return completion.status == 0
+
+    async def _submit(self, request: Request) -> tuple[int, Completion]:
+        """Sends one request and waits for its result. If the caller is interrupted, no lock is left."""
+        assert self._lockspace is not None
+        future = self._world.future()
+        answered: list[Completion] = []
+        abandoned = False
+
+        def completed(handle: int, completion: Completion) -> None:
+            answered.append(completion)
+            if abandoned:
+                if request.op == "convert" or (request.op == "lock" and completion.status == 0):
+                    self._give_back(handle)
+            elif not future.done():  # otherwise cancelled a moment ago, which is handled below
+                future.set_result(None)
+
+        (handle,) = self._lockspace.submit([request], completed, None)
+        try:
+            await future
+        except BaseException:
+            abandoned = True
+            if answered:
+                if request.op == "convert" or (request.op == "lock" and answered[0].status == 0):
+                    self._give_back(handle)
+            elif request.op == "lock":
+                self._submit_nowait(Request("cancel", lock=handle))
+            raise
+        return handle, answered[0]
+
+    def _give_back(self, handle: int) -> None:
+        """Releases a lock that was granted after its caller was interrupted."""
+        self._submit_nowait(Request("unlock", lock=handle))
+
+    def _submit_nowait(self, request: Request) -> None:
+        assert self._lockspace is not None
+        with suppress(ClusterError):  # after an unmount there is neither a lock nor a request left
+            self._lockspace.submit([request], _ignore, None)
+
+
+def _ignore(handle: int, completion: Completion) -> None:
+    """For requests whose result changes nothing."""

@@ -1,0 +1,331 @@
+"""Record locks (`fcntl`) over all nodes: the table of a file's locks is the value block of a glock of its own.
+
+Every change is made under that glock in EX. It stays on this node until another node requests it, so if only one node
+locks a file, that costs no message. Each node keeps its own locks in memory, and reads those of the other nodes from
+the value (docs/format/disk.md, section 8). A request that must wait checks the table again whenever another node may
+have changed it, that is, after the glock was given up. It does so under SH, so that nodes that wait for the same lock
+do not disturb each other.
+
+A node changes only its own part of the table. It keeps the glock, at least in UN, while it has locks, and also after
+that, so that nodes that take turns on a file request the glock once in each turn. If the node that changed the table
+last fails, the lock manager returns the newest copy of a survivor, marked as not valid. That copy contains all locks of
+living nodes, but it may contain too many: a part counts only if its node has kept the glock since the value was last
+valid (GFS-16, GFS-17). Parts of nodes that are not members any more do not count.
+
+A lock that would make the table longer than a value block is refused. The end of a lock can make it longer too, when
+the lock covered many ranges of other owners, but a process that closes a file or ends cannot keep its locks. This node
+then joins the nearest ranges of its part: other nodes see more bytes as locked than are, but never fewer (GFS-16).
+
+Ranges of one owner are joined and split as in fcntl(2). A request that would make an owner wait for itself through
+other owners of this node fails with EDEADLK at once. A circle over several nodes is found when it has stood for a
+moment (`deadlocks.py`). An owner is a process or, for F_OFD_SETLK, an open file. The kernel does not distinguish them,
+so a circle of open files is refused too.
+"""
+
+from collections.abc import Callable, Iterator
+from errno import EAGAIN, EDEADLK, ENOLCK
+from typing import Final, final
+
+from corral.api.gfs import LockRange
+from corral.base.ids import MemberId
+from corral.base.view import Round
+from corral.base.world import World
+from corral.gfs.locking.glock import EX, PLOCK, SH, UN, Glock
+from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, Table, Waiting, decode
+from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
+from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
+
+TABLES_MAX: Final = 1000  # of files with or without locks on this node; above it, those without leave
+SHED_STEP: Final = 4  # tables examined in one call
+
+
+@final
+class RecordLocks:
+    """The record locks of one mount. The kind and number of its glock identify a file. `began(number)` is called when a
+    request begins to wait."""
+
+    def __init__(self, world: World, locks: Locks, slot: int) -> None:
+        self.tables_max = TABLES_MAX
+        self.me = MemberId(0, 0, 0)
+        self.members: frozenset[MemberId] = frozenset()
+        self.began: Callable[[int], None] = _ignore
+        self._world = world
+        self._locks = locks
+        self._slot = slot
+        self._number = 0  # of the last wait or change
+        self._waits: dict[int, Waiting] = {}  # by number
+        self._waits_of: dict[int, list[Waiting]] = {}  # by owner
+        self._used: dict[tuple[int, int], None] = {}  # files with a table, the most recently used at the end
+
+    def started(self, round: Round) -> None:
+        """Nodes that are not members have no locks any more. A new member gets none before the round has finished
+        everywhere."""
+        self.members = frozenset(round.member_ids)
+        self.me = next(entry.member for entry in round.members if entry.slot == self._slot)
+
+    def finished(self) -> None:
+        """Requests that wait for a lock of a failed node check the table again."""
+        for kind, number in self._used:
+            table = self._locks.table.get(kind, number).cached
+            if table is not None:
+                table.others = self._alive(table.others)
+                table.wake()
+
+    async def conflict(self, kind: int, number: int, owner: int, lock: LockRange) -> LockRange | None:
+        """A lock that conflicts with this one (F_GETLK)."""
+        glock, table = await self._hold(kind, number, SH)
+        found = table.blocker(owner, lock)
+        self._locks.drop(glock, SH)
+        return found[1] if found else None
+
+    async def set(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
+        """Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is full."""
+        waiting = Waiting(number, owner, lock) if wait else None
+        state = EX
+        try:
+            while state != UN:
+                state = await self._try(kind, number, owner, handle, lock, state, waiting)
+        finally:
+            if waiting is not None and waiting.table is not None:
+                waiting.table.waiting.remove(waiting)
+                del self._waits[waiting.number]
+                self._waits_of[owner].remove(waiting)
+                if not self._waits_of[owner]:
+                    del self._waits_of[owner]
+
+    async def set_whole(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
+        """For flock(2), which loses the lock if its mode cannot be changed at once."""
+        whole = LockRange(0, OFFSET_MAX, lock.type, lock.pid)
+        try:
+            await self.set(kind, number, owner, handle, whole, wait=False)
+        except OSError as error:
+            if error.errno != EAGAIN:
+                raise
+            await self.set(kind, number, owner, handle, LockRange(0, OFFSET_MAX, F_UNLCK), wait=True)
+            if not wait:
+                raise
+            await self.set(kind, number, owner, handle, whole, wait=True)
+
+    async def _try(
+        self, kind: int, number: int, owner: int, handle: int, lock: LockRange, state: int, waiting: Waiting | None
+    ) -> int:
+        """One attempt. Returns UN if it has succeeded. Otherwise it waits until the table may have changed, and returns
+        the state of the glock for the next attempt."""
+        glock, table = await self._hold(kind, number, state)
+        try:
+            found = table.blocker(owner, lock)
+            if found is None:
+                if state != EX:
+                    return EX
+                self._change(table, owner, handle, lock)
+                return UN
+            if waiting is None:
+                raise OSError(EAGAIN, "locked")
+            if waiting.refused or (found[0] != ELSEWHERE and self._circle(owner, found[0])):
+                raise OSError(EDEADLK, "waiting would never end")
+            waiting.future = self._world.future()
+            if waiting.table is None:
+                self._begin(table, waiting)
+        finally:
+            self._locks.drop(glock, state)
+        await waiting.future
+        return EX if self._locks.table.is_cached(glock, EX) else SH
+
+    def _begin(self, table: Table, waiting: Waiting) -> None:
+        """From here on the request counts as waiting, until its call ends. The table stays as long."""
+        self._number += 1
+        waiting.table, waiting.number = table, self._number
+        waiting.since, waiting.began_ns = self._world.now(), self._world.wall_ns()
+        self._waits[waiting.number] = waiting
+        self._waits_of.setdefault(waiting.owner, []).append(waiting)
+        table.waiting.append(waiting)
+        if not self._locks.table.local:
+            self.began(waiting.number)
+
+    # --- for the search for deadlocks --------------------------------------------------------------------------------
+
+    def refuse(self, number: int) -> None:
+        """This request is part of a deadlock, so it fails with EDEADLK."""
+        waiting = self._waits.get(number)
+        if waiting is not None:
+            waiting.refused = True
+            if not waiting.future.done():
+                waiting.future.set_result(None)
+
+    def waits(self) -> list[RecordWait]:
+        return [self._describe(waiting) for waiting in self._waits.values()]
+
+    def find_wait(self, number: int) -> RecordWait | None:
+        waiting = self._waits.get(number)
+        return None if waiting is None else self._describe(waiting)
+
+    def has_locks(self, owner: int) -> bool:
+        return any(table.own.of(owner) for table in self._tables())
+
+    def holders_of(self, wait: RecordWait) -> list[RecordHolder]:
+        glock = self._locks.table.glocks.get((PLOCK, wait.file))
+        table: Table | None = None if glock is None else glock.cached
+        if table is None or wait.type not in CONFLICTS:
+            return []
+        waits: dict[int, list[RecordWait]] = {
+            owner: []
+            for owner in table.blockers(LockRange(wait.start, wait.end, wait.type))
+            if (self.me, owner) != (wait.member, wait.owner)
+        }
+        for waiting in self._waits.values():
+            if waiting.owner in waits:
+                waits[waiting.owner].append(self._describe(waiting))
+        found = [RecordHolder(owner, table.pids[owner], table.changes[owner], waits[owner]) for owner in waits]
+        return sorted(found, key=lambda holder: not holder.waits)
+
+    def _describe(self, waiting: Waiting) -> RecordWait:
+        lock, table = waiting.lock, waiting.table
+        assert table is not None, "it waits"
+        return RecordWait(
+            self.me,
+            waiting.number,
+            waiting.began_ns,
+            waiting.owner,
+            lock.pid,
+            waiting.file,
+            lock.start,
+            lock.end,
+            lock.type,
+            self._world.now() - waiting.since,
+            table.members_before(waiting.owner, lock, self.me),
+        )
+
+    def _tables(self) -> Iterator[Table]:
+        for key in self._used:
+            table = self._locks.table.glocks[key].cached
+            if table is not None:
+                yield table
+
+    # --- the end of an open file -------------------------------------------------------------------------------------
+
+    async def drop_owner(self, kind: int, number: int, owner: int) -> None:
+        """The process has closed a descriptor of the file, which ends all its locks on the file."""
+        glock = self._locks.table.glocks.get((kind, number))
+        if glock is not None and glock.cached is not None and glock.cached.own.of(owner):
+            await self.set(kind, number, owner, 0, LockRange(0, OFFSET_MAX, F_UNLCK), wait=True)
+
+    async def drop_handle(self, kind: int, number: int, handle: int) -> None:
+        """The last descriptor of an open file was closed. `drop_owner` has already ended the locks of each process that
+        had one. The remaining locks belong to the open file itself (F_OFD_SETLK, flock).
+
+        They cannot be found by the owner that Linux names: the next file that is opened often has the same owner, and
+        may have taken locks before this is called."""
+        glock = self._locks.table.glocks.get((kind, number))
+        if glock is None or glock.cached is None or not glock.cached.of_handle(handle):
+            return
+        glock, table = await self._hold(kind, number, EX)
+        for owner in table.of_handle(handle):
+            for span in table.through[owner].of(handle):
+                self._number += 1
+                table.change(owner, handle, LockRange(span.start, span.end, F_UNLCK), self._number)
+        table.wake()
+        self._locks.drop(glock, EX)
+
+    def leaving(self, glock: Glock, target: int) -> None:
+        """The glock is about to be lowered from EX or SH. Sets the value that the next node will read."""
+        table = glock.cached
+        if table is None:  # the request for which it was fetched was interrupted
+            glock.drop = target == UN
+            return
+        if table.value is glock.value:
+            glock.value_to_write = glock.value = table.value = table.encode(self.me)
+        # Otherwise the value arrived after its reader had been interrupted. It is newer than the table, so it stays.
+
+    def left(self, glock: Glock) -> None:
+        """From here on, other nodes may change the table."""
+        table = glock.cached
+        if table is not None:
+            table.value = None
+            table.wake()
+            if glock.drop:
+                glock.cached = None
+                self._used.pop((glock.kind, glock.number), None)
+
+    async def _hold(self, kind: int, number: int, state: int) -> tuple[Glock, Table]:
+        """The table, up to date until the glock is dropped."""
+        glock = self._locks.table.get(kind, number)
+        if glock.value is None:
+            glock.value = b""
+        await self._locks.hold(glock, state)
+        table = glock.cached
+        if table is None:
+            table = glock.cached = Table()
+        if table.value is not glock.value:
+            try:
+                await self._read(glock, table)
+            except BaseException:
+                self._locks.drop(glock, state)
+                raise
+        self._used.pop((kind, number), None)
+        self._used[kind, number] = None
+        if len(self._used) > self.tables_max:
+            self._shed()
+        return glock, table
+
+    async def _read(self, glock: Glock, table: Table) -> None:
+        """Reads the locks of the other nodes from the value, while the glock is held.
+
+        A value that is not valid is a survivor's copy. It still contains nodes that have unlocked everything and given
+        up the glock since that copy was written, and their parts do not count."""
+        value = glock.value
+        assert value is not None
+        others = self._alive(decode(value))
+        if others and not glock.value_valid:
+            keepers = await self._locks.keepers(glock)
+            if keepers is not None:
+                others = {member: part for member, part in others.items() if member in keepers}
+        table.others = self._alive(others)
+        table.value = value
+
+    def _alive(self, others: dict[MemberId, Part]) -> dict[MemberId, Part]:
+        return {member: part for member, part in others.items() if member in self.members and member != self.me}
+
+    def _change(self, table: Table, owner: int, handle: int, lock: LockRange) -> None:
+        before = table.own.of(owner)
+        table.own.put(owner, lock.start, lock.end, lock.type)
+        # An unlock is refused only if it splits a range, so a process can always end all its locks.
+        may_fail = lock.type != F_UNLCK or len(table.own.of(owner)) > len(before)
+        if may_fail and not self._locks.table.local and table.excess(table.own_part()) > 0:
+            table.own.restore(owner, before)
+            raise OSError(ENOLCK, "too many locked ranges in one file")
+        self._number += 1
+        table.change(owner, handle, lock, self._number)
+        table.wake()
+
+    def _circle(self, owner: int, blocker: int) -> bool:
+        """Whether `blocker` waits for `owner`, directly or through other owners on this node."""
+        seen = {blocker}
+        frontier = [blocker]
+        while frontier:
+            current = frontier.pop()
+            if current == owner:
+                return True
+            for waiting in self._waits_of.get(current, []):
+                assert waiting.table is not None, "it waits"
+                found = waiting.table.blocker(current, waiting.lock)
+                if found and found[0] not in seen:
+                    seen.add(found[0])
+                    frontier.append(found[0])
+        return False
+
+    def _shed(self) -> None:
+        """Gives up the glock of a file that was not used lately and has no locks or waiters on this node. Looks only at
+        a few, because a server may lock thousands of files."""
+        for _ in range(SHED_STEP):
+            key = next(iter(self._used))
+            glock = self._locks.table.glocks[key]
+            table = glock.cached
+            if not table.own and not table.waiting and glock.is_idle:
+                self._locks.give_up(glock)
+                return
+            self._used[key] = self._used.pop(key)
+
+
+def _ignore(_number: int) -> None:
+    """`began` until the search for deadlocks runs."""

@@ -1,0 +1,1 @@
+"""The operations of the filesystem on names and files."""

@@ -1,0 +1,436 @@
+"""The content of files: write, truncate, seek. `reading.py` and `freeing.py` have the rest.
+
+When a write returns, its blocks are allocated and its bytes are in the cache. They are written to the device later, but
+before the commit that makes them reachable.
+
+While a file is open for writing here, with O_WRONLY as well as with O_RDWR, its pages are cached under EX only. Then an
+invalidation never has to wait for a page whose write waits for this node to get the glock back (see `Notifier`).
+"""
+
+from errno import EFBIG, EINVAL, EISDIR, ENOSPC, ENXIO
+from typing import Final, final
+
+from corral.api.gfs import O_SYNC
+from corral.base.world import Buffer
+from corral.gfs.allocation import Allocation
+from corral.gfs.data import FileData
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extent import END, ExtentTree
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX, IO, SH, SYNCING
+from corral.gfs.ops.freeing import Freeing
+from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.reading import Reading
+from corral.gfs.volume import Volume
+
+SIZE_MAX: Final = 1 << 44  # bytes
+ZERO_STEP: Final = 256  # reserved blocks that are filled with zeros at a time: 1 MiB
+
+SEEK_DATA: Final = 3
+SEEK_HOLE: Final = 4
+S_ISUID: Final = 0o4000
+S_ISGID: Final = 0o2000
+S_IXGRP: Final = 0o010
+
+
+@final
+class Content:
+    """Moves bytes between requests, the data cache and the blocks of files."""
+
+    def __init__(self, volume: Volume, allocation: Allocation, handles: Handles) -> None:
+        self.volume: Final = volume
+        self.allocation: Final = allocation
+        self.handles: Final = handles
+        self._cache: Final = volume.data
+        self._room: Final = volume.data.room
+        self._kernel: Final = volume.kernel
+        self.reading: Final = Reading(volume, handles)
+        self.freeing: Final = Freeing(volume, allocation)
+        # Bound once, because every write uses them.
+        self._handle: Final = handles.by_number.get
+        self._try_hold_io: Final = volume.locks.try_hold_io
+        self._drop: Final = volume.locks.drop
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    async def write(
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
+    ) -> int:
+        volume = self.volume
+        found = self._handle(handle)
+        inode = found.inode if found is not None else volume.inodes.known(ino)
+        glock, view, version = inode.glock, inode.view, inode.content_version
+        direct = found is not None and found.direct
+        # Appends of one program come in their order, and a changed page comes while this node still has the file. So
+        # these wait with the glock, and nothing can overtake them.
+        in_order = append or from_cache
+        if not in_order:
+            if not self._room.admits(inode.number):
+                await self._room.wait(inode.number, len(data))
+            if volume.must_throttle:
+                await volume.throttle()
+        if from_cache:
+            self._refuse_late(inode)
+        elif view.sweeping and not direct:
+            await self._kernel.sweeps[inode.number].admit(offset, len(data))
+        if direct and not from_cache:
+            await volume.hold(inode, EX)  # it has locked no page, so a hand-over need not serve it
+        elif not self._try_hold_io(glock, EX):
+            await volume.hold(inode, EX, IO)
+        elif not inode.loaded:
+            await volume.load_held(inode, EX)
+        size = 0
+        failure = None
+        raises = False  # whether the kernel must know the size before the reply
+        outdated = -1  # the kernel's pages are outdated from this byte on
+        try:
+            if in_order and volume.must_throttle:
+                await volume.throttle()
+            size = inode.size
+            start = size if append else offset
+            if start + len(data) > SIZE_MAX or start < 0:
+                raise OSError(EFBIG, "file too large")
+            if from_cache:
+                view.page_written_back()
+                written = await self._write_back(inode, start, data)
+            else:
+                late, notifier = inode.content_version != version, self._kernel.notifier
+                drops = not direct or notifier is None or notifier.drops_overwritten
+                outdated = view.write_begun(
+                    handle, offset, start, size, append=append, direct=direct, late=late, drops=drops
+                )
+                written = await self.write_held(inode, start, data) if len(data) else 0
+                if written < len(data) and direct:
+                    # The kernel makes EIO of a short write by io_uring or libaio, and cuts the file as below.
+                    raises = True
+                    failure = None if append else OSError(ENOSPC, "no space left for the rest")
+                elif written < len(data):
+                    outdated = offset + written if outdated < 0 else min(outdated, offset + written)
+                if failure is None and written:
+                    view.extension_sent(size, inode.size, offset + written)
+            inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+            if kill_suidgid:
+                clear_suidgid(inode)
+            volume.touch(inode, times_only=not kill_suidgid)
+        except OSError as error:
+            failure = error
+            if not direct:
+                outdated = offset
+            # After a failed write of io_uring or libaio, the kernel cuts the file to the size that it knows. This
+            # request may be one of several of which the write consists, and the size rises only after the last.
+            raises = direct
+        finally:
+            self._drop(glock, EX)
+        drop = raising = None
+        if outdated >= 0 and self._kernel.notifier is not None and not from_cache:
+            first = outdated // BLOCK * BLOCK
+            drop = self._kernel.notify(inode, self._kernel.notifier.invalidate_inode(ino, first))
+        if raises and inode.size and self._kernel.notifier is not None:
+            raising = self._kernel.raise_size(inode, drop)
+        if drop is not None and direct:  # otherwise a page with written bytes may be locked until the reply
+            # A read after this write returns the new bytes, also through pages and a size cached before.
+            view.size_hidden(size)
+            try:
+                await drop
+            finally:
+                view.size_shown(inode.size)
+        if raising is not None:
+            await raising
+        if failure is not None:
+            raise failure
+        if self._cache.should_write:
+            self._cache.start_pass()
+        if found is not None and found.sync:
+            await volume.sync_inode(inode, data_only=found.flags & O_SYNC != O_SYNC)
+        return written
+
+    def _refuse_late(self, inode: Inode) -> None:
+        """Before Linux 6.16, an invalidation does not wait for a page that is being written back. The write of such a
+        page may come after another node has requested the file, and would replace what that node writes."""
+        notifier, glock = self._kernel.notifier, inode.glock
+        if notifier is None or notifier.waits_for_writes or (glock.state == EX and glock.phase != SYNCING):
+            return
+        self.volume.withdraw(
+            "a program has changed a mapped file that another node uses too (GFS-12): this needs Linux 6.16 or newer"
+        )
+        self.volume.refuse()
+
+    async def _write_back(self, inode: Inode, start: int, data: Buffer) -> int:
+        """Pages that were changed through a mapping. The kernel takes them for written unless there is an error. A
+        mapping never extends a file, so what lies behind the end was cut off on another node."""
+        length = len(data)
+        if start + length > inode.size and inode.view.too_large(inode.size):
+            data = memoryview(data)[: max(0, inode.size - start)]
+        if len(data) and await self.write_held(inode, start, data) < len(data):
+            raise OSError(ENOSPC, "no space left for the holes behind a mapping")
+        return length
+
+    async def write_held(self, inode: Inode, start: int, data: Buffer) -> int:
+        """Writes the bytes in as many steps as there are runs of blocks. Returns how many were written: fewer than
+        `data` has if the filesystem is full after the first step."""
+        if not inode.is_regular:
+            raise OSError(EINVAL, "not a regular file")
+        await self.before_change(inode)
+        end = start + len(data)
+        if inode.extents is None:
+            if end <= fmt.PAYLOAD:
+                self._write_stuffed(inode, start, data)
+                return len(data)
+            await self.unstuff(inode)
+        if end > inode.size - inode.size % BLOCK:
+            await self._settle_end(inode)
+        if start > inode.size:
+            await self.zero_tail(inode, start)
+        assert inode.extents is not None
+        if not inode.extents.is_loaded(start // BLOCK, (end - 1) // BLOCK + 1):  # most writes then need no coroutine
+            await self.volume.load_extents(inode.extents, start // BLOCK, (end - 1) // BLOCK + 1)
+        cache = self.volume.data_of(inode)
+        view = memoryview(data)
+        at = start
+        try:
+            while at < end:
+                first = at // BLOCK
+                logical, physical, count = inode.extents.runs(first, (end - 1) // BLOCK - first + 1)[0]
+                upto = min(end, (logical + count) * BLOCK)
+                if physical:
+                    await self._fill_edges(inode, cache, at, upto)
+                else:
+                    upto = await self.allocate(inode, cache, at, upto)
+                cache.put(at, view[at - start : upto - start], dirty=True)
+                at = upto
+        except OSError as error:
+            if error.errno != ENOSPC or at == start:
+                raise
+        finally:
+            # The size changes after the last step, so that a commit between two steps contains no part of an append.
+            if at > max(start, inode.size):
+                inode.size = at
+                self.volume.touch(inode)
+        return at - start
+
+    async def before_change(self, inode: Inode) -> None:
+        """Before the content or the size changes. Waits for room, because any number of writes may have found some and
+        then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
+        completed first, so that the bytes it cuts off cannot come back."""
+        if not self._room.has_room(inode.number):
+            await self._wait_room(inode)
+        inode.content_version += 1
+        if inode.flags & fmt.TRUNCATING:
+            await self.freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
+
+    async def _wait_room(self, inode: Inode) -> None:
+        """The caller holds the glock, and adds at most about ZERO_STEP blocks."""
+        await self._room.wait(inode.number, ZERO_STEP * BLOCK, first=True)
+        self.volume.refuse()
+
+    def _write_stuffed(self, inode: Inode, start: int, data: Buffer) -> None:
+        payload = inode.payload
+        end = start + len(data)
+        if len(payload) < end:
+            payload.extend(bytes(end - len(payload)))
+        payload[start:end] = data
+        if end > inode.size:
+            inode.size = end
+        self.volume.touch(inode)
+
+    async def _settle_end(self, inode: Inode) -> None:
+        """Before the last block is written. The bytes that a truncation cut off this block belong to the file until the
+        truncation is committed, and a crash brings them back. A write in place would replace them by zeros (GFS-14)."""
+        journal = self.volume.journal
+        if inode.truncated_in > journal.durable:
+            await journal.commit()
+
+    async def zero_tail(self, inode: Inode, upto: int) -> None:
+        """Before the file grows to byte `upto` without new data: writes zeros behind its end, into the last block and
+        into the blocks that fallocate has reserved there. After a crash, these may contain bytes of an extension that
+        was never committed."""
+        await self._settle_end(inode)
+        volume, extents, size = self.volume, inode.extents, inode.size
+        assert extents is not None
+        cache = volume.data_of(inode)
+        block = size // BLOCK
+        if size % BLOCK:
+            mapped, _ = await volume.run_end(extents, block)
+            if mapped:
+                if cache.missing(block, 1):
+                    await self.reading.fetch(inode, cache, [(block, 1)])
+                cache.mark_dirty(block)
+            block += 1
+        end_block = (upto + BLOCK - 1) // BLOCK
+        while block < end_block:
+            mapped, end = await volume.run_end(extents, block)
+            if mapped:
+                end = min(end, end_block, block + ZERO_STEP)
+                if not self._room.has_room(inode.number):
+                    await self._wait_room(inode)
+                cache.put(block * BLOCK, bytes((end - block) * BLOCK), dirty=True)
+            block = end
+
+    async def _fill_edges(self, inode: Inode, cache: FileData, at: int, upto: int) -> None:
+        """Reads the allocated blocks that will be overwritten only in part. All of them must be in memory at the same
+        moment, and while one is read, another may be dropped to make room."""
+        edges = {at // BLOCK} if at % BLOCK else set()
+        if upto % BLOCK:
+            edges.add(upto // BLOCK)
+        while missing := [(block, 1) for block in sorted(edges) if cache.missing(block, 1)]:
+            await self.reading.fetch(inode, cache, missing)
+
+    async def allocate(self, inode: Inode, cache: FileData, at: int, upto: int) -> int:
+        """Allocates blocks for the hole at `at`, as many as one run gives. The caller has loaded the extents there.
+        Returns the end of the range that the caller may fill. The caller fills it without waiting, so no block is
+        mapped without its content (GFS-6)."""
+        extents = inode.extents
+        assert extents is not None
+        first = at // BLOCK
+        want = (upto - 1) // BLOCK - first + 1
+        last = extents.last
+        goal = inode.goal_data
+        if last is not None and last[0] + last[2] <= first:
+            goal = last[1] + last[2]
+        space = await self.allocation.space(1 + extents.insert_cost, goal or inode.number, inode)
+        try:
+            spare = extents.insert_cost
+            number, count = space.allocate(min(want, space.rgrp.available - spare), goal)
+            extents.insert(space, first, number, count)
+            inode.goal_data = number + count
+            self.volume.touch(inode)
+        finally:
+            space.done()
+        upto = min(upto, (first + count) * BLOCK)
+        if at % BLOCK:
+            cache.fill_zeros(first, 1)
+        if upto % BLOCK:
+            cache.fill_zeros(upto // BLOCK, 1)
+        return upto
+
+    async def unstuff(self, inode: Inode) -> None:
+        """Moves the content from the dinode to a block of its own."""
+        extents = ExtentTree(inode.number, inode.glock)
+        if inode.size:
+            space = await self.allocation.space(1, inode.goal_data or inode.number, inode)
+            try:
+                number, _ = space.allocate(1, inode.goal_data)
+                extents.root = [(0, number, 1)]
+                inode.goal_data = number + 1
+                cache = self.volume.data_of(inode)
+                cache.put(0, bytes(inode.payload[: inode.size]).ljust(BLOCK, b"\0"), dirty=True)
+                # In the same step, because a write-back pass needs the extents of dirty data.
+                self._become_extents(inode, extents)
+            finally:
+                space.done()
+        else:
+            self._become_extents(inode, extents)
+
+    def _become_extents(self, inode: Inode, extents: ExtentTree) -> None:
+        inode.extents = extents
+        inode.payload = bytearray()
+        inode.flags &= ~fmt.STUFFED
+        self.volume.touch(inode)
+
+    # --- size --------------------------------------------------------------------------------------------------------
+
+    async def set_size(self, inode: Inode, size: int) -> None:
+        volume = self.volume
+        await volume.throttle()
+        # IO, because the kernel writes back no page of this file before it has the reply, and an invalidation waits for
+        # the page.
+        await volume.hold(inode, EX, IO)
+        while inode.view.raising:
+            # A notification with the old size may be under way. Wait for it, because the kernel would apply it after
+            # the truncation.
+            volume.drop(inode, EX)
+            await self._kernel.size_raised(inode)
+            await volume.hold(inode, EX, IO)
+        try:
+            if inode.is_directory:
+                raise OSError(EISDIR, "is a directory")
+            if not inode.is_regular:
+                raise OSError(EINVAL, "not a regular file")
+            if not 0 <= size <= SIZE_MAX:
+                raise OSError(EFBIG, "file too large")
+            before = inode.size
+            inode.view.truncation_begun()  # without waiting since the loop above
+            await self.before_change(inode)
+            if size == inode.size:
+                pass
+            elif inode.extents is None and size <= fmt.PAYLOAD:
+                del inode.payload[size:]
+                inode.size = size
+            elif size > inode.size:
+                if inode.extents is None:
+                    await self.unstuff(inode)
+                await self.zero_tail(inode, size)
+                inode.size = size
+            else:
+                await self.shrink(inode, size)
+            inode.view.truncation_sent(before, size, writers=inode.write_opens > 0)
+            inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+            volume.touch(inode)
+        finally:
+            volume.drop(inode, EX)
+
+    async def shrink(self, inode: Inode, size: int) -> None:
+        """Sets the new end, with zeros behind it in memory; then frees the blocks step by step. TRUNCATING marks an
+        inode with blocks still to be freed."""
+        assert inode.extents is not None
+        cache = self.volume.data_of(inode)
+        end_block = (size + BLOCK - 1) // BLOCK
+        await self.volume.load_extents(inode.extents, max(0, end_block - 1), END)  # damage then changes nothing
+        if size % BLOCK:
+            # On the device, the rest of the last block stays as it was: until the commit, it belongs to the file.
+            while cache.is_dirty(size // BLOCK):
+                await self._cache.write_clean(cache)
+            if not cache.missing(size // BLOCK, 1):
+                cache.put(size, bytes(BLOCK - size % BLOCK), dirty=False)
+        cache.cut(end_block)
+        inode.view.shrunk(inode.size, size)
+        inode.size = size
+        inode.flags |= fmt.TRUNCATING
+        self.volume.touch(inode)
+        if size % BLOCK:
+            inode.truncated_in = inode.transaction
+        await self.freeing.free_blocks(inode, end_block)
+
+    # --- holes -------------------------------------------------------------------------------------------------------
+
+    async def seek(self, ino: int, handle: int, offset: int, whence: int) -> int:
+        inode = self.handles.inode_of(ino, handle)
+        if inode.mappable:
+            await self._kernel.take_mapped(inode, offset)
+        await self.volume.hold(inode, SH)
+        try:
+            if whence not in (SEEK_DATA, SEEK_HOLE):
+                raise OSError(EINVAL, "only SEEK_DATA and SEEK_HOLE come here")
+            if not 0 <= offset < inode.size:
+                raise OSError(ENXIO, "beyond the end of the file")
+            if inode.extents is None:
+                return offset if whence == SEEK_DATA else inode.size
+            found = await self._next_block(inode, offset // BLOCK, mapped=whence == SEEK_DATA)
+            if found is not None:
+                return max(offset, found * BLOCK)
+            if whence == SEEK_HOLE:
+                return inode.size
+            raise OSError(ENXIO, "no data behind this offset")
+        finally:
+            self.volume.drop(inode, SH)
+
+    async def _next_block(self, inode: Inode, first: int, *, mapped: bool) -> int | None:
+        """The first block from `first` on that has data, or that is a hole. It looks no further than it must,
+        because a program that copies a sparse file calls this for each extent."""
+        extents, total = inode.extents, (inode.size + BLOCK - 1) // BLOCK
+        assert extents is not None
+        while first < total:
+            found, end = await self.volume.run_end(extents, first)
+            if found == mapped:
+                return first
+            first = end
+        return None
+
+
+def clear_suidgid(inode: Inode) -> None:
+    """After chown, or a write by a process without the privilege. Directories keep both bits."""
+    if not inode.is_directory:
+        inode.mode &= ~S_ISUID
+        if inode.mode & S_IXGRP:
+            inode.mode &= ~S_ISGID

@@ -1,0 +1,211 @@
+"""Operations on one file or directory: open and close, attributes, fsync, fallocate."""
+
+from errno import EEXIST, EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
+from typing import Final, final
+
+from corral.api.gfs import O_ACCMODE, O_EXCL, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.inode import S_IFREG, Inode
+from corral.gfs.locking.glock import EX, IO, SH
+from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
+from corral.gfs.ops.names import Names
+from corral.gfs.ops.reserve import FALLOC_KEEP_SIZE, reserve
+
+CREATE_TRIES: Final = 100  # while other nodes create the same name just before each, and remove it just after
+ID_MAX: Final = (1 << 32) - 1  # of users and groups
+TIME_MIN: Final = -(1 << 63)  # ns since 1970 that a dinode can hold: September 1677
+TIME_MAX: Final = (1 << 63) - 1  # April 2262
+
+
+@final
+class Files:
+    def __init__(self, names: Names, content: Content) -> None:
+        self.names: Final = names
+        self.content: Final = content
+        self.volume: Final = names.volume
+        self.handles: Final = content.handles
+        self.references: Final = names.references
+        # Bound once, because every getattr uses them.
+        self._kernel: Final = names.volume.kernel
+        self._inode_of: Final = content.handles.inode_of
+
+    # --- open and close ----------------------------------------------------------------------------------------------
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
+        inode = self.volume.inodes.known(ino)
+        await self._open(inode, flags)
+        opened = self.handles.add(inode, flags)
+        if flags & O_TRUNC:  # also with O_RDONLY: Linux has checked the permission to write
+            try:
+                await self.content.set_size(inode, 0)
+            except BaseException:
+                await self.release(opened.handle)  # the kernel does not receive this handle, so it will not release it
+                raise
+        return opened
+
+    async def _open(self, inode: Inode, flags: int) -> None:
+        volume = self.volume
+        writable = flags & O_ACCMODE != O_RDONLY
+        state = EX if writable else SH
+        await volume.hold(inode, state)
+        try:
+            if inode.is_directory and writable:
+                raise OSError(EISDIR, "is a directory")
+            if not inode.nlink and not inode.in_use():
+                raise OSError(ESTALE, "the file was removed")
+            inode.opens += 1
+        finally:
+            volume.drop(inode, state)
+
+    async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
+        names = self.names
+        for _ in range(CREATE_TRIES):
+            try:
+                inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
+            except FileExistsError:
+                if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
+                    raise
+            else:
+                return names.entry(inode), self.handles.add(inode, flags)
+        raise OSError(EEXIST, "file exists")
+
+    async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
+        """Without O_EXCL, the kernel looks the name up again and opens the file. False: it has been removed again."""
+        if not thread or self._kernel.notifier is None:
+            return True
+        try:
+            inode = await self.names.hold_child(parent, name)
+        except FileNotFoundError:
+            return False
+        if not inode.is_directory:
+            self.names.retries.expect(thread, (parent, name), inode)
+        self.volume.drop(inode, SH)
+        return True
+
+    async def release(self, handle: int) -> None:
+        """The end of an open file or directory, without its locks."""
+        inode = self.handles.remove(handle)
+        if inode is not None:
+            await self.references.close_one(inode)
+
+    async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened:
+        inode, _ = await self.names.hold_directory(ino, SH)
+        inode.opens += 1
+        self.volume.drop(inode, SH)
+        return self.handles.add_directory(inode, flags)
+
+    async def releasedir(self, ino: int, handle: int) -> None:
+        await self.release(handle)
+
+    # --- attributes --------------------------------------------------------------------------------------------------
+
+    async def getattr(self, ino: int, handle: int | None) -> tuple[Attributes, int]:
+        kernel = self._kernel
+        inode = self._inode_of(ino, handle)
+        # IO, because lseek() holds the kernel's lock of the inode until this reply, and a demotion may wait for that
+        # lock.
+        state = await self.volume.hold_for_size(inode, SH, IO)
+        while inode.directory is not None and kernel.names.in_doubt(inode.directory):
+            await self._compare_kept_names(inode, inode.directory, state)
+        raising = None
+        try:
+            if not inode.nlink and not inode.in_use() and inode.is_regular:
+                raise OSError(ESTALE, "the file was removed")
+            if kernel.size_too_small(inode):
+                raising = kernel.raise_size(inode)
+            reply = inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)
+        finally:
+            self.volume.drop(inode, state)
+        if raising is not None:
+            await raising
+        return reply
+
+    async def _compare_kept_names(self, inode: Inode, directory: Directory, state: int) -> None:
+        """The kernel uses the names in a directory when it has its attributes (GFS-20). `inode` is held before and
+        after this call, but not during a pause, and not after an error."""
+        volume, kept = self.volume, self._kernel.names
+        try:
+            again = await kept.compare(directory, volume.read_block)
+        except BaseException:
+            volume.drop(inode, state)
+            raise
+        if kept.in_doubt(directory):
+            volume.drop(inode, state)
+            await volume.world.sleep_until(again)
+            await volume.hold(inode, state, IO)
+
+    async def setattr(self, ino: int, changes: Changes, handle: int | None, caller: Caller) -> tuple[Attributes, int]:
+        if not all(each is None or 0 <= each <= ID_MAX for each in (changes.uid, changes.gid)):
+            raise OSError(EINVAL, "an owner or group is a number from 0 to 4294967295")
+        volume, kernel = self.volume, self._kernel
+        inode = self._inode_of(ino, handle)
+        if changes.size is not None:
+            await self.content.set_size(inode, changes.size)
+        await volume.throttle()
+        # IO, because the kernel writes back no page of a file before it has the reply to a truncation, and an
+        # invalidation waits for the page.
+        await volume.hold(inode, EX, IO)
+        size_sent = -1
+        while kernel.raises_before_setattr(inode) and inode.size != size_sent:
+            # Raise the kernel's size first. Otherwise the kernel overwrites appended bytes with zeros.
+            size_sent = inode.size
+            raising = kernel.raise_size(inode)
+            volume.drop(inode, EX)
+            await raising
+            await volume.hold(inode, EX, IO)
+        try:
+            _apply(inode, changes, volume.world.wall_ns())
+            volume.touch(inode)
+            return inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)
+        finally:
+            volume.drop(inode, EX)
+
+    # --- durability --------------------------------------------------------------------------------------------------
+
+    async def fsync(self, ino: int, handle: int, *, data_only: bool) -> None:
+        found = self.handles.by_number.get(handle)
+        if found is not None and not found.direct:  # the server also syncs a direct write, before its reply
+            found.inode.view.lock_passed()
+        await self.volume.sync_inode(self._inode_of(ino, handle), data_only=data_only)
+
+    async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None:
+        await self.volume.sync_inode(self._inode_of(ino, handle), data_only=False)
+
+    # --- reserved blocks ---------------------------------------------------------------------------------------------
+
+    async def fallocate(self, ino: int, handle: int, offset: int, length: int, mode: int) -> None:
+        """Allocates blocks by writing zeros into the holes. Other modes are not supported."""
+        if mode & ~FALLOC_KEEP_SIZE:
+            raise OSError(EOPNOTSUPP, "fallocate mode not supported")
+        if offset < 0 or length <= 0:
+            raise OSError(EINVAL, "impossible range")
+        if offset + length > SIZE_MAX:
+            raise OSError(EFBIG, "file too large")
+        inode = self.handles.get(handle).inode
+        await reserve(self.content, inode, offset, offset + length, keep_size=bool(mode & FALLOC_KEEP_SIZE))
+
+
+def _apply(inode: Inode, changes: Changes, now: int) -> None:
+    if changes.mode is not None:
+        inode.mode = inode.mode & ~0o7777 | changes.mode & 0o7777
+    if changes.uid is not None:
+        inode.uid = changes.uid
+    if changes.gid is not None:
+        inode.gid = changes.gid
+    if changes.kill_suidgid:
+        clear_suidgid(inode)
+    if changes.atime_now:
+        inode.atime_ns = now
+    elif changes.atime_ns is not None:
+        inode.atime_ns = nearest_time(changes.atime_ns)
+    if changes.mtime_now:
+        inode.mtime_ns = now
+    elif changes.mtime_ns is not None:
+        inode.mtime_ns = nearest_time(changes.mtime_ns)
+    inode.ctime_ns = nearest_time(changes.ctime_ns) if changes.ctime_ns is not None else now
+
+
+def nearest_time(ns: int) -> int:
+    """The time that a dinode stores for any date that a program may copy. ext4 does the same for times outside its
+    range."""
+    return min(max(ns, TIME_MIN), TIME_MAX)

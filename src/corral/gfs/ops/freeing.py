@@ -1,0 +1,83 @@
+"""Frees the blocks of files and directories, in steps that each fit into a transaction."""
+
+from typing import Final, final
+
+from corral.gfs.allocation import Allocation, Space
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.volume import Volume
+
+STEP_EXTENTS: Final = 512  # extents freed in one transaction step
+
+
+@final
+class Freeing:
+    def __init__(self, volume: Volume, allocation: Allocation) -> None:
+        self.volume: Final = volume
+        self.allocation: Final = allocation
+
+    async def free_blocks(self, inode: Inode, end_block: int = 0) -> None:
+        """Frees the blocks from `end_block` on, in steps that each hold the groups of a few blocks. Of a directory, it
+        frees all leaves."""
+        if inode.directory is not None:
+            await self._free_directory(inode)
+            return
+        extents = inode.extents
+        if extents is None:
+            return
+        journal = self.volume.journal
+        while True:
+            last = await self.volume.last_extent(extents)
+            if last is None or last[0] + last[2] <= end_block:
+                break
+            if journal.full:
+                await journal.commit()
+            numbers = [max(last[1], last[1] + end_block - last[0]), *extents.last_path()]
+            space = await self.allocation.space_of(numbers, inode)
+            try:
+                self._free_step(inode, extents, space, end_block)
+            finally:
+                space.done()
+        if inode.flags & fmt.TRUNCATING or not end_block:
+            inode.flags &= ~fmt.TRUNCATING
+            if not end_block and not inode.size:
+                inode.extents = None
+                inode.flags |= fmt.STUFFED
+                inode.payload = bytearray()
+            self.volume.touch(inode)
+
+    def _free_step(self, inode: Inode, extents: ExtentTree, space: Space, end_block: int) -> None:
+        for _ in range(STEP_EXTENTS):
+            last = extents.last
+            if last is None or last[0] + last[2] <= end_block:
+                break
+            if not all(
+                any(rgrp.contains(number) for rgrp in space.rgrps) for number in (last[1], *extents.last_path())
+            ):
+                break
+            number, count = extents.trim(space, end_block)
+            space.free_run(number, count)
+        self.volume.touch(inode)
+
+    async def _free_directory(self, inode: Inode) -> None:
+        directory = inode.directory
+        assert directory is not None
+        try:
+            blocks = await directory.blocks(self.volume.read_block)
+        except BlockDamaged as error:
+            raise self.volume.damage(error, f"directory {inode.number}") from None
+        if not blocks:
+            return
+        # An empty directory has only a few leaves and tables. One step frees them all, so no pointer outlives its leaf.
+        space = await self.allocation.space_of([meta.number for meta in blocks], inode)
+        try:
+            for meta in blocks:
+                space.free_block(meta)
+            directory.reset()
+            inode.flags = inode.flags & ~fmt.EXHASH | fmt.STUFFED
+            inode.size = fmt.PAYLOAD
+            self.volume.touch(inode)
+        finally:
+            space.done()

@@ -1,0 +1,79 @@
+"""The open files and directories of a mount, by the number that the kernel received for each."""
+
+from errno import EBADF
+from typing import Final, final
+
+from corral.api.gfs import O_ACCMODE, O_APPEND, O_DIRECT, O_DSYNC, O_RDONLY, Opened, is_mappable
+from corral.gfs.disk.inode import Inode
+from corral.gfs.inodetable import InodeTable
+
+
+@final
+class Handle:
+    """`direct`: reads and writes bypass the kernel's page cache. `mappable`: a program may change the file through a
+    mapping, which also needs the right to read. `sync`: each write must be durable when it returns. The server syncs
+    only direct writes. After other writes, the kernel sends an FSYNC."""
+
+    __slots__ = ("direct", "flags", "inode", "mappable", "sync", "writable")
+
+    def __init__(self, inode: Inode, flags: int, writable: bool, direct: bool = False) -> None:
+        self.sync = direct and bool(flags & O_DSYNC)
+        self.inode = inode
+        self.flags = flags
+        self.writable = writable
+        self.direct = direct
+        self.mappable = is_mappable(flags, direct=direct)
+
+
+@final
+class Handles:
+    def __init__(self, inodes: InodeTable) -> None:
+        self.by_number: Final[dict[int, Handle]] = {}
+        self._inodes: Final = inodes
+        self._next = 1
+
+    def add(self, inode: Inode, flags: int) -> Opened:
+        """A file whose `opens` has been counted."""
+        writable = flags & O_ACCMODE != O_RDONLY
+        if writable:
+            inode.write_opens += 1
+        # Only this node knows the end of the file. The kernel would append at its own, possibly old, size.
+        direct = bool(flags & O_DIRECT) or (writable and bool(flags & O_APPEND))
+        handle = Handle(inode, flags, writable, direct)
+        inode.mappable += handle.mappable
+        return Opened(self._number(handle), direct=direct, keep=not direct)
+
+    def add_directory(self, inode: Inode, flags: int) -> Opened:
+        return Opened(self._number(Handle(inode, flags, False)))
+
+    def _number(self, handle: Handle) -> int:
+        number = self._next
+        self._next += 1
+        self.by_number[number] = handle
+        return number
+
+    def remove(self, number: int) -> Inode | None:
+        """None if it is not open."""
+        handle = self.by_number.pop(number, None)
+        if handle is None:
+            return None
+        if handle.writable:
+            handle.inode.write_opens -= 1
+            handle.inode.mappable -= handle.mappable
+            if not handle.inode.write_opens:
+                handle.inode.view.writers_closed()
+        return handle.inode
+
+    def get(self, number: int) -> Handle:
+        found = self.by_number.get(number)
+        if found is None:
+            raise OSError(EBADF, "not an open handle")
+        return found
+
+    def inode_of(self, ino: int, number: int | None) -> Inode:
+        """The inode of the open file if there is one, otherwise of the node id."""
+        if number is not None:
+            found = self.by_number.get(number)
+            if found is not None:
+                return found.inode
+        return self._inodes.known(ino)

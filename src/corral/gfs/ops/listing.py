@@ -1,0 +1,109 @@
+"""Listing directories: readdir, and readdirplus, which also replies with the attributes of each entry."""
+
+from contextlib import suppress
+from errno import EIO, ESTALE
+from typing import Final, final
+
+from corral.api.gfs import Dirent
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.dirents import Listed
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import S_IFDIR
+from corral.gfs.locking.glock import SH
+from corral.gfs.ops.names import Names
+
+
+@final
+class Listing:
+    def __init__(self, names: Names) -> None:
+        self.names: Final = names
+        self.volume: Final = names.volume
+
+    async def readdir(self, ino: int, handle: int, offset: int, size: int, *, plus: bool) -> list[Dirent]:
+        volume, ino_of = self.volume, self.volume.kernel.ino_of
+        inode, directory = await self.names.hold_directory(ino, SH)
+        try:
+            out, room = _dots(ino_of(inode.number), ino_of(inode.parent), offset, size, plus)
+            listed = await self._list(directory, max(offset, 2), room, plus)
+            self.names.prefetch.after_listing(directory, listed)
+        except BlockDamaged as error:
+            raise volume.damage(error, f"directory {inode.number}") from None
+        finally:
+            volume.drop(inode, SH)
+        if plus:
+            await self._fetch(listed)
+            if volume.locks.table.local:
+                return out + await self._with_entries(ino, listed)
+            # Without attributes. The kernel would not use them, because it asks for each name again. But until the
+            # listing process has taken all entries, no other node could get the files. This process waits for others
+            # that look up the same names, and they may wait for that node.
+        out.extend(Dirent(one.name, ino_of(one.number), one.type, one.cookie) for one in listed)
+        return out
+
+    async def _list(self, directory: Directory, after: int, room: int, plus: bool) -> list[Listed]:
+        out: list[Listed] = []
+        at = after
+        while True:
+            listing, at = await directory.listing_at(max(at, after + 1), self.volume.read_block)
+            for one in listing:
+                if one.cookie <= after:
+                    continue
+                room -= dirent_size(one.name, plus)
+                if room < 0:
+                    return out
+                out.append(one)
+            if not at:
+                return out
+
+    async def _fetch(self, listed: list[Listed]) -> None:
+        """Fetches the inodes that are not loaded all together, because the program probably asks for them next."""
+        inodes = self.volume.inodes
+        absent = []
+        for one in listed:
+            known = inodes.by_number.get(one.number)
+            if known is None or not known.loaded:
+                with suppress(OSError):
+                    absent.append(inodes.inode(one.number, one.formal))
+        await self.names.prefetch.fetch(absent)
+
+    async def _with_entries(self, parent: int, listed: list[Listed]) -> list[Dirent]:
+        out: list[Dirent] = []
+        try:
+            await self._add_entries(parent, listed, out)
+        except BaseException:
+            for dirent in out:  # the kernel does not receive these entries, so it will not forget them
+                if dirent.entry is not None:
+                    self.names.references.forget(dirent.entry.ino, 1)
+            raise
+        return out
+
+    async def _add_entries(self, parent: int, listed: list[Listed], out: list[Dirent]) -> None:
+        volume = self.volume
+        for one in listed:
+            entry = None
+            try:
+                inode = await volume.hold_named(one.number, one.formal, SH)
+                if inode.nlink:
+                    entry = self.names.entry(inode)
+                    if inode.view.last_name is None:
+                        volume.inodes.name(inode, (parent, one.name))
+                volume.drop(inode, SH)
+            except OSError as error:
+                if error.errno not in (ESTALE, EIO) or volume.refusal is not None:
+                    raise
+            out.append(Dirent(one.name, volume.kernel.ino_of(one.number), one.type, one.cookie, entry))
+
+
+def dirent_size(name: bytes, plus: bool) -> int:
+    """Bytes of one entry in a FUSE reply."""
+    return (24 + len(name) + 7 & ~7) + (128 if plus else 0)
+
+
+def _dots(ino: int, parent: int, offset: int, size: int, plus: bool) -> tuple[list[Dirent], int]:
+    """The entries "." and "..", and the room that is left."""
+    out: list[Dirent] = []
+    for cookie, name, number in ((1, b".", ino), (2, b"..", parent)):
+        if offset < cookie and size >= dirent_size(name, plus):
+            out.append(Dirent(name, number, S_IFDIR >> 12, cookie))
+            size -= dirent_size(name, plus)
+    return out, size

@@ -1,0 +1,580 @@
+"""Operations on names: lookup, create and its relatives, link, unlink. Renames and listings have their own files."""
+
+from errno import (
+    EEXIST,
+    EINVAL,
+    EISDIR,
+    EMLINK,
+    ENAMETOOLONG,
+    ENOENT,
+    ENOTDIR,
+    ENOTEMPTY,
+    EPERM,
+    ESTALE,
+)
+from typing import Any, Final, final
+
+from corral.api.gfs import ROOT, Caller, Entry
+from corral.base.time import MILLISECOND
+from corral.gfs.allocation import Allocation, Space
+from corral.gfs.creation import Creation
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.dirents import Found
+from corral.gfs.disk.format import BlockDamaged, name_hash
+from corral.gfs.disk.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
+from corral.gfs.kernel.keptnames import LATE
+from corral.gfs.kernel.retries import Retries
+from corral.gfs.kernel.view import Place
+from corral.gfs.locking.glock import EX, INODE, SH, can_read
+from corral.gfs.ops.prefetch import Prefetch
+from corral.gfs.ops.references import References
+from corral.gfs.volume import Volume
+
+LINK_MAX: Final = (1 << 32) - 2
+BUSY_PAUSE: Final = MILLISECOND
+FORGET_MAX: Final = 10 * MILLISECOND  # how long a lookup waits until the kernel has forgotten an old name
+MUCH_USED: Final = 4  # lookups in a directory, after which the kernel may keep its name
+
+
+def check_name(name: bytes) -> None:
+    if len(name) > fmt.NAME_MAX:
+        raise OSError(ENAMETOOLONG, "file name too long")
+    if name in (b"", b".", b"..") or b"/" in name or b"\0" in name:
+        raise OSError(EINVAL, "not a file name")
+
+
+@final
+class NewFile:
+    """An inode that is to be created, with its first name. `target`: of a symbolic link. `opened`: it counts as open
+    before any other operation can find it."""
+
+    __slots__ = ("caller", "formal", "hashed", "mode", "name", "opened", "rdev", "target")
+
+    def __init__(
+        self, name: bytes, formal: int, mode: int, caller: Caller, rdev: int, target: bytes, opened: bool
+    ) -> None:
+        self.name = name
+        self.hashed = name_hash(name)
+        self.formal = formal
+        self.mode = mode
+        self.caller = caller
+        self.rdev = rdev
+        self.target = target
+        self.opened = opened
+
+
+@final
+class Names:
+    """Reads and changes directories."""
+
+    def __init__(
+        self, volume: Volume, allocation: Allocation, creation: Creation, references: References, prefetch: Prefetch
+    ) -> None:
+        self.volume: Final = volume
+        self.allocation: Final = allocation
+        self.creation: Final = creation
+        self.references: Final = references
+        self.prefetch: Final = prefetch
+        self.retries: Final = Retries(volume, references)
+        # Bound once, because every lookup uses them.
+        self._by_number: Final = volume.inodes.by_number
+        self._number_of: Final = volume.kernel.number_of
+        self._ino_of: Final = volume.kernel.ino_of
+        self._attributes_valid: Final = volume.kernel.attributes_valid
+        self._local: Final = volume.locks.table.local
+        self._kept: Final = volume.kernel.names
+
+    # --- replies -----------------------------------------------------------------------------------------------------
+
+    def entry(self, inode: Inode) -> Entry:
+        """The reply to LOOKUP and its relatives, which counts as one lookup. The inode's glock is held.
+
+        If other nodes can mount the filesystem, the kernel may not keep the name, because nothing makes it forget a
+        name without side effects (fuse/notify.py). `_lease` makes the exception for directories."""
+        inode.view.entry_sent(inode.size)
+        inode.recent = True
+        ino = self._ino_of(inode.number)
+        valid = self._attributes_valid(inode)
+        # The kernel knows the root by generation 0.
+        generation = 0 if ino == ROOT else inode.formal
+        return Entry(ino, generation, inode.attributes(ino), valid if self._local else 0, valid)
+
+    # --- finding -----------------------------------------------------------------------------------------------------
+
+    async def hold_directory(self, ino: int, state: int) -> tuple[Inode, Directory]:
+        """A directory, held and loaded. The caller drops it."""
+        volume = self.volume
+        inode = volume.inodes.known(ino)
+        try:
+            await volume.hold(inode, state)
+        except OSError as error:
+            raise removed(error) from None
+        directory = inode.directory
+        if directory is None:
+            volume.drop(inode, state)
+            raise OSError(ENOTDIR, "not a directory")
+        return inode, directory
+
+    async def prepare(self, directory: Directory, hashed: int) -> None:
+        """Reads the blocks in which a name with this hash is found or added."""
+        try:
+            await directory.prepare(hashed, self.volume.read_block)
+        except BlockDamaged as error:
+            raise self.volume.damage(error, f"directory {directory.number}") from None
+
+    async def growth(self, directory: Directory, name: bytes, hashed: int) -> int:
+        """After `find_in`: the blocks that a new name will take. Afterwards, everything is loaded to add it."""
+        blocks = directory.growth(name, hashed)
+        if blocks:
+            try:
+                await directory.prepare_growth(name, hashed, self.volume.read_block)
+            except BlockDamaged as error:
+                raise self.volume.damage(error, f"directory {directory.number}") from None
+        return blocks
+
+    async def find_in(self, directory: Directory, name: bytes, hashed: int) -> Found | None:
+        """The entry of a name. Afterwards, the blocks are loaded that a change of this name needs."""
+        if not directory.ready(hashed):
+            await self.prepare(directory, hashed)
+        return directory.find(name, hashed)
+
+    async def _find(self, parent: int, name: bytes) -> Found:
+        inode, directory = await self.hold_directory(parent, SH)
+        try:
+            hashed = name_hash(name)
+            if not directory.ready(hashed):
+                await self.prepare(directory, hashed)
+            found = directory.find(name, hashed)
+            if not inode.nlink:
+                self.references.lingering.missed((parent, name))
+            if found is not None and not self._local:
+                self._kept.found(directory, name, found.formal)
+                if found.number not in self._by_number:
+                    self.prefetch.after_first_lookup(directory, hashed, found.number)
+        finally:
+            self.volume.drop(inode, SH)
+        if found is None:
+            raise OSError(ENOENT, "no such file or directory")
+        directory.remember(name, found)
+        return found
+
+    def _known(self, parent: int, name: bytes, thread: int) -> Entry | None:
+        """The fast path of `lookup`, without waiting. None: use the slow path. The kernel asks for the name of a file
+        each time, so this is the request that a mount serves most."""
+        by_number = self._by_number
+        above = by_number.get(self._number_of(parent))
+        if above is None or not above.loaded or above.directory is None or not can_read(above.glock):
+            return None
+        directory = above.directory
+        directory.searches += 1
+        found = directory.seen.get(name)
+        if found is None:
+            return None
+        inode = by_number.get(found.number)
+        if inode is None or not inode.loaded or inode.formal != found.formal or not can_read(inode.glock):
+            return None
+        if not inode.nlink or self.volume.refusal is not None:
+            return None
+        last_name = inode.view.last_name
+        if last_name is None or last_name[0] != parent or last_name[1] != name:
+            if inode.directory is not None:
+                return None
+            self.volume.inodes.name(inode, (parent, name))
+        entry = self.entry(inode)
+        if inode.directory is not None and not self._local:
+            entry.entry_valid_ns = self._lease(directory, name, inode, inode.directory.searches, thread)
+        return entry
+
+    def _lease(self, directory: Directory, name: bytes, inode: Inode, searches: int, thread: int) -> int:
+        """How long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""
+        volume = self.volume
+        self._kept.found(directory, name, inode.formal)
+        if searches < MUCH_USED or volume.kernel.notifier is None or volume.world.now() < inode.view.lease_from:
+            return 0
+        if not volume.options.keep_names:
+            return 0
+        if not thread:
+            return 0  # it is in a pid namespace that this process cannot see
+        if inode.view.lookups == 1:
+            return 0  # the kernel makes a new inode, so the thread may sleep for memory before it applies the reply
+        if not volume.device.may_write():
+            return 0  # replies are held back, for any length of time
+        return self._kept.grant(directory, name, inode.formal, thread)
+
+    async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry:
+        self._kept.thread_ran(caller.pid)
+        if self.retries.expected:
+            return await self._look_up_again(parent, name, caller.pid)
+        return self._known(parent, name, caller.pid) or await self._look_up(parent, name)
+
+    async def _look_up_again(self, parent: int, name: bytes, thread: int) -> Entry:
+        """The thread may repeat an open() that has met a file of this name (kernel/retries.py)."""
+        met = self.retries.take(thread, (parent, name))
+        try:
+            return self._known(parent, name, thread) or await self._look_up(parent, name)
+        except FileNotFoundError:
+            if met is None:
+                raise
+            await self.volume.hold(met, SH)
+            entry = self.entry(met)
+            self.volume.drop(met, SH)
+            return entry
+        finally:
+            if met is not None:
+                self.retries.release(met)
+
+    async def _look_up_handle(self, ino: int, name: bytes) -> Entry:
+        """The kernel asks for "." of a file of which it has nothing but a file handle (open_by_handle_at, NFS), and for
+        ".." of such a directory."""
+        inode = await self._hold_by_handle(ino)
+        try:
+            parent, formal = inode.parent, inode.parent_formal
+            if name == b".":
+                return self.entry(inode)
+        finally:
+            self.volume.drop(inode, SH)
+        above = await self.volume.hold_named(parent, formal, SH)
+        try:
+            return self.entry(above)
+        finally:
+            self.volume.drop(above, SH)
+
+    async def _hold_by_handle(self, ino: int) -> Inode:
+        """A handle may be forged, so its block must be in use for an inode that can have a name."""
+        volume = self.volume
+        while True:
+            inode = volume.inodes.known(ino)
+            await volume.locks.hold(volume.glock_of(inode), SH)  # the inode cannot be freed now
+            if inode.loaded:
+                break
+            try:
+                await self._check_state(inode.number)
+            except BaseException:
+                volume.drop(inode, SH)
+                raise
+            try:
+                await volume.load_held(inode, SH)
+                break
+            except OSError as error:
+                current = volume.inodes.by_number.get(inode.number)
+                if error.errno != ESTALE or current is None or current is inode:
+                    raise
+                # Another operation has read the same file in the meantime: use the object in the table.
+        if inode.flags & fmt.SYSTEM or not (inode.nlink or inode.in_use()):
+            volume.drop(inode, SH)
+            raise OSError(ESTALE, "stale file handle")
+        return inode
+
+    async def _check_state(self, number: int) -> None:
+        try:
+            rgrp = self.volume.rgrp_of(number)
+        except BlockDamaged:
+            raise OSError(ESTALE, "stale file handle") from None
+        await self.allocation.hold_rgrp(rgrp, SH)
+        state = rgrp.state(number)
+        self.volume.locks.drop(rgrp.glock, SH)
+        if state not in (fmt.DINODE_STATE, fmt.UNLINKED):
+            raise OSError(ESTALE, "stale file handle")
+
+    async def _look_up(self, parent: int, name: bytes) -> Entry:
+        if name in (b".", b".."):
+            return await self._look_up_handle(parent, name)
+        if len(name) > fmt.NAME_MAX:
+            raise OSError(ENAMETOOLONG, "file name too long")
+        volume = self.volume
+        volume.inodes.name_asked((parent, name))
+        forgotten = False
+        while True:
+            inode = await self.hold_child(parent, name)
+            try:
+                moved = self._moved_from(inode, parent, name)
+                if moved is None or forgotten:
+                    return self.entry(inode)
+            finally:
+                volume.drop(inode, SH)
+            await self._forget_last_name(moved)
+            forgotten = True
+
+    async def hold_child(self, parent: int, name: bytes) -> Inode:
+        """The file of this name, held in SH. At first the directory is not held while this waits for the file, so that
+        other nodes can change it. If one of them removes the name in that time, it is held."""
+        volume = self.volume
+        inode = await self._hold_linked(await self._find(parent, name))
+        if inode is not None:
+            return inode
+        above, directory = await self.hold_directory(parent, SH)
+        try:
+            found = await self.find_in(directory, name, name_hash(name))
+            if found is None:
+                raise OSError(ENOENT, "no such file or directory")
+            self._kept.found(directory, name, found.formal)
+            inode = None if found.number == above.number else await self._hold_linked(found)
+        finally:
+            volume.drop(above, SH)
+        if inode is None:
+            raise volume.damage(BlockDamaged(found.number, f"is not the file that {name!r} names"), "directory entry")
+        return inode
+
+    async def _hold_linked(self, found: Found) -> Inode | None:
+        """None if the file has no name any more."""
+        try:
+            inode = await self.volume.hold_named(found.number, found.formal, SH)
+        except OSError as error:
+            if error.errno == ESTALE:
+                return None
+            raise
+        if inode.nlink:
+            return inode
+        self.volume.drop(inode, SH)
+        return None
+
+    def _moved_from(self, inode: Inode, parent: int, name: bytes) -> Place | None:
+        """The place where the kernel still knows a directory that another node has since moved to this parent."""
+        before = inode.view.last_name
+        self.volume.inodes.name(inode, (parent, name))
+        if not inode.is_directory or before is None or before == (parent, name) or self.volume.kernel.notifier is None:
+            return None
+        inode.view.found_elsewhere(self.volume.world.now() + LATE)
+        return before if before[0] != parent else None
+
+    async def _forget_last_name(self, place: Place) -> None:
+        """The kernel keeps one name for a directory. While a rename is under way, it does not replace a name that lies
+        in another parent, and the lookup would fail with ESTALE. So the old name is invalidated first. The kernel may
+        hold the lock of the old parent until this very lookup ends, so the wait is short. The kernel sends the lookup a
+        second time before it fails."""
+        world = self.volume.world
+        forgotten = world.future()
+
+        def end(_task: Any = None) -> None:
+            if not forgotten.done():
+                forgotten.set_result(None)
+
+        world.spawn(self.volume.kernel.forget_name(place), "gfs: forget an old name").add_done_callback(end)
+        timer = world.call_at(world.now() + FORGET_MAX, end)
+        await forgotten
+        timer.cancel()
+
+    # --- creating ----------------------------------------------------------------------------------------------------
+
+    async def make(
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        caller: Caller,
+        *,
+        rdev: int = 0,
+        target: bytes = b"",
+        opened: bool = False,
+    ) -> Inode:
+        """A new inode with a name. With `opened` it counts as open before any other operation can find it."""
+        check_name(name)
+        volume = self.volume
+        await volume.throttle()
+        new = NewFile(name, await self.creation.new_formal(), mode, caller, rdev, target, opened)
+        inode, directory = await self.hold_directory(parent, EX)
+        try:
+            if await self.find_in(directory, name, new.hashed) is not None:
+                raise OSError(EEXIST, "file exists")
+            if not inode.nlink:
+                raise OSError(ENOENT, "the directory was removed")
+            if mode & S_IFMT == S_IFDIR and inode.nlink >= LINK_MAX:
+                raise OSError(EMLINK, "too many links")
+            made = await self._try_make(inode, directory, new)
+            while made is None:
+                # The group is not held during this pause, so a node that is freeing one of the inodes can finish.
+                await volume.world.sleep_until(volume.world.now() + BUSY_PAUSE)
+                made = await self._try_make(inode, directory, new)
+            volume.inodes.name(made, (parent, name))
+            return made
+        finally:
+            volume.drop(inode, EX)
+
+    async def _try_make(self, parent: Inode, directory: Directory, new: NewFile) -> Inode | None:
+        """Holds what the new inode needs, and enters it. None if other nodes have the glocks of the free blocks."""
+        growth = await self.growth(directory, new.name, new.hashed)
+        space = await self.allocation.space(1 + growth, parent.goal_dinode or parent.number, parent)
+        try:
+            glock = await self.creation.find_free(space.rgrp, parent.goal_dinode)
+            if glock is None:
+                return None
+            try:
+                return self._enter(parent, directory, new, glock.number, space)
+            finally:
+                self.volume.locks.drop(glock, EX)
+        finally:
+            space.done()
+
+    def _enter(self, parent: Inode, directory: Directory, new: NewFile, number: int, space: Space) -> Inode:
+        """Creates the inode in block `number`, and its name. Nothing waits here: one step, one transaction."""
+        volume, creation = self.volume, self.creation
+        creation.save_range()
+        fresh = volume.inodes.add_new(number, new.formal)
+        directory.add(space, new.name, new.hashed, new.formal, number, new.mode >> 12)
+        space.rgrp.take_dinode(number)
+        space.add(space.rgrp)
+        self.allocation.totals.count(-1, 1)
+        creation.fill(fresh, parent, new.mode, new.caller, new.rdev, new.target)
+        parent.goal_dinode = number
+        if new.mode & S_IFMT == S_IFDIR:
+            parent.nlink += 1
+        self.directory_changed(parent, directory)
+        volume.touch(fresh)
+        fresh.opens = int(new.opened)
+        creation.fetch_next(space.rgrp, number)
+        return fresh
+
+    def directory_changed(self, inode: Inode, directory: Directory) -> None:
+        """Brings the directory's inode up to date, in the step that has changed its entries."""
+        if directory.area is None:
+            if inode.flags & fmt.STUFFED:
+                inode.flags = inode.flags & ~fmt.STUFFED | fmt.EXHASH
+            inode.size = directory.leaf_count * fmt.BLOCK
+        inode.mtime_ns = inode.ctime_ns = self.volume.world.wall_ns()
+        self.volume.touch(inode)
+
+    async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Entry:
+        if mode & S_IFMT == S_IFDIR:
+            raise OSError(EPERM, "mknod makes no directories")
+        if not mode & S_IFMT:
+            mode |= S_IFREG
+        if mode & S_IFMT not in KINDS or mode >> 16 or not 0 <= rdev < 1 << 32:
+            raise OSError(EINVAL, "no such kind of file or device")
+        return self.entry(await self.make(parent, name, mode, caller, rdev=rdev))
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Entry:
+        return self.entry(await self.make(parent, name, S_IFDIR | mode & 0o7777, caller))
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Entry:
+        if not target:
+            raise OSError(ENOENT, "an empty link target")
+        if len(target) > fmt.PAYLOAD:
+            raise OSError(ENAMETOOLONG, "link target too long")
+        return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
+
+    async def readlink(self, ino: int) -> bytes:
+        inode = self.volume.inodes.known(ino)
+        await self.volume.hold(inode, SH)
+        try:
+            if inode.mode & S_IFMT != S_IFLNK:
+                raise OSError(EINVAL, "not a symbolic link")
+            return bytes(inode.payload[: inode.size])
+        finally:
+            self.volume.drop(inode, SH)
+
+    async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
+        check_name(name)
+        volume = self.volume
+        await volume.throttle()
+        inode = volume.inodes.known(ino)
+        target, directory = await self.hold_directory(parent, EX)
+        try:
+            hashed = name_hash(name)
+            if await self.find_in(directory, name, hashed) is not None:
+                raise OSError(EEXIST, "file exists")
+            if not target.nlink:
+                raise OSError(ENOENT, "the directory was removed")
+            if inode is target:
+                raise OSError(EPERM, "directories have one name")
+            await volume.hold(inode, EX)
+            try:
+                await self._link(inode, target, directory, name, hashed)
+                entry = self.entry(inode)
+                if not self._local:
+                    # The kernel uses the attributes in a LINK reply even if they were invalidated in the meantime.
+                    entry.attr_valid_ns = 0
+                return entry
+            finally:
+                volume.drop(inode, EX)
+        finally:
+            volume.drop(target, EX)
+
+    async def _link(self, inode: Inode, target: Inode, directory: Directory, name: bytes, hashed: int) -> None:
+        if inode.is_directory:
+            raise OSError(EPERM, "directories have one name")
+        if inode.nlink >= LINK_MAX:
+            raise OSError(EMLINK, "too many links")
+        if not inode.nlink:
+            raise OSError(ENOENT, "the file was removed")
+        space = await self.allocation.space(await self.growth(directory, name, hashed), target.number, target)
+        try:
+            directory.add(space, name, hashed, inode.formal, inode.number, inode.mode >> 12)
+            inode.nlink += 1
+            inode.ctime_ns = self.volume.world.wall_ns()
+            self.volume.touch(inode)
+            self.directory_changed(target, directory)
+        finally:
+            space.done()
+
+    # --- removing ----------------------------------------------------------------------------------------------------
+
+    async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
+        await self._remove(parent, name, directory_wanted=False)
+
+    async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
+        await self._remove(parent, name, directory_wanted=True)
+
+    async def _remove(self, parent: int, name: bytes, *, directory_wanted: bool) -> None:
+        check_name(name)
+        volume = self.volume
+        await volume.throttle()
+        inode, directory = await self.hold_directory(parent, EX)
+        try:
+            hashed = name_hash(name)
+            found = await self.find_in(directory, name, hashed)
+            if found is None:
+                raise OSError(ENOENT, "no such file or directory")
+            if not self._local and not volume.locks.table.is_cached(volume.locks.table.get(INODE, found.number), EX):
+                self.prefetch.before_removal(directory, hashed, found.number)
+            child = await volume.hold_named(found.number, found.formal, EX)
+            try:
+                check_kind(child, directory_wanted)
+                await self._remove_name(inode, directory, name, hashed, child)
+            finally:
+                volume.drop(child, EX)
+        finally:
+            volume.drop(inode, EX)
+        if not child.nlink:
+            await self.references.end(child)
+
+    async def _remove_name(self, parent: Inode, directory: Directory, name: bytes, hashed: int, child: Inode) -> None:
+        space = await self.allocation.space_of([child.number], None)
+        try:
+            directory.remove(space, name, hashed)
+            if child.is_directory:
+                parent.nlink -= 1
+            self.directory_changed(parent, directory)
+            self.count_removed_name(child, space)
+        finally:
+            space.done()
+
+    def count_removed_name(self, child: Inode, space: Space) -> None:
+        """An inode has lost a name. `space` holds the resource group of its dinode."""
+        volume = self.volume
+        child.ctime_ns = volume.world.wall_ns()
+        child.nlink = 0 if child.is_directory else child.nlink - 1
+        if not child.nlink:
+            volume.inodes.name(child, None)
+            rgrp = volume.rgrp_of(child.number)
+            assert rgrp in space.rgrps
+            rgrp.unlink_dinode(child.number)
+            volume.journal.add(rgrp)
+            self.allocation.totals.count(0, -1)
+        volume.touch(child)
+
+
+def removed(error: OSError) -> OSError:
+    """The error to raise when a parent directory cannot be held. A directory that another node has removed and freed
+    gives the same error as one that still exists without a name."""
+    return OSError(ENOENT, "the directory was removed") if error.errno == ESTALE else error
+
+
+def check_kind(child: Inode, directory_wanted: bool) -> None:
+    if directory_wanted:
+        if child.directory is None:
+            raise OSError(ENOTDIR, "not a directory")
+        if child.directory.entries:
+            raise OSError(ENOTEMPTY, "directory not empty")
+    elif child.is_directory:
+        raise OSError(EISDIR, "is a directory")

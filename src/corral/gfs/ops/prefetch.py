@@ -1,0 +1,161 @@
+"""Files of one directory that a process probably reads one after the other: their glocks are requested together, and
+neighbouring dinodes are read together. One by one, each file costs a hand-over and a read.
+
+A process that goes through a directory may do so in any order, so each of its files probably helps soon. This is not
+so for a directory with more files than the cache keeps. There, two orders gain anything. In the order of the
+directory itself, the last file is in the same leaf as this one. In the order of inode numbers, by which rm, find and du
+of GNU sort a large directory, the last file lies a few blocks before this one.
+"""
+
+from contextlib import suppress
+from typing import Final, TypeAlias, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.dirents import Listed
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.inodetable import INODES_MAX
+from corral.gfs.locking.glock import EX, SH
+from corral.gfs.volume import Volume
+
+READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read together
+BESIDE_MAX: Final = 48  # files requested together after a lookup
+SPAN_MAX: Final = 1024  # blocks that are searched for these files
+ANY_ORDER_MAX: Final = INODES_MAX // 2  # files in a directory whose order does not matter
+LISTED_MAX: Final = 120_000  # these programs read and sort 100,000 names at a time
+
+File: TypeAlias = tuple[int, int]  # its block and its formal number
+
+
+@final
+class Place:
+    """Of a file that a process has used: its directory, the hash of its name, and its block."""
+
+    __slots__ = ("directory", "hashed", "number")
+
+    def __init__(self, directory: int = 0, hashed: int = 0, number: int = 0) -> None:
+        self.directory = directory
+        self.hashed = hashed
+        self.number = number
+
+
+@final
+class Prefetch:
+    def __init__(self, volume: Volume) -> None:
+        self.volume: Final = volume
+        self._looked_up = Place()  # the last file that this node looked up for the first time
+        self._removed = Place()  # the last file that this node removed and another node had
+        self._listed: dict[int, int] = {}  # `listed` of the large directory that was listed last
+        self._walked = False  # a process has gone through these files, so the next names begin another batch
+
+    def after_listing(self, directory: Directory, listed: list[Listed]) -> None:
+        """A large directory cannot be searched by block, so this keeps the files that a process has just received."""
+        if not listed or directory.entries <= ANY_ORDER_MAX or self.volume.locks.table.local:
+            return
+        if directory.listed is not self._listed or self._walked or len(self._listed) >= LISTED_MAX:
+            self._listed.clear()
+            self._listed, self._walked = directory.listed, False
+        for one in listed:
+            self._listed[one.number] = one.formal
+
+    def after_first_lookup(self, directory: Directory, hashed: int, number: int) -> None:
+        """This node looks file `number` up for the first time. If it did the same in this directory just before, a
+        process is probably going through all its files, so those beside this one are fetched in the background."""
+        before, self._looked_up = self._looked_up, Place(directory.number, hashed, number)
+        inodes = self.volume.inodes
+        files = self._worth_fetching(directory, self._looked_up, before)
+        unmet = [(block, formal) for block, formal in files if block != number and block not in inodes.by_number]
+        if not unmet:
+            return
+        beside = [inodes.inode(block, formal) for block, formal in unmet[:BESIDE_MAX]]
+        self.volume.world.spawn(self._fetch_quietly(beside), "gfs: fetch the files beside")
+
+    def before_removal(self, directory: Directory, hashed: int, number: int) -> None:
+        """This node is about to remove file `number`, and another node may have its glock. If it did the same in this
+        directory just before, a process is probably removing all its files, so the glocks of those beside this one are
+        requested together with it."""
+        before, self._removed = self._removed, Place(directory.number, hashed, number)
+        inodes, table = self.volume.inodes, self.volume.locks.table
+        beside: list[Inode] = []
+        for block, formal in self._worth_fetching(directory, self._removed, before):
+            if block != number and len(beside) < BESIDE_MAX:
+                with suppress(OSError):
+                    inode = inodes.inode(block, formal)
+                    if not table.is_cached(inode.glock, EX):
+                        beside.append(inode)
+        if beside:
+            self.volume.world.spawn(self._fetch_quietly(beside, EX), "gfs: fetch the files beside")
+
+    def _worth_fetching(self, directory: Directory, now: Place, before: Place) -> list[File]:
+        """The files that a process probably uses next, if it goes through the directory."""
+        if before.directory != now.directory:
+            return []
+        if directory.listed and 0 < now.number - before.number <= READ_CLUSTER:
+            self._walked = True
+            return _listed_behind(directory.listed, now.number)
+        if directory.entries > ANY_ORDER_MAX and not directory.in_one_leaf(now.hashed, before.hashed):
+            return []
+        return [(one.number, one.formal) for one in directory.beside(now.hashed)]
+
+    async def _fetch_quietly(self, inodes: list[Inode], state: int = SH) -> None:
+        """An operation that needs one of these inodes will raise its error."""
+        with suppress(OSError, BlockDamaged):
+            await self.fetch(inodes, state)
+
+    async def fetch(self, inodes: list[Inode], state: int = SH) -> None:
+        volume, locks = self.volume, self.volume.locks
+        requested = [locks.fetch(volume.glock_of(inode), state) for inode in inodes]
+        locks.pump()
+        for granted in requested:
+            if granted is not None:
+                await granted
+        held = [inode for inode in sorted(inodes, key=_number) if locks.try_hold(inode.glock, SH)]
+        try:
+            await self._read_clusters([inode for inode in held if not inode.loaded])
+        finally:
+            for inode in held:
+                volume.drop(inode, SH)
+
+    async def _read_clusters(self, inodes: list[Inode]) -> None:
+        """`inodes` are held, and sorted by number."""
+        journal = self.volume.journal
+        at = 0
+        while at < len(inodes):
+            first = inodes[at].number
+            upto = at + 1
+            while (
+                upto < len(inodes)
+                and inodes[upto].number < first + READ_CLUSTER
+                and inodes[upto].number - inodes[upto - 1].number <= fmt.CLUSTER
+            ):
+                upto += 1
+            count = inodes[upto - 1].number - first + 1
+            content = await self.volume.device.read(first, count) if count > 1 else bytearray()
+            for inode in inodes[at:upto]:
+                if count > 1 and not inode.loaded and journal.newest_image(inode.number) is None:
+                    begin = (inode.number - first) * fmt.BLOCK
+                    self._load_from(inode, content[begin : begin + fmt.BLOCK])
+            at = upto
+
+    def _load_from(self, inode: Inode, block: bytearray) -> None:
+        """Like `Volume.load`, but raises nothing. An inode that cannot be loaded stays as it is, and `Volume.load`
+        finds the error again when an operation needs the inode."""
+        with suppress(BlockDamaged, OSError):
+            if fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
+                self.volume.take_content(inode, block)
+
+
+def _listed_behind(listed: dict[int, int], number: int) -> list[File]:
+    """The next files by their blocks. They lie far apart if only a small part of the directory was listed."""
+    files: list[File] = []
+    for block in range(number + 1, number + 1 + SPAN_MAX):
+        if block in listed:
+            files.append((block, listed[block]))
+            if len(files) == BESIDE_MAX:
+                break
+    return files
+
+
+def _number(inode: Inode) -> int:
+    return inode.number

@@ -1,0 +1,244 @@
+"""Frees an inode when it has no name and no node uses it.
+
+The kernel does not report every use of a file: working directories, bind mounts, O_PATH, pipes and devices send no
+OPEN, and a system call uses each file of its path between two requests. So a file is in use from the reply that names
+it until the kernel has forgotten it, and kernel/lingering.py makes the kernel forget a removed file that no process
+uses.
+
+To free an inode, a node holds its glock in EX and then requests its iopen glock in EX. A node that uses the file
+prevents that: it has the inode's glock, or holds the iopen glock in SH (demotion.py). The request shows such a node
+that the file was removed, and the last node that releases the iopen glock frees the file.
+
+Invariant:
+  GFS-27  No node frees an inode that a kernel knows. So a node id names one file for as long as the kernel has it.
+"""
+
+from collections import deque
+from contextlib import suppress
+from errno import EAGAIN, ESTALE
+from typing import Any, Final, final
+
+from corral.base.time import SECOND
+from corral.gfs.allocation import Allocation
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.kernel.lingering import Lingering
+from corral.gfs.locking.glock import EX, IOPEN, SH, TRY, TRY_CALLBACK
+from corral.gfs.ops.freeing import Freeing
+from corral.gfs.volume import Volume
+
+FREEING_MAX: Final = 256  # inodes freed in the background at a time
+PAUSE_MAX: Final = 32 * SECOND  # between two looks at a removed file that another node uses
+
+
+@final
+class References:
+    """Counts what refers to an inode, and frees it after the last reference."""
+
+    def __init__(self, volume: Volume, allocation: Allocation, freeing: Freeing) -> None:
+        self.volume: Final = volume
+        self.allocation: Final = allocation
+        self.freeing: Final = freeing
+        self.lingering: Final = Lingering(volume)
+        self._due: Final[deque[tuple[int, int]]] = deque()  # inodes to be freed, with their formal numbers
+        self._watched: Final[set[int]] = set()  # formal numbers of removed files that other nodes use
+        volume.locks.removed = self._removed_elsewhere
+
+    async def close_one(self, inode: Inode) -> None:
+        """Ends one open. The last close of a file without names frees it, unless the kernel still knows the file."""
+        inode.opens -= 1
+        if self._ends(inode):
+            await self.reclaim(inode)
+
+    def forget(self, ino: int, lookups: int) -> None:
+        volume = self.volume
+        inode = volume.inodes.drop_lookups(volume.kernel.number_of(ino), lookups)
+        if inode is not None:
+            self.dropped(inode)
+
+    def dropped(self, inode: Inode) -> None:
+        """A reference has ended. After the last one, a file without names is freed in the background."""
+        if self._ends(inode):
+            self._reclaim_soon(inode)
+
+    def _ends(self, inode: Inode) -> bool:
+        """Whether a file that is known to have no name has lost its last reference."""
+        if inode.in_use():
+            return False
+        removed = self.lingering.discard(inode) or (inode.loaded and not inode.nlink)
+        glock, inode.iopen = inode.iopen, None
+        if glock is not None:
+            self.volume.locks.drop(glock, SH)
+        return removed
+
+    def _removed_elsewhere(self, number: int) -> None:
+        inode = self.volume.inodes.by_number.get(number)
+        if inode is not None and inode.iopen is not None:
+            self.lingering.add(inode, here=False)
+
+    async def forget_lingering(self) -> None:
+        """At unmount: the kernel drops its references without sending FORGET."""
+        for inode in self.lingering.files():
+            self.forget(inode.number, inode.view.lookups)
+        while self.volume.freeing:
+            await self.volume.wait_freed(SECOND)
+
+    async def end(self, inode: Inode) -> None:
+        """An inode has lost its last name. If other nodes may use it, it is freed in the background, so that the
+        program that removed it does not wait for the lock manager."""
+        volume = self.volume
+        if inode.in_use():
+            self.lingering.add(inode, here=True)
+        elif inode.never_shared or volume.locks.table.local:
+            await self.reclaim(inode)
+        else:
+            self._reclaim_soon(inode)
+        if self._due:
+            await volume.wait_freed(SECOND)  # a program removes files faster than they are freed
+
+    def _reclaim_soon(self, inode: Inode) -> None:
+        self._due.append((inode.number, inode.formal))
+        self._begin_reclaims()
+
+    def _begin_reclaims(self) -> None:
+        volume = self.volume
+        while self._due and len(volume.freeing) < FREEING_MAX and not volume.refuses():
+            number, formal = self._due.popleft()
+            task = volume.world.spawn(self.reclaim_quietly(number, formal), "gfs: reclaim")
+            volume.freeing[task] = None
+            task.add_done_callback(self._reclaim_ended)
+
+    def _reclaim_ended(self, task: Any) -> None:
+        del self.volume.freeing[task]
+        self._begin_reclaims()
+
+    async def reclaim_quietly(self, number: int, formal: int) -> None:
+        """For calls in the background. A failure is counted; the next recovery finds the inode again."""
+        counts = self.volume.counts
+        try:
+            await self.reclaim(self.volume.inodes.inode(number, formal))
+        except OSError as error:
+            if error.errno not in (ESTALE, EAGAIN):
+                counts["reclaim_failed"] = counts.get("reclaim_failed", 0) + 1
+
+    async def reclaim(self, inode: Inode) -> None:
+        """Frees an inode if it has no names and no node uses it. Does nothing otherwise. A read-only mount leaves
+        the inode to the next mount that looks for unlinked inodes (`scan_unlinked`)."""
+        volume = self.volume
+        locks = volume.locks
+        if volume.refuses() or volume.options.read_only:
+            return
+        await volume.throttle()
+        try:
+            await volume.hold(inode, EX)
+        except OSError as error:
+            if error.errno == ESTALE:
+                return  # another node has freed it
+            raise
+        try:
+            if inode.nlink or volume.refuses():
+                return
+            if inode.in_use():
+                self.lingering.add(inode, here=False)
+                return
+            if inode.never_shared:
+                await self._free_inode(inode)
+                return
+            glock = locks.table.get(IOPEN, inode.number)
+            if not await locks.hold(glock, EX, TRY | TRY_CALLBACK):
+                if inode.formal not in self._watched:
+                    self._watch(inode.number, inode.formal, SECOND)
+                return
+            try:
+                await self._free_inode(inode)
+            finally:
+                locks.drop(glock, EX)
+                # The next file in this block may belong to another node. If the glock stayed here, that node could not
+                # free its file by itself.
+                locks.discard_idle(glock)
+        finally:
+            volume.drop(inode, EX)
+
+    def _watch(self, number: int, formal: int, pause: int) -> None:
+        """Another node uses a removed file, and frees it afterwards. It does not if it is read-only, is being
+        unmounted, or is just dropping the iopen glock. So this node looks at the file until it is free."""
+        world = self.volume.world
+        self._watched.add(formal)
+
+        def look() -> None:
+            if not self.volume.refuses():
+                world.spawn(self._look(number, formal, pause), "gfs: reclaim")
+
+        world.call_at(world.now() + pause, look)
+
+    async def _look(self, number: int, formal: int, pause: int) -> None:
+        """This requests the inode's glock only if the file is unused, because the other node would lose its caches."""
+        locks = self.volume.locks
+        self._watched.discard(formal)
+        with suppress(OSError):
+            if not await self._is_unlinked(number):
+                return
+            glock = locks.table.get(IOPEN, number)
+            unused = await locks.hold(glock, EX, TRY)
+            if unused:
+                locks.drop(glock, EX)
+            locks.discard_idle(glock)
+            if unused:
+                await self.reclaim_quietly(number, formal)
+            elif formal not in self._watched:
+                self._watch(number, formal, min(2 * pause, PAUSE_MAX))
+
+    async def _is_unlinked(self, number: int) -> bool:
+        """Another node may have freed the file by now, and used its block for data."""
+        rgrp = self.volume.rgrp_of(number)
+        if not await self.allocation.hold_sound(rgrp, SH):
+            return False
+        unlinked = rgrp.state(number) == fmt.UNLINKED
+        self.volume.locks.drop(rgrp.glock, SH)
+        return unlinked
+
+    async def _free_inode(self, inode: Inode) -> None:
+        """Frees the content, in one or more steps, and then the dinode. The glock is held in EX."""
+        volume, journal = self.volume, self.volume.journal
+        if inode.data is not None:
+            inode.data.cut(0)
+            journal.when_durable(inode.data.drop_all)  # a commit may be writing it now
+        inode.content_version += 1
+        await self.freeing.free_blocks(inode)
+        space = await self.allocation.space_of([inode.number], None)
+        try:
+            rgrp = space.rgrp
+            if rgrp.state(inode.number) != fmt.UNLINKED:
+                raise volume.damage(BlockDamaged(inode.number, "is not UNLINKED in its bitmap"), "inode")
+            number = inode.number
+            rgrp.free_dinode(number)
+            journal.free(number, inode)
+            journal.end_dinode(number, everywhere=not volume.locks.table.local)
+            journal.add(rgrp)
+            journal.when_durable(lambda: self.allocation.make_available(rgrp, number, 1))
+            self.allocation.totals.count(1, 0)
+            volume.counts["reclaimed"] += 1
+            inode.loaded = False
+        finally:
+            space.done()
+
+    async def scan_unlinked(self) -> int:
+        """After a recovery: frees inodes without names that only failed nodes used. Returns how many inodes without
+        names there were."""
+        volume = self.volume
+        found = 0
+        for rgrp in volume.rgrps:
+            if not await self.allocation.count(rgrp) or not rgrp.unlinked:
+                continue
+            if not await self.allocation.hold_sound(rgrp, SH):
+                continue
+            try:
+                numbers = rgrp.unlinked_numbers()
+            finally:
+                volume.locks.drop(rgrp.glock, SH)
+            found += len(numbers)
+            for number in numbers:
+                inode = volume.inodes.by_number.get(number)
+                await self.reclaim_quietly(number, inode.formal if inode is not None else 0)
+        return found

@@ -1,0 +1,245 @@
+"""rename(2) with its flags: the order of locks, no directory below itself, and one step for all changes.
+
+Every operation locks a directory before its entries. Of two entries of one directory, it locks a subdirectory before a
+file, and otherwise the one with the lower number first. The order for the two parents of a rename follows from this: it
+is the order of their paths, written as lists of inode numbers. An operation that already holds one of the parents then
+waits only for locks that come later in this order, never for a lock that the rename holds.
+"""
+
+from contextlib import suppress
+from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
+from typing import Final, final
+
+from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, Caller
+from corral.gfs.allocation import Space
+from corral.gfs.disk.dirents import Found
+from corral.gfs.disk.format import BlockDamaged, name_hash
+from corral.gfs.disk.inode import S_IFDIR, Inode
+from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
+from corral.gfs.ops.names import Names, check_kind, check_name, removed
+
+
+@final
+class Move:
+    """One rename: `name` in the directory `source` becomes `new_name` in `target`."""
+
+    __slots__ = ("flags", "name", "new_name", "source", "target")
+
+    def __init__(self, source: Inode, name: bytes, target: Inode, new_name: bytes, flags: int) -> None:
+        self.source = source
+        self.name = name
+        self.target = target
+        self.new_name = new_name
+        self.flags = flags
+
+
+@final
+class Renames:
+    """Moves names, within a directory and between two."""
+
+    def __init__(self, names: Names) -> None:
+        self.names: Final = names
+        self.volume: Final = names.volume
+        self.allocation: Final = names.allocation
+        self._kept: Final = names.volume.kernel.names
+
+    async def rename(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        check_name(name)
+        check_name(new_name)
+        if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == RENAME_NOREPLACE | RENAME_EXCHANGE:
+            raise OSError(EINVAL, "rename flags not supported")
+        volume = self.volume
+        await volume.throttle()
+        source = volume.inodes.known(parent)
+        target = source if new_parent == parent else volume.inodes.known(new_parent)
+        move = Move(source, name, target, new_name, flags)
+        if source is target:
+            await self._rename_locked(move, [source], set(), set())
+            return
+        glock = volume.locks.table.get(NONDISK, NONDISK_RENAME)
+        await volume.locks.hold(glock, EX)
+        try:
+            # While the rename glock is held, no directory gets another parent, so these paths stay valid.
+            source_path, target_path = await self.path(source), await self.path(target)
+            order = [source, target] if source_path < target_path else [target, source]
+            await self._rename_locked(move, order, set(source_path[:-1]), set(target_path[:-1]))
+        finally:
+            volume.locks.drop(glock, EX)
+
+    async def path(self, inode: Inode) -> list[int]:
+        """The numbers of all directories from the root to this one."""
+        volume = self.volume
+        out = [inode.number]
+        number, formal = inode.number, inode.formal
+        try:
+            while number != volume.root:
+                current = await volume.hold_named(number, formal, SH)
+                number, formal, is_directory, names = (
+                    current.parent, current.parent_formal, current.is_directory, current.nlink
+                )  # fmt: skip
+                volume.drop(current, SH)
+                if not is_directory:
+                    raise OSError(ENOTDIR, "not a directory")
+                if not names:
+                    raise OSError(ENOENT, "the directory was removed")
+                if not number or number in out:
+                    raise volume.damage(BlockDamaged(inode.number, "has no path to the root"), "directory")
+                out.append(number)
+        except OSError as error:
+            raise removed(error) from None
+        return out[::-1]
+
+    async def _rename_locked(
+        self, move: Move, order: list[Inode], above_source: set[int], above_target: set[int]
+    ) -> None:
+        """`order`: the parents in the order in which they must be locked (one if they are the same)."""
+        held: list[Inode] = []
+        victim: Inode | None = None
+        try:
+            await self._hold_parents(order, held)
+            moved, replaced = await self._find(move)
+            _refuse_impossible(move, moved, replaced, above_source, above_target)
+            children: dict[int, Inode] = {}
+            found = {child.number: child for child in (moved, replaced) if child}
+            for each in sorted(found.values(), key=_directories_first):
+                children[each.number] = await self.volume.hold_named(each.number, each.formal, EX)
+                held.append(children[each.number])
+            child = children[moved.number]
+            if replaced is None:
+                await self._rename_to_free(move, child)
+            elif replaced.number == moved.number:
+                pass  # two names of one file: only the kernel moves a name
+            elif move.flags & RENAME_EXCHANGE:
+                await self._exchange(move, child, children[replaced.number])
+            else:
+                victim = children[replaced.number]
+                await self._rename_over(move, child, victim)
+            doubted = self._move_kept_names(move, moved, replaced)
+        finally:
+            for inode in reversed(held):
+                self.volume.drop(inode, EX)
+        if victim is not None and not victim.nlink:
+            await self.names.references.end(victim)
+        for inode in doubted:
+            with suppress(OSError):  # the rename has succeeded
+                await self.volume.kernel.void_replies(inode)
+
+    async def _hold_parents(self, order: list[Inode], held: list[Inode]) -> None:
+        """Adds each directory to `held` as soon as it is held, because a later one may fail."""
+        for directory in order:
+            try:
+                await self.volume.hold(directory, EX)
+            except OSError as error:
+                raise removed(error) from None
+            held.append(directory)
+
+    async def _find(self, move: Move) -> tuple[Found, Found | None]:
+        """The entry to be moved, and the entry that already has the new name."""
+        source, target = move.source, move.target
+        if source.directory is None or target.directory is None:
+            raise OSError(ENOTDIR, "not a directory")
+        if not source.nlink or not target.nlink:
+            raise OSError(ENOENT, "the directory was removed")
+        moved = await self.names.find_in(source.directory, move.name, name_hash(move.name))
+        replaced = await self.names.find_in(target.directory, move.new_name, name_hash(move.new_name))
+        if moved is None:
+            raise OSError(ENOENT, "no such file or directory")
+        return moved, replaced
+
+    def _move_kept_names(self, move: Move, moved: Found, replaced: Found | None) -> list[Inode]:
+        """Returns the parents of which the kernel may keep a wrong name. It must ask for their attributes (GFS-20)."""
+        source, target, kept = move.source.directory, move.target.directory, self._kept
+        assert source is not None
+        assert target is not None
+        kept.moved(source, move.name, target, move.new_name, moved.formal)
+        if replaced is not None and move.flags & RENAME_EXCHANGE:
+            kept.moved(target, move.new_name, source, move.name, replaced.formal)
+        return [move.source, move.target] if kept.in_doubt(source) or kept.in_doubt(target) else []
+
+    async def _rename_to_free(self, move: Move, child: Inode) -> None:
+        source, target = move.source, move.target
+        assert source.directory is not None
+        assert target.directory is not None
+        hashed = name_hash(move.new_name)
+        growth = await self.names.growth(target.directory, move.new_name, hashed)
+        space = await self.allocation.space(growth, target.number, target)
+        try:
+            target.directory.add(space, move.new_name, hashed, child.formal, child.number, child.mode >> 12)
+            source.directory.remove(space, move.name, name_hash(move.name))
+            self._moved(child, source, target, move.new_name)
+            self._parents_changed(move)
+        finally:
+            space.done()
+
+    async def _rename_over(self, move: Move, child: Inode, victim: Inode) -> None:
+        source, target = move.source, move.target
+        assert source.directory is not None
+        if child.is_directory:
+            check_kind(victim, directory_wanted=True)
+        elif victim.is_directory:
+            raise OSError(EISDIR, "is a directory")
+        space = await self.allocation.space_of([victim.number], None)
+        try:
+            _replace(target, space, move.new_name, child)
+            source.directory.remove(space, move.name, name_hash(move.name))
+            if victim.is_directory:
+                target.nlink -= 1
+            self._moved(child, source, target, move.new_name)
+            self._parents_changed(move)
+            self.names.count_removed_name(victim, space)
+        finally:
+            space.done()
+
+    async def _exchange(self, move: Move, child: Inode, other: Inode) -> None:
+        source, target = move.source, move.target
+        space = await self.allocation.space(0, target.number, None)
+        try:
+            _replace(target, space, move.new_name, child)
+            _replace(source, space, move.name, other)
+            self._moved(child, source, target, move.new_name)
+            self._moved(other, target, source, move.name)
+            self._parents_changed(move)
+        finally:
+            space.done()
+
+    def _parents_changed(self, move: Move) -> None:
+        for inode in (move.target, move.source):
+            assert inode.directory is not None
+            self.names.directory_changed(inode, inode.directory)
+
+    def _moved(self, child: Inode, source: Inode, target: Inode, name: bytes) -> None:
+        if child.view.last_name is not None:
+            self.volume.inodes.name(child, (self.volume.kernel.ino_of(target.number), name))
+        if child.is_directory and source is not target:
+            child.parent, child.parent_formal = target.number, target.formal
+            source.nlink -= 1
+            target.nlink += 1
+        child.ctime_ns = self.volume.world.wall_ns()
+        self.volume.touch(child)
+
+
+def _directories_first(found: Found) -> tuple[bool, int]:
+    return found.type != S_IFDIR >> 12, found.number
+
+
+def _refuse_impossible(
+    move: Move, moved: Found, replaced: Found | None, above_source: set[int], above_target: set[int]
+) -> None:
+    """Refuses what the flags exclude, to move a directory below itself, and to put one in the place of its own
+    ancestor. `above_source` and `above_target`: the directories above the two parents."""
+    if move.flags & RENAME_NOREPLACE and replaced is not None:
+        raise OSError(EEXIST, "file exists")
+    if move.flags & RENAME_EXCHANGE and replaced is None:
+        raise OSError(ENOENT, "nothing to exchange with")
+    if moved.number == move.target.number or moved.number in above_target:
+        raise OSError(EINVAL, "a directory cannot move below itself")
+    if replaced is not None and (replaced.number == move.source.number or replaced.number in above_source):
+        raise OSError(EINVAL if move.flags & RENAME_EXCHANGE else ENOTEMPTY, "the target contains the source")
+
+
+def _replace(parent: Inode, space: Space, name: bytes, child: Inode) -> None:
+    """From now on, `name` is the name of `child`."""
+    assert parent.directory is not None
+    parent.directory.replace(space, name, name_hash(name), child.formal, child.number, child.mode >> 12)

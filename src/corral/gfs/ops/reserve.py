@@ -1,0 +1,132 @@
+"""fallocate: allocates the blocks of a range of a file, all or none, with zeros where there were holes.
+
+A range with larger holes than the free space is refused before anything is allocated and filled with zeros. The space
+can still run out, because other operations allocate blocks at the same time. Then the blocks that this call has added
+behind the old end of the file are freed, unless another operation has changed the file between two steps: the blocks
+may then contain its data.
+"""
+
+from errno import EINVAL, ENOSPC
+from typing import Final, NamedTuple
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX, SH
+from corral.gfs.ops.content import ZERO_STEP, Content
+
+FALLOC_KEEP_SIZE: Final = 1
+FETCHED_MAX: Final = 1000  # resource groups: of 62 GiB
+SPARE: Final = 2  # blocks of each group that data never gets: an extent may need them for nodes
+
+
+class _Before(NamedTuple):
+    """The file before the call. `blocks`: the end of its last extent. `version`: of its content."""
+
+    size: int
+    blocks: int
+    version: int
+
+
+async def reserve(content: Content, inode: Inode, offset: int, end: int, *, keep_size: bool) -> None:
+    """Raises OSError(ENOSPC)."""
+    volume = content.volume
+    before = await _look(content, inode, offset, end)
+    at, version = offset, before.version
+    undo = True
+    while at < end:
+        await volume.throttle()
+        await volume.hold(inode, EX)
+        try:
+            undo = undo and inode.content_version == version
+            at = await _step(content, inode, at, end, keep_size=keep_size)
+            version = inode.content_version
+            if at >= end and not keep_size:
+                inode.view.extension_sent(before.size if undo else inode.size, inode.size, end)
+        except OSError as error:
+            if error.errno == ENOSPC and undo:
+                await _give_back(content, inode, before)
+            raise
+        finally:
+            volume.drop(inode, EX)
+
+
+async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Before:
+    """Raises OSError(ENOSPC) if the holes in the range are larger than the free space."""
+    volume = content.volume
+    first, count = offset // BLOCK, (end - 1) // BLOCK - offset // BLOCK + 1
+    await volume.hold(inode, SH)
+    try:
+        if not inode.is_regular:
+            raise OSError(EINVAL, "not a regular file")
+        extents = inode.extents
+        last = await volume.last_extent(extents) if extents is not None else None
+        before = _Before(inode.size, last[0] + last[2] if last is not None else 0, inode.content_version)
+        if extents is not None:
+            await volume.load_extents(extents, first, first + count)
+            count = sum(length for _, physical, length in extents.runs(first, count) if not physical)
+        elif end <= fmt.PAYLOAD:
+            count = 0
+    finally:
+        volume.drop(inode, SH)
+    usage = await content.allocation.totals.usage()
+    least = usage.blocks_free - SPARE * len(volume.rgrps)
+    if count > usage.blocks or (count > least and not await _has_free(content, count, count <= usage.blocks_free)):
+        raise OSError(ENOSPC, "no space left in the filesystem for a range of this size")
+    return before
+
+
+async def _has_free(content: Content, count: int, according_to_totals: bool) -> bool:
+    """According to the bitmaps, because other nodes may have freed blocks that are not in the totals yet. If too many
+    bitmaps would have to be fetched, the totals decide; they are right half a minute later."""
+    fetched = 0
+    for rgrp in content.volume.rgrps:
+        fetched += not rgrp.counted
+        if fetched > FETCHED_MAX:
+            return according_to_totals
+        if await content.allocation.count(rgrp):
+            count -= max(0, rgrp.free - SPARE)
+        if count <= 0:
+            return True
+    return False
+
+
+async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
+    """Returns the end of the range that is allocated now. Unless `keep_size`, the size grows with each step, so that no
+    blocks lie behind the end."""
+    volume = content.volume
+    await content.before_change(inode)
+    inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+    volume.touch(inode, times_only=True)
+    if inode.extents is None:
+        if end <= fmt.PAYLOAD:
+            if not keep_size and end > inode.size:
+                inode.size = end
+                volume.touch(inode)
+            return end
+        await content.unstuff(inode)
+    assert inode.extents is not None
+    first = at // BLOCK
+    blocks = min(ZERO_STEP, (end - 1) // BLOCK - first + 1)
+    await volume.load_extents(inode.extents, first, first + blocks)
+    logical, physical, count = inode.extents.runs(first, blocks)[0]
+    upto = (logical + count) * BLOCK
+    if end > inode.size and not keep_size:
+        await content.zero_tail(inode, min(upto, end))
+    if not physical:
+        cache = volume.data_of(inode)
+        upto = await content.allocate(inode, cache, logical * BLOCK, upto)
+        cache.put(logical * BLOCK, bytes(upto - logical * BLOCK), dirty=True)
+    if not keep_size and min(upto, end) > inode.size:
+        inode.size = min(upto, end)
+        volume.touch(inode)
+    return upto
+
+
+async def _give_back(content: Content, inode: Inode, before: _Before) -> None:
+    if inode.size > before.size:
+        await content.shrink(inode, before.size)
+    elif inode.extents is not None:
+        kept = max(before.blocks, (before.size + BLOCK - 1) // BLOCK)
+        content.volume.data_of(inode).cut(kept)
+        await content.freeing.free_blocks(inode, kept)

@@ -1,0 +1,1 @@
+"""The check and the repair of a filesystem. They begin with `check.py`."""

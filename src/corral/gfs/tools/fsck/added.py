@@ -1,0 +1,87 @@
+"""Restores the master directory after journals were added (ops/jadd.py). Its content then differs from what mkfs wrote.
+
+Every file that it named has the flag SYSTEM, so a search through all dinodes finds the files that mkfs did not make.
+The log headers of a journal contain its slot. The length of a small file shows its kind. Which file of a kind belongs
+to which slot does not matter, because fsck adds up all of them.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK, BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.superblock import Superblock
+from corral.gfs.disk.system import read_system_inode
+from corral.gfs.journal.ring import Ring
+from corral.gfs.tools import mkfs
+
+KINDS: Final = {fmt.STATFS.size: b"statfs_change", fmt.INUM_RANGE.size: b"inum_range", 0: b"quota_change"}
+STEP: Final = 64  # blocks of a ring read at once
+
+
+async def master_again(
+    device: Device,
+    superblock: Superblock,
+    made: int,
+    journal_blocks: int,
+    read: Callable[[int], Awaitable[bytearray]],
+) -> bytes | None:
+    """`made`: journals that mkfs made; `read` gives one block. None if the files do not form complete slots."""
+    builder, _, _ = mkfs._system(superblock.blocks, superblock.rgrp_blocks, made, journal_blocks, superblock.created_ns)
+    fixed = {meta.number: meta for meta in builder.metas}
+    names: dict[bytes, Inode] = {}
+    counts = dict.fromkeys(KINDS.values(), made)
+    for index in range(len(builder.rgrps)):
+        for number in await _dinodes(device, builder.rgrps.empty(index)):
+            if number in fixed or not _is_system(await read(number)):
+                continue
+            inode = await read_system_inode(device, superblock, number)
+            if inode.extents is not None:
+                name = b"journal%d" % await _slot_of(device, inode, superblock.uuid)
+            elif (kind := KINDS.get(inode.size)) is not None:
+                name = kind + b"%d" % counts[kind]
+                counts[kind] += 1
+            names[name] = inode
+    added = range(made, counts[b"quota_change"])
+    wanted = [kind + b"%d" % slot for slot in added for kind in (b"journal", *KINDS.values())]
+    master = fixed[superblock.master]
+    assert isinstance(master, Inode)
+    if sorted(wanted) != sorted(names) or master.directory is None:
+        return None
+    for name in wanted:
+        inode = names[name]
+        master.directory.add(builder, name, fmt.name_hash(name), inode.formal, inode.number, inode.mode >> 12)
+    return master.seal()
+
+
+async def _dinodes(device: Device, rgrp: Rgrp) -> list[int]:
+    try:
+        rgrp.load(await device.read(rgrp.number))
+    except BlockDamaged:
+        return []
+    return rgrp.numbers_in(fmt.DINODE_STATE)
+
+
+def _is_system(block: bytearray) -> bool:
+    sound = fmt.verified(bytes(block)) and fmt.HEADER.unpack_from(block)[1] == fmt.DINODE
+    return sound and bool(fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[12] & fmt.SYSTEM)
+
+
+async def _slot_of(device: Device, inode: Inode, uuid: bytes) -> int:
+    """The slot in the first log header of the ring, or -1 if it has none."""
+    assert inode.extents is not None
+    ring = Ring(inode.extents.extents())
+    for position in range(0, ring.blocks, STEP):
+        for first, count in ring.runs(position, min(STEP, ring.blocks - position)):
+            content = await device.read(first, count)
+            for at in range(0, len(content), BLOCK):
+                block = bytes(content[at : at + BLOCK])
+                if fmt.HEADER.unpack_from(block)[1] != fmt.LOG_HEADER or not fmt.verified(block):
+                    continue
+                values = fmt.LOG_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+                if values[-1] == uuid:
+                    return int(values[2])
+    return -1

@@ -1,0 +1,338 @@
+"""Makes a filesystem: superblock, resource groups, system files, journals, root. Everything else is written and flushed
+before the superblock, so an interrupted mkfs leaves no filesystem instead of an incomplete one."""
+
+from collections.abc import Iterator
+from errno import EINVAL, ENOSPC
+from typing import Final, NamedTuple, final
+
+from corral.base.world import Disk, World
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.format import BLOCK, CLAIM_AT, SECTOR, SUPERBLOCK_AT
+from corral.gfs.disk.inode import S_IFDIR, S_IFREG, Inode
+from corral.gfs.disk.meta import Meta
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.superblock import Superblock, lock_table
+from corral.gfs.journal.replay import clean_header
+from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.glock import INODE, RGRP, Glock
+from corral.gfs.tools.claim import Claim
+
+JOURNAL_LEAST: Final = 64  # blocks
+JOURNAL_MIN: Final = 256  # blocks: 1 MiB, unless asked for less
+JOURNAL_MAX: Final = 8192  # blocks: 32 MiB unless asked for more
+RGRP_MIN: Final = 1024
+_FIRST: Final = SUPERBLOCK_AT + 1  # where the first resource group begins
+ROOT_MODE: Final = 0o755
+STEP: Final = 1024  # empty resource groups in memory at a time: 4 MiB
+
+
+class Made(NamedTuple):
+    """`partitions`: the device has a partition table, which was left there."""
+
+    blocks: int
+    rgrps: int
+    journals: int
+    journal_blocks: int
+    uuid: bytes
+    partitions: bool
+
+
+def has_partitions(head: bytes | bytearray) -> bool:
+    """Whether the first two blocks of a device contain a partition table, GPT or DOS. The boot sectors of FAT and NTFS
+    end with the same two bytes as a DOS table."""
+    if b"EFI PART" in (head[SECTOR : SECTOR + 8], head[BLOCK : BLOCK + 8]):
+        return True
+    if head[510:512] != b"\x55\xaa" or head[3:8] in (b"NTFS ", b"EXFAT") or b"FAT" in (head[54:57], head[82:85]):
+        return False
+    entries = [head[at : at + 16] for at in range(446, 510, 16)]
+    return not any(entry[0] & 0x7F for entry in entries) and any(entry[4] and any(entry[12:]) for entry in entries)
+
+
+@final
+class Groups:
+    """The resource groups of a new filesystem: all blocks between the superblock and the last block, which contains a
+    copy of it. Only groups from which blocks were taken stay in memory, because a large device has very many."""
+
+    def __init__(self, blocks: int, rgrp_blocks: int) -> None:
+        self._each = rgrp_blocks & ~3
+        self._whole, rest = divmod(blocks - 1 - _FIRST, 1 + self._each)
+        self._rest = (rest - 1) & ~3 if rest > fmt.CLUSTER else 0
+        self.used: dict[int, Rgrp] = {}
+
+    def __len__(self) -> int:
+        return self._whole + (self._rest > 0)
+
+    @property
+    def blocks(self) -> int:
+        return self._whole * self._each + self._rest
+
+    def empty(self, index: int) -> Rgrp:
+        """The group as it is before any block is taken."""
+        at = _FIRST + index * (1 + self._each)
+        count = self._each if index < self._whole else self._rest
+        return Rgrp(at, at + 1, count, index, Glock(RGRP, at))
+
+    def __getitem__(self, index: int) -> Rgrp:
+        """The group to take blocks from."""
+        rgrp = self.used.get(index)
+        if rgrp is None:
+            rgrp = self.used[index] = self.empty(index)
+            rgrp.make_empty()
+        return rgrp
+
+    def __iter__(self) -> Iterator[Rgrp]:
+        return (self[index] for index in range(len(self)))
+
+
+class _Builder:
+    """Allocates blocks of the new groups in ascending order, and collects the blocks to write. Directories and
+    extent trees take their blocks from it (`BlockSource`)."""
+
+    def __init__(self, rgrps: Groups, now_ns: int) -> None:
+        self.rgrps = rgrps
+        self.now_ns = now_ns
+        self.metas: list[Meta] = []
+        self.formal = 1
+        self.glock = Glock(INODE, 0)
+
+    def add(self, meta: Meta) -> None:
+        if not meta.dirty:
+            meta.dirty = True
+            self.metas.append(meta)
+
+    def allocate_block(self) -> int:
+        return self.allocate(1)[0][1]
+
+    def free_block(self, meta: Meta) -> None:
+        raise AssertionError("mkfs frees nothing")
+
+    def allocate(self, count: int) -> list[tuple[int, int, int]]:
+        """(position, block number, count) runs that make up `count` blocks."""
+        runs: list[tuple[int, int, int]] = []
+        done = 0
+        for rgrp in self.rgrps:
+            while done < count and rgrp.available:
+                number, taken = rgrp.allocate(count - done, 0)
+                if not taken:
+                    break
+                runs.append((done, number, taken))
+                done += taken
+            if done == count:
+                return runs
+        raise OSError(ENOSPC, "the device is too small for these journals: ask for fewer or smaller ones")
+
+    def inode(self, mode: int, *, system: bool) -> Inode:
+        number = next(n for rgrp in self.rgrps if (n := rgrp.allocate_dinode(0)))
+        inode = Inode(number, self.glock, self.formal)
+        self.formal += 1
+        inode.mode = mode
+        inode.nlink = 2 if mode & S_IFDIR else 1
+        inode.blocks = 1
+        inode.flags = fmt.STUFFED | (fmt.SYSTEM if system else 0)
+        inode.atime_ns = inode.mtime_ns = inode.ctime_ns = inode.btime_ns = self.now_ns
+        if mode & S_IFDIR == S_IFDIR:
+            inode.directory = Directory(inode)
+            inode.size = fmt.PAYLOAD
+        self.add(inode)
+        return inode
+
+
+async def format(
+    world: World,
+    disk: Disk,
+    *,
+    cluster: str,
+    name: str,
+    journals: int = 4,
+    journal_blocks: int | None = None,
+    rgrp_blocks: int | None = None,
+    blocks: int | None = None,
+    owner: tuple[int, int] = (0, 0),
+    claim: Claim | None = None,
+) -> Made:
+    """`claim`: given if other machines may have the device too. Raises OutOfRange for impossible names, and OSError:
+    EINVAL for other impossible options, ENOSPC if the device is too small, EBUSY if another command writes to it."""
+    device = Device(world, disk, None if claim is None else claim.guard)
+    total = min(blocks or device.blocks, device.blocks)
+    table = lock_table(f"{cluster}:{name}")
+    if total < 4 * RGRP_MIN or not 1 <= journals <= 128:
+        raise OSError(EINVAL, f"a filesystem needs at least {4 * RGRP_MIN * BLOCK >> 20} MiB and 1 to 128 journals")
+    size = rgrp_blocks or min(fmt.RGRP_BLOCKS_MAX, max(RGRP_MIN, total // 8)) & ~(fmt.CLUSTER - 1)
+    if not fmt.CLUSTER * 4 <= size <= fmt.RGRP_BLOCKS_MAX:
+        raise OSError(EINVAL, f"a resource group has {fmt.CLUSTER * 4} to {fmt.RGRP_BLOCKS_MAX} blocks")
+    log = journal_blocks or max(JOURNAL_MIN, min(JOURNAL_MAX, total // (8 * journals)))
+    if log < JOURNAL_LEAST:
+        raise OSError(EINVAL, f"a journal has at least {JOURNAL_LEAST} blocks")
+    builder, copy_2, rings = _system(total, size, journals, log, world.wall_ns())
+    rgrps = builder.rgrps
+    uuid = world.random_bytes(16)
+    superblock = Superblock(
+        version=fmt.VERSION,
+        block_size=BLOCK,
+        compatible=fmt.FEATURES_COMPATIBLE,
+        read_only_compatible=fmt.FEATURES_READ_ONLY,
+        incompatible=fmt.FEATURES_INCOMPATIBLE,
+        uuid=uuid,
+        created_ns=builder.now_ns,
+        blocks=total,
+        master=rings.master,
+        root=_root(builder, owner),
+        rgrps=len(rgrps),
+        rgrp_blocks=size,
+        journals=journals,
+        cluster_blocks=fmt.CLUSTER,
+        copy_1=total - 1,
+        copy_2=copy_2,
+        lock_table=table,
+    )
+    _finish_counts(builder, rings)
+    if claim is not None:
+        await claim.take()
+    partitions = has_partitions(await device.read(0, 2))
+    unused = 0 if partitions else SUPERBLOCK_AT if claim is None else CLAIM_AT  # the claim writes zeros at its end
+    await _write(device, builder, superblock, rings, unused)
+    return Made(total, len(rgrps), journals, log, uuid, partitions)
+
+
+class Fixed(NamedTuple):
+    """The blocks that mkfs writes and that no mount changes. `journals`: the dinodes of the journals; `blocks`: number
+    -> image."""
+
+    journals: list[int]
+    blocks: dict[int, bytes]
+
+
+def fixed(superblock: Superblock, journal_blocks: int) -> Fixed:
+    """The master directory, the rindex and the journals' dinodes as they were made, for fsck. Raises OSError(ENOSPC)
+    when no filesystem of this size can have been made so."""
+    builder, _, rings = _system(
+        superblock.blocks, superblock.rgrp_blocks, superblock.journals, journal_blocks, superblock.created_ns
+    )
+    inodes = [meta for meta in builder.metas if isinstance(meta, Inode)]
+    records = {inode.number for inode in inodes if inode.extents is None and inode.directory is None}
+    return Fixed(
+        [inode.number for inode in inodes if inode.extents is not None][1:],  # the first is the rindex
+        {meta.number: meta.seal() for meta in builder.metas if meta.number not in records} | dict(rings.rindex),
+    )
+
+
+def _system(total: int, size: int, journals: int, log: int, now_ns: int) -> tuple[_Builder, int, "_Rings"]:
+    """The groups with everything that has a fixed place in them, and the place of the superblock's second copy."""
+    builder = _Builder(Groups(total, size), now_ns)
+    middle = builder.rgrps[len(builder.rgrps) // 2]
+    copy_2 = middle.data0
+    middle.allocate(1, copy_2)
+    return builder, copy_2, _system_files(builder, journals, log)
+
+
+class _Rings(NamedTuple):
+    master: int
+    rings: list[Ring]
+    statfs: Inode
+    inum: Inode
+    rindex: list[tuple[int, bytes]]
+
+
+def _system_files(builder: _Builder, journals: int, log: int) -> _Rings:
+    master = builder.inode(S_IFDIR | 0o700, system=True)
+    master.parent, master.parent_formal = master.number, master.formal
+
+    def enter(name: bytes, inode: Inode) -> Inode:
+        directory = master.directory
+        assert directory is not None
+        directory.add(builder, name, fmt.name_hash(name), inode.formal, inode.number, inode.mode >> 12)
+        master.blocks = 1 + directory.leaf_count + len(directory.tables)
+        if directory.area is None:
+            master.flags &= ~fmt.STUFFED
+            master.flags |= fmt.EXHASH
+            master.size = directory.leaf_count * BLOCK
+        return inode
+
+    def stuffed(name: bytes, size: int) -> Inode:
+        inode = enter(name, builder.inode(S_IFREG | 0o600, system=True))
+        inode.payload, inode.size = bytearray(size), size
+        return inode
+
+    def extended(name: bytes, count: int) -> list[tuple[int, int, int]]:
+        inode = enter(name, builder.inode(S_IFREG | 0o600, system=True))
+        runs = builder.allocate(count)
+        inode.flags &= ~fmt.STUFFED
+        inode.extents = ExtentTree(inode.number, builder.glock)
+        inode.extents.root = list(runs)
+        inode.size = count * BLOCK
+        inode.blocks = 1 + count
+        return runs
+
+    rindex = extended(b"rindex", -(-len(builder.rgrps) // fmt.RINDEX_MAX))
+    statfs = stuffed(b"statfs", fmt.STATFS.size)
+    inum = stuffed(b"inum", fmt.INUM.size)
+    stuffed(b"quota", 0)
+    rings: list[Ring] = []
+    for slot in range(journals):
+        rings.append(Ring(extended(b"journal%d" % slot, log)))
+        stuffed(b"statfs_change%d" % slot, fmt.STATFS.size)
+        stuffed(b"inum_range%d" % slot, fmt.INUM_RANGE.size)
+        stuffed(b"quota_change%d" % slot, 0)
+    return _Rings(master.number, rings, statfs, inum, _rindex_blocks(builder, rindex))
+
+
+def _rindex_blocks(builder: _Builder, runs: list[tuple[int, int, int]]) -> list[tuple[int, bytes]]:
+    numbers = [number + index for _, number, count in runs for index in range(count)]
+    out: list[tuple[int, bytes]] = []
+    for index, number in enumerate(numbers):
+        part = range(len(builder.rgrps))[index * fmt.RINDEX_MAX : (index + 1) * fmt.RINDEX_MAX]
+        block = bytearray(BLOCK)
+        fmt.RINDEX_HEAD.pack_into(block, fmt.HEADER_SIZE, len(part), index)
+        at = fmt.RINDEX_AT
+        for rgrp in map(builder.rgrps.empty, part):
+            fmt.RINDEX_ENTRY.pack_into(block, at, rgrp.number, rgrp.data0, rgrp.blocks, 0)
+            at += fmt.RINDEX_ENTRY.size
+        out.append((number, fmt.seal(block, fmt.RINDEX, number, 1)))
+    return out
+
+
+def _root(builder: _Builder, owner: tuple[int, int]) -> int:
+    root = builder.inode(S_IFDIR | ROOT_MODE, system=False)
+    root.uid, root.gid = owner
+    root.parent, root.parent_formal = root.number, root.formal
+    return root.number
+
+
+def _finish_counts(builder: _Builder, rings: _Rings) -> None:
+    total, used = builder.rgrps.blocks, builder.rgrps.used.values()
+    free = total - sum(rgrp.blocks - rgrp.free for rgrp in used)
+    fmt.STATFS.pack_into(rings.statfs.payload, 0, total, free, sum(rgrp.dinodes for rgrp in used))
+    fmt.INUM.pack_into(rings.inum.payload, 0, builder.formal)
+
+
+async def _write(device: Device, builder: _Builder, superblock: Superblock, rings: _Rings, unused: int) -> None:
+    # A superblock that was here before must not outlive its filesystem.
+    await device.write(SUPERBLOCK_AT, [fmt.ZERO_BLOCK])
+    await device.write(device.blocks - 1, [fmt.ZERO_BLOCK])
+    await device.flush()
+    blocks = {meta.number: meta.seal() for meta in builder.metas}
+    blocks.update({rgrp.number: rgrp.seal() for rgrp in builder.rgrps.used.values()})
+    blocks.update(dict(rings.rindex))
+    for slot, ring in enumerate(rings.rings):
+        blocks[ring.address(0)] = clean_header(ring, slot, superblock.uuid, 0, 1, builder.now_ns)
+    await device.write_runs(sorted(blocks.items()))
+    for first in range(0, len(builder.rgrps), STEP):
+        await device.write_runs(_empty_groups(builder.rgrps, first, min(first + STEP, len(builder.rgrps))))
+    if unused:
+        # Other programs, also on other nodes, would still find the filesystem that was here before by its signature.
+        await device.write(0, [fmt.ZERO_BLOCK] * unused)
+    await device.flush()
+    for copy in (superblock.copy_1, superblock.copy_2, SUPERBLOCK_AT):
+        await device.write(copy, [superblock.image(copy)])
+    await device.flush()
+
+
+def _empty_groups(rgrps: Groups, first: int, end: int) -> Iterator[tuple[int, bytes]]:
+    for index in range(first, end):
+        if index not in rgrps.used:
+            rgrp = rgrps.empty(index)
+            rgrp.make_empty()
+            yield rgrp.number, rgrp.seal()

@@ -1,0 +1,82 @@
+"""Changes to a filesystem that no node has mounted (`corral gfs tune`). Each begins with a replay of all journals, so
+that the mounts of the former owner leave nothing open."""
+
+from errno import EINVAL
+from typing import NamedTuple
+
+import msgspec
+
+from corral.base.world import Disk, World
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.superblock import TABLE_SIZE, MountRefused, Superblock, lock_table
+from corral.gfs.disk.superblock import read as read_superblock
+from corral.gfs.disk.system import read_master, ring_of
+from corral.gfs.journal.replay import scan, write_clean_header
+from corral.gfs.mount import mount
+from corral.gfs.tools.claim import Claim
+from corral.gfs.volume import VolumeOptions
+
+
+class Tuned(NamedTuple):
+    """`replayed`: the slots whose journals were not clean."""
+
+    superblock: Superblock
+    replayed: list[int]
+
+
+async def recover(world: World, disk: Disk, claim: Claim | None) -> Tuned:
+    """Replays all journals. `claim`: given if other machines may have the device too. Raises MountRefused,
+    JournalDamaged, and OSError if the device fails or is in use."""
+    await read_superblock(Device(world, disk))  # nothing is written to the disk of another program
+    if claim is not None:
+        await claim.take()
+    guard = None if claim is None else claim.guard
+    filesystem = await mount(world, disk, None, slot=0, options=VolumeOptions(read_only=True), guard=guard)
+    try:
+        await filesystem.start(None)
+    except BlockDamaged as error:
+        raise MountRefused(f"system files are damaged ({error}): run fsck") from None
+    finally:
+        filesystem.volume.locks.stop()
+    return Tuned(filesystem.volume.superblock, filesystem.recovery.replayed)
+
+
+async def new_identity(world: World, disk: Disk, table: str | None, claim: Claim | None) -> Tuned:
+    """Gives the filesystem a new uuid and the lock table `table`; None: its name with a random ending. After a crash it
+    has the old identity or the new one. Raises as `recover` does, and OutOfRange for an impossible name."""
+    uuid = world.random_bytes(16)
+    old, _ = await read_superblock(Device(world, disk))
+    name = lock_table(_similar(old, uuid) if table is None else table)
+    old, replayed = await recover(world, disk, claim)
+    device = Device(world, disk, None if claim is None else claim.guard)
+    await _mark_journals(device, old, uuid)
+    new = msgspec.structs.replace(old, uuid=uuid, lock_table=name)
+    # While the second copy differs from the superblock, the next mount writes all three again (ops/jadd.py).
+    for number in (new.copy_2, new.copy_1, SUPERBLOCK_AT):
+        if number:
+            await device.write(number, [new.image(number)], flush=True)
+    return Tuned(new, replayed)
+
+
+def _similar(superblock: Superblock, uuid: bytes) -> str:
+    ending = f"-{uuid[:3].hex()}"
+    stem = superblock.table[: TABLE_SIZE - 1 - len(ending)]
+    if ":" not in stem:
+        raise OSError(EINVAL, f"the name {superblock.table} is too long for an ending: give a new one with --table")
+    return stem + ending
+
+
+async def _mark_journals(device: Device, superblock: Superblock, uuid: bytes) -> None:
+    """Writes a clean header with the new uuid behind the head of each journal, which is then valid under both uuids. An
+    interrupted `jadd` may have left a journal that the superblock does not count yet."""
+    try:
+        system = await read_master(device, superblock)
+    except BlockDamaged as error:
+        raise MountRefused(f"system files are damaged ({error}): run fsck") from None
+    slot = 0
+    while b"journal%d" % slot in system:
+        ring = await ring_of(device, superblock, system, slot)
+        state = await scan(device, ring, slot, superblock.uuid)
+        await write_clean_header(device, ring, slot, uuid, state, device.world.wall_ns())
+        slot += 1
