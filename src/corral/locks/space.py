@@ -387,7 +387,7 @@ class PendingLock:
         held = None
         if self._keep:
             await space.turn()
-            held = space.retake(key, self._on_block)
+            held = space.retake(key, self._on_block, FOREVER)
             flags |= NODLCKBLK  # any task may take it again, and it is given up when another client needs it
         if held is None:
             space.check_thread()
@@ -408,7 +408,7 @@ class PendingLock:
 
     def __aenter__(self) -> Awaitable[HeldLock]:
         space, key = self._space, self._key
-        if self._keep and key is not None and (held := space.retake(key, self._on_block)) is not None:
+        if self._keep and key is not None and (held := space.retake(key, self._on_block, space.turn_by)) is not None:
             self._key = None
             self._held = held
             held._task = task = current_task(space.loop)
@@ -487,7 +487,7 @@ class LockSpace:
         self._kept: dict[Key, HeldLock] = {}  # in use or idle, the oldest first
         self._waiting: set[asyncio.Future[Completion]] = set()
         self.submitted: dict[Submitted, None] = {}
-        self._turn_by: Instant = 0  # when code that takes kept locks again must yield to the event loop
+        self.turn_by: Instant = 0  # when code that takes kept locks again must yield to the event loop
         self.nothing: Final[asyncio.Future[None]] = world.future()
         self.nothing.set_result(None)
         self._watching = Watching(world, backend)
@@ -624,15 +624,15 @@ class LockSpace:
         """Whether held locks are guaranteed now, because the lease is running."""
         return self.now() < self.backend.lease_until()
 
-    def retake(self, key: Key, on_block: Callable[[int], None] | None) -> HeldLock | None:
-        """An idle kept lock, if its guarantee holds."""
+    def retake(self, key: Key, on_block: Callable[[int], None] | None, until: Instant) -> HeldLock | None:
+        """An idle kept lock, if its guarantee holds and `until` has not come."""
         if get_ident() != self.thread:
             self.check_thread()
         held = self._kept.get(key)
         if held is None or not held._idle:
             return None
         now = self.now()
-        if now >= self.backend.lease_until() or now >= self._turn_by:
+        if now >= self.backend.lease_until() or now >= until:
             return None
         held._idle = False
         held._on_block = on_block
@@ -642,8 +642,8 @@ class LockSpace:
         """Yields to the event loop if necessary. Taking a kept lock again never waits, so a task that does nothing else
         would never learn that another client needs the lock."""
         now = self.now()
-        if now >= self._turn_by:
-            self._turn_by = now + TURN_NS
+        if now >= self.turn_by:
+            self.turn_by = now + TURN_NS
             await asyncio.sleep(0)
 
     def leave(self, held: HeldLock) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from itertools import count
 
 import pytest
 
@@ -141,6 +142,20 @@ def test_a_kept_lock_is_taken_again_with_its_token_until_another_client_requests
             assert other.token > token
         async with space.lock("x", EX, keep=True) as held:
             assert held.token > token
+
+    locally(body)
+
+
+@pytest.mark.interpreted
+def test_a_kept_lock_stays_kept_when_the_turn_that_its_task_yields_is_long():
+    async def body(manager, world):
+        space = await manager.lockspace("orders")
+        async with space.lock("x", EX, keep=True) as held:
+            token = held.token
+        clock = count(world.now(), 2 * locks.TURN_NS)
+        space.now = lambda: next(clock)
+        async with space.lock("x", EX, keep=True) as held:
+            assert held.token == token
 
     locally(body)
 
