@@ -338,7 +338,25 @@ class Recovery:
                 yield count
                 count = 0
         self._send_shares(shares)
+        yield from self._send_awaited()
         self._send_barrier(LOCKS)
+
+    def _send_awaited(self) -> Iterator[int]:
+        """Sends the values for which this member only waits. The old master may have granted a request whose answer
+        never arrived. It then counts this member as a writer, and the new master must know that it has the value."""
+        space = self._space
+        shares: dict[MemberId, list[ResourceValue]] = {}
+        for name, locks in sorted(self._masterless.items()):
+            value = None if locks else self.handed.get(name)
+            if value is not None and space.me in value.writers:
+                master = space.resource(name).master
+                if master is not None and master != space.me:
+                    shares.setdefault(master, []).append(value)
+        chunk = min(CHUNK, CHUNK_BYTES // space.value_size)
+        for master, values in sorted(shares.items()):
+            for at in range(0, len(values), chunk):
+                space.send.append((master, RecoverLocks([], values[at : at + chunk])))
+                yield chunk
 
     def _send_shares(self, shares: dict[MemberId, list[RecoverLock]]) -> None:
         space = self._space
@@ -380,6 +398,12 @@ class Recovery:
             if record.left is not None and record.left.name == record.name and not resource.complete:
                 self.handed.bring(peer, record.left)
             self._install(resource, peer, record)
+        for value in message.awaited:
+            known = space.resources.get(value.name)
+            if self.stage not in (NAMES, CLAIM, LOCKS) or not 0 < len(value.name) <= NAME_MAX:
+                space.counters.hostile += 1
+            elif known is None or not known.complete:
+                self.handed.bring(peer, value)
 
     def _install(self, resource: Resource, peer: MemberId, record: RecoverLock) -> None:
         copy = Lock(record.lock, resource, peer, record.owner)

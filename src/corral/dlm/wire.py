@@ -146,9 +146,11 @@ class RecoverLock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RecoverLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Recovery: the sender's locks on names of which the receiver is now the master."""
+    """Recovery: the sender's locks on names of which the receiver is now the master. `awaited`: the values that a
+    master that left has handed over to the sender, for names on which the sender has only requests."""
 
     locks: list[RecoverLock]
+    awaited: list[ResourceValue] = []
 
 
 class Reached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):

@@ -73,7 +73,7 @@ VERSION_1 = [
     (wire.Names([b"n"]), "920a 91c4016e"),
     (wire.Claim([b"n"]), "920b 91c4016e"),
     (wire.Masters([b"n"], [MemberId(1, 2, 3)]), "930c 91c4016e9193010203"),
-    (wire.RecoverLocks([RECORD]), "920d 919fc4016e050503ff080209c408767676767676767604c3920009c0c0c3"),
+    (wire.RecoverLocks([RECORD]), "930d 919fc4016e050503ff080209c408767676767676767604c3920009c0c0c390"),
     (wire.Reached(3, 32), "960e 0320c2c2c2"),
     (wire.Purge(1, 7), "930f 0107"),
     (wire.Purged(1), "9210 01"),
