@@ -4,12 +4,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, final
+from typing import Any, TypeVar, final
 
 from corral.base.errors import ClusterError
 from corral.client.corrald import CorraldClient, answers
+from corral.ipc.answers import Question
 from corral.real.world import RealWorld
 
+T = TypeVar("T")
 Questions = dict[str, dict[str, Any]]  # their arguments, by question
 
 
@@ -40,6 +42,11 @@ async def ask(socket: str, what: str, **arguments: Any) -> Any:
     be reached."""
     async with connected(socket) as client:
         return await client.ask(what, **arguments)
+
+
+def answer_to(question: Question[T], socket: str, /, **arguments: Any) -> T:
+    """Blocks until the corrald at that socket has answered, and returns the checked answer. Raises like `ask`."""
+    return question.read(asyncio.run(ask(socket, question.what, **arguments)))
 
 
 async def ask_all(client: CorraldClient, questions: Questions, found: dict[str, Any]) -> None:

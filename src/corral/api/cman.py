@@ -15,6 +15,8 @@ LEVEL_DLM: Final = 1
 LEVEL_GFS: Final = 2
 LEVEL_USER: Final = 3
 LEVEL_NAMES: Final = ("fence", "dlm", "gfs", "user")
+LOCKSPACE_PREFIX: Final = "dlm:"  # begins the name of the service group of a lockspace
+FILESYSTEM_PREFIX: Final = "gfs:"
 
 FENCE_GROUP: Final = "fence"  # the one global group
 

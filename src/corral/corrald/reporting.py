@@ -13,7 +13,6 @@ from corral.base.text import printable
 from corral.base.time import SECOND
 from corral.client.corrald import answers
 from corral.node.node import Node
-from corral.node.status import Answers
 from corral.real import systemd
 
 READY_NS: Final = 30 * SECOND
@@ -32,11 +31,11 @@ async def keep_alive() -> None:
 
 async def report(node: Node, lock_socket: str | None) -> None:
     """Runs as long as the node does."""
-    status, ready = Answers(node), False
+    ready = False
     deadline = node.world.now() + READY_NS
     reported = ""
     while True:
-        summary = status.summary()
+        summary = node.answers.summary()
         if summary != reported:
             systemd.notify("STATUS=" + printable(summary))
             reported = summary

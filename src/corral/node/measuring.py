@@ -21,7 +21,7 @@ from corral.participant.participant import FIGURES
 
 ANSWER_NS: Final = 500 * MILLISECOND
 
-Figures = dict[MemberId, dict[str, Any]]
+Figures = dict[MemberId, dict[str, Any] | None]
 
 
 @final
@@ -32,20 +32,11 @@ class Measuring:
         self._inquiries: Final = inquiries
         self._asking: asyncio.Task[Figures] | None = None
 
-    async def figures(self) -> list[dict[str, Any]]:
-        """One entry for each participant. Without an answer in time, its `figures` are None."""
+    async def collect(self) -> Figures:
+        """The figures of each participant that was asked; None for one without an answer in time."""
         if self._asking is None or self._asking.done():
             self._asking = self._world.spawn(self._ask_all(), "ask participants for figures")
-        found = await asyncio.shield(self._asking)
-        return [
-            {
-                "member": str(member),
-                "pid": local.process.pid,
-                "purpose": local.purpose,
-                "figures": found.get(member),
-            }
-            for member, local in sorted(self._supervisor.locals.items())
-        ]
+        return await asyncio.shield(self._asking)
 
     async def _ask_all(self) -> Figures:
         found: Figures = {}
@@ -54,6 +45,7 @@ class Measuring:
         return found
 
     async def _ask(self, local: Local, found: Figures) -> None:
+        found[local.member] = None
         with suppress(ClusterError):
             found[local.member] = await self._inquiries.ask(local, "", FIGURES, {}, ANSWER_NS)
 

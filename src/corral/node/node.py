@@ -73,6 +73,7 @@ from corral.node.fencing import Fencing
 from corral.node.groups.service import GroupService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
+from corral.node.parts import NodeParts, Paths
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
@@ -83,18 +84,6 @@ RECOVERY_STORE: Final = "lift"  # the name of the file since the first release
 RECOVERY_COMPACT_AT: Final = 512
 EVERYWHERE: Final = frozenset({"view", "round", "active", "fence"})  # kinds of entries that every member has
 EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
-
-
-class Paths(NamedTuple):
-    """The paths of a node's files. The World keeps the stores `cman` and `recovery` in the state directory."""
-
-    socket: str
-    lock_socket: str
-    page: str
-    participants: str
-    certificates: str = ""
-    group_socket: str = ""  # empty: programs cannot join groups
-    event_socket: str = ""  # empty: programs can neither publish nor subscribe
 
 
 class Ended(NamedTuple):
@@ -158,6 +147,7 @@ class Node:
         self.events: EventService
         self.supervisor: Supervisor
         self.control: ControlSocket
+        self.answers: Answers
         self.view: View | None = None
         self.publisher: NodeId | None = None  # the lowest member with an event service, which older versions lack
         self.active = False
@@ -212,6 +202,7 @@ class Node:
         )
         self._make_claim()
         self._make_group_services()
+        self.answers = Answers(self._parts())
         self.agreement.start()
         self._recovery_driver.start()
         self.fencing.watch.start()
@@ -333,7 +324,7 @@ class Node:
             self._uid,
             self.supervisor,
             self,
-            Answers(self),
+            lambda what, arguments: self.answers(what, arguments),
             self.event_log.note,
             guests=self._guests,
         )
@@ -355,6 +346,30 @@ class Node:
         self.event_log.publish = self._publish
         self.comm.listen(PORT_GROUP, self.groups.deliver)
         self.comm.watch(self.groups.session)
+
+    def _parts(self) -> NodeParts:
+        return NodeParts(
+            core=self,
+            world=self.world,
+            config=self.config,
+            me=self.me,
+            paths=self.paths,
+            names=self.names,
+            timing=self.timing,
+            event_log=self.event_log,
+            comm=self.comm,
+            agreement=self.agreement,
+            claim=self.claim,
+            recovery=self.recovery,
+            recovery_times=self.recovery_times,
+            fencing=self.fencing,
+            groups=self.groups,
+            events=self.events,
+            supervisor=self.supervisor,
+            control=self.control,
+            measuring=self.measuring,
+            loop_statistics=self.loop_statistics,
+        )
 
     async def _open_sockets(self) -> None:
         """The network comes last, so that no other node learns of a start that finds a socket in use."""

@@ -1,32 +1,31 @@
-"""Answers to the questions of operators and programs: plain dictionaries, so that every program prints the same facts
-(docs/format/ipc.md)."""
+"""Makes the answers of corrald to the questions of operators and programs (ipc/answers.py, docs/format/ipc.md)."""
 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 import msgspec
 
-from corral.api.cman import LEVEL_NAMES
-from corral.api.fence import HOW_NAMES, PROOF_NAMES, FenceStatus, NodeFenced
+from corral import __version__
+from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_NAMES, LOCKSPACE_PREFIX
+from corral.api.fence import HOW_NAMES, PROOF_NAMES, NodeFenced
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
+from corral.ipc import answers
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
 from corral.node.names import NodeNames
+from corral.node.parts import NodeParts
 from corral.node.supervisor import Local
-
-if TYPE_CHECKING:
-    from corral.node.node import Node
+from corral.node.waits import waits_here
 
 Arguments = dict[str, Any]
 WAITING: Final = "waiting for "
-DLM: Final = "dlm:"  # the names of lockspaces among the service groups
-GFS: Final = "gfs:"  # those of filesystems
+FENCES_SHOWN: Final = 8  # in the state of a node
 SENTENCES: Final = frozenset({"waits_for", "last_error", "storage", "why", "text"})  # keys of answers
 
 log = logging.getLogger("corral.status")
@@ -34,7 +33,7 @@ log = logging.getLogger("corral.status")
 
 @final
 class Answers:
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: NodeParts) -> None:
         self._node = node
         self._table: Final[dict[str, Callable[[Arguments], Any]]] = {
             "cman.status": self._cman,
@@ -54,6 +53,7 @@ class Answers:
             "lock.waits": partial(self._inquire, "waits"),
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
+            "node.state": self._state,
             "timing": self._timing,
             "participants": self._participants,
             "paths": self._paths,
@@ -67,7 +67,7 @@ class Answers:
         names = self._node.names
         try:
             found = answer(arguments)
-            return _explained(await found if isinstance(found, Coroutine) else found, names)
+            return _explained(answers.plain(await found if isinstance(found, Coroutine) else found), names)
         except ClusterError as error:
             raise ClusterError(names.explain(str(error))) from None
         except Exception as error:
@@ -76,50 +76,62 @@ class Answers:
             log.exception("a bug in the answer to the question %r", what)
             raise ClusterError(f"a bug in corral ({error!r}); the log of corrald has more") from None
 
-    def _cman(self, _arguments: Arguments) -> Any:
+    async def _state(self, _arguments: Arguments) -> answers.NodeState:
         node = self._node
-        view = node.view
-        names = {entry.id: entry.name for entry in node.config.nodes}
+        figures = await node.measuring.collect()
+        waits = await waits_here(node.supervisor, node.control.inquiries, figures)
+        fencing = self._fence({})
+        return answers.NodeState(
+            version=__version__,
+            membership=self._cman({}),
+            fencing=msgspec.structs.replace(fencing, history=fencing.history[-FENCES_SHOWN:]),
+            participants=self._participants({}),
+            **waits._asdict(),
+        )
+
+    def _cman(self, _arguments: Arguments) -> answers.MembershipState:
+        node = self._node
+        view, links = node.core.view, node.agreement.links
         members = [] if view is None else list(view.nodes)
-        up = set(node.agreement.links.engine.up)
-        return {
-            "cluster": node.config.name,
-            "provider": node.config.cman.provider,
-            "node": node.node,
-            "incarnation": node.me.incarnation,
-            "members": members,
-            "quorate": bool(view is not None and view.quorate),
-            "active": node.active,
-            "epoch": 0 if view is None else view.id.epoch,
-            "coordinator": 0 if view is None else view.id.coordinator,
-            "lease": node.lease_until() > node.world.now(),
-            "waits_for": self._waits_for(),
-            "fence_setup": self._fence_setup(),
-            "nodes": [
-                {
-                    "id": entry.id,
-                    "name": names[entry.id],
-                    "address": entry.address,
-                    "member": entry.id in members,
-                    "state": node.agreement.membership.state_of(entry.id),
-                    "reported": node.agreement.links.states.get(entry.id, ""),
-                    "link": "self" if entry.id == node.node else "up" if entry.id in up else "down",
-                    "round_trip": node.agreement.links.engine.round_trip_ns(entry.id) / 1e9,
-                    "why": "" if entry.id in up or entry.id == node.node else node.agreement.links.why_down(entry.id),
-                }
+        up = set(links.engine.up)
+        return answers.MembershipState(
+            cluster=node.config.name,
+            provider=node.config.cman.provider,
+            node=node.me.node,
+            incarnation=node.me.incarnation,
+            members=members,
+            quorate=view is not None and view.quorate,
+            active=node.core.active,
+            epoch=0 if view is None else view.id.epoch,
+            coordinator=0 if view is None else view.id.coordinator,
+            lease=node.core.lease_until() > node.world.now(),
+            waits_for=self._waits_for(),
+            fence_setup=self._fence_setup(),
+            nodes=[
+                answers.ConfiguredNode(
+                    id=entry.id,
+                    name=entry.name,
+                    address=entry.address,
+                    member=entry.id in members,
+                    state=node.agreement.membership.state_of(entry.id),
+                    reported=links.states.get(entry.id, ""),
+                    link="self" if entry.id == node.me.node else "up" if entry.id in up else "down",
+                    round_trip=links.engine.round_trip_ns(entry.id) / 1e9,
+                    why="" if entry.id in up or entry.id == node.me.node else links.why_down(entry.id),
+                )
                 for entry in node.config.nodes
             ],
-        }
+        )
 
     def summary(self) -> str:
         """The state of this node in one line, as `systemctl status` shows it."""
         waits = self._waits_for()
-        return self._node.names.explain(f"waiting for {waits}") if waits else f"{self._node.view} is active"
+        return self._node.names.explain(f"waiting for {waits}") if waits else f"{self._node.core.view} is active"
 
     def _waits_for(self) -> str:
         """The cause for which this node waits, in one sentence; empty when everything runs."""
         node = self._node
-        view = node.view
+        view = node.core.view
         trouble = node.agreement.links.trouble
         if trouble:
             return trouble
@@ -133,12 +145,12 @@ class Answers:
             if present >= needed:
                 return "quorum: nodes that have just started, or lost their state, do not vote yet"
             return f"quorum: {present} of {len(node.config.nodes)} nodes are here, {needed} are needed"
-        if not node.active:
+        if not node.core.active:
             fence = node.fencing.status().waits_for
             if fence.startswith(WAITING):
                 return fence.removeprefix(WAITING)  # each caller adds this prefix itself
             return f"a fence: {fence}" if fence else "every member to pass its lease guard"
-        if node.lease_until() <= node.world.now():
+        if node.core.lease_until() <= node.world.now():
             return f"the lease: {node.agreement.links.why_no_lease}"
         waiting = node.recovery.waiting_for()
         causes = [self._participant_waits(local) for local in node.supervisor.locals.values()]
@@ -146,43 +158,34 @@ class Answers:
         for group in sorted(waiting):
             nodes = ", ".join(str(n) for n in waiting[group])
             return f"{group} to recover on node {nodes}" + (
-                f" ({here})" if node.node in waiting[group] and here else ""
+                f" ({here})" if node.me.node in waiting[group] and here else ""
             )
         return here
 
-    def _fence(self, _arguments: Arguments) -> Any:
-        status: FenceStatus = self._node.fencing.status()
-        return {
-            "round": status.round,
-            "done": status.done,
-            "waits_for": status.waits_for,
-            "storage": self._node.fencing.storage_error,
-            "fence_setup": self._fence_setup(),
-            "victims": [
-                {
-                    "node": victim.victim.node,
-                    "incarnation": victim.victim.incarnation,
-                    "fencer": victim.fencer,
-                    "method": victim.method,
-                    "running": victim.running,
-                    "failures": victim.failures,
-                    "last_error": victim.last_error,
-                    "waits_for": victim.waits_for,
-                }
-                for victim in status.victims
+    def _fence(self, _arguments: Arguments) -> answers.FencingState:
+        status = self._node.fencing.status()
+        return answers.FencingState(
+            round=status.round,
+            done=status.done,
+            waits_for=status.waits_for,
+            storage=self._node.fencing.storage_error,
+            fence_setup=self._fence_setup(),
+            victims=[
+                answers.PendingVictim(
+                    *each.victim, each.fencer, each.method, each.running, each.failures, each.last_error, each.waits_for
+                )
+                for each in status.victims
             ],
-            "history": [_fenced(fact) for fact in status.history],
-        }
+            history=[_fenced(fact) for fact in status.history],
+        )
 
-    def _fence_setup(self) -> Any:
-        """Whether fencing would work. `tables` compares the [fence] table of each member with that of this node."""
+    def _fence_setup(self) -> answers.FenceSetup:
         node = self._node
         watch = node.fencing.watch
-        return {
-            "checked": watch.checked,
-            "problems": [node.names.explain(problem) for problem in watch.problems],
-            "tables": [{"node": n, "table": watch.table_of(n)} for n in (node.view.nodes if node.view else ())],
-        }
+        tables = [
+            answers.FenceTable(each, watch.table_of(each)) for each in (node.core.view.nodes if node.core.view else ())
+        ]
+        return answers.FenceSetup(watch.checked, [node.names.explain(problem) for problem in watch.problems], tables)
 
     def _fence_ack(self, arguments: Arguments) -> Any:
         victim = arguments.get("node")
@@ -200,32 +203,32 @@ class Answers:
             raise ClusterError("fence node needs the id of a node")
         if not isinstance(reason, str) or len(reason) > REASON_MAX:
             raise ClusterError(f"the reason has at most {REASON_MAX} characters")
-        self._node.fence(victim, reason or "an operator asked for it")
+        self._node.core.fence(victim, reason or "an operator asked for it")
         return None
 
     def _fence_check(self, _arguments: Arguments) -> Any:
         return self._node.fencing.check()
 
-    def _groups(self, _arguments: Arguments) -> Any:
+    def _groups(self, _arguments: Arguments) -> list[answers.ServiceGroupState]:
         recovery = self._node.recovery
         return [
-            {
-                "name": group.name,
-                "level": LEVEL_NAMES[group.level],
-                "number": group.number,
-                "round": recovery.rounds[group.name].id if group.name in recovery.rounds else 0,
-                "members": [
-                    {
-                        "member": str(entry.member),
-                        "incarnation": entry.member.incarnation,
-                        "slot": entry.slot,
-                        "pid": entry.process.pid,
-                    }
-                    for entry in group.members
+            answers.ServiceGroupState(
+                name=name,
+                level=LEVEL_NAMES[group.level],
+                number=group.number,
+                round=recovery.rounds[name].id if name in recovery.rounds else 0,
+                members=[
+                    answers.ServiceMember(
+                        member=str(each.member),
+                        incarnation=each.member.incarnation,
+                        slot=each.slot,
+                        pid=each.process.pid,
+                    )
+                    for each in group.members
                 ],
-                "failed": [str(entry.member) for entry in group.failed()],
-            }
-            for group in (recovery.groups[name] for name in sorted(recovery.groups))
+                failed=[str(each.member) for each in group.failed()],
+            )
+            for name, group in sorted(recovery.groups.items())
         ]
 
     def _group_members(self, arguments: Arguments) -> Any:
@@ -241,37 +244,36 @@ class Answers:
         listed = [{"node": m.node, "incarnation": m.incarnation, "number": m.number, "pid": m.pid} for m in members]
         return {"groups": [{"group": wanted, "members": len(members), "list": listed}]}
 
-    def _event_channels(self, _arguments: Arguments) -> Any:
+    def _event_channels(self, _arguments: Arguments) -> list[answers.ChannelState]:
         engine, now = self._node.events.engine, self._node.world.now()
         return [
-            {
-                "channel": name,
-                "last": channel.last,
-                "retained": len(channel.retained.present(now)),
-                "subscribers": engine.subscribers(name),
-            }
+            answers.ChannelState(name, channel.last, len(channel.retained.present(now)), engine.subscribers(name))
             for name, channel in sorted(engine.channels.items())
         ]
 
-    def _participants(self, _arguments: Arguments) -> Any:
+    def _participants(self, _arguments: Arguments) -> list[answers.ParticipantState]:
         return [
-            {
-                "member": str(local.member),
-                "pid": local.process.pid,
-                "purpose": local.purpose,
-                "groups": sorted(local.groups),
-                "dying": local.dying,
-                "waits_for": self._participant_waits(local),
-            }
-            for _, local in sorted(self._node.supervisor.locals.items())
+            answers.ParticipantState(
+                str(member),
+                each.process.pid,
+                each.purpose,
+                sorted(each.groups),
+                each.dying,
+                self._participant_waits(each),
+            )
+            for member, each in sorted(self._node.supervisor.locals.items())
         ]
 
     def _participant_waits(self, local: Local) -> str:
         """The cause for which this participant waits; empty if it does not."""
         return local.waits_for() or self._node.recovery.joins_waiting().get(local.member, "")
 
-    async def _figures(self, _arguments: Arguments) -> Any:
-        return await self._node.measuring.figures()
+    async def _figures(self, _arguments: Arguments) -> list[answers.ParticipantFigures]:
+        found = await self._node.measuring.collect()
+        return [
+            answers.ParticipantFigures(str(member), local.process.pid, local.purpose, found.get(member))
+            for member, local in sorted(self._node.supervisor.locals.items())
+        ]
 
     def _history(self, arguments: Arguments) -> Any:
         since = arguments.get("since", 0)
@@ -280,7 +282,7 @@ class Answers:
         return [list(entry) for entry in self._node.event_log.since(since)]
 
     def _leave(self, _arguments: Arguments) -> Any:
-        self._node.world.spawn(self._node.leave(), "leave the cluster")
+        self._node.world.spawn(self._node.core.leave(), "leave the cluster")
         return None
 
     async def _deadlocks(self, _arguments: Arguments) -> Any:
@@ -288,10 +290,10 @@ class Answers:
         found: set[str] = set()
         for local in list(self._node.supervisor.locals.values()):
             for group in sorted(local.groups):
-                if local.answers and not local.dying and group.startswith(DLM):
+                if local.answers and not local.dying and group.startswith(LOCKSPACE_PREFIX):
                     with suppress(ClusterError):  # the others still answer
                         found.update(await self._node.control.inquiries.ask(local, group, "deadlocks", {}))
-        return [{"text": text} for text in sorted(found)]
+        return [answers.StandingDeadlock(text) for text in sorted(found)]
 
     async def _inquire(self, what: str, arguments: Arguments) -> Any:
         """A question to a process of this node that takes part in the service group `group`."""
@@ -305,40 +307,33 @@ class Answers:
     async def _file_uses(self, arguments: Arguments) -> Any:
         """One entry for each mount of this node. `files` is None if it does not answer in time, or is too old."""
 
-        async def ask(local: Local, group: str) -> dict[str, Any]:
+        async def ask(local: Local, group: str) -> answers.MountUses:
             files = None
             with suppress(ClusterError):
                 files = await self._node.control.inquiries.ask(local, group, "file uses", arguments, ANSWER_NS)
-            return {"filesystem": group.removeprefix(GFS), "pid": local.process.pid, "files": files}
+            return answers.MountUses(group.removeprefix(FILESYSTEM_PREFIX), local.process.pid, files)
 
         locals_ = [local for _, local in sorted(self._node.supervisor.locals.items()) if not local.dying]
-        asked = [(local, group) for local in locals_ for group in sorted(local.groups) if group.startswith(GFS)]
-        return await asyncio.gather(*(ask(local, group) for local, group in asked if local.answers))
+        asked = [(local, group) for local in locals_ if local.answers for group in sorted(local.groups)]
+        return await asyncio.gather(*(ask(*each) for each in asked if each[1].startswith(FILESYSTEM_PREFIX)))
 
-    def _timing(self, _arguments: Arguments) -> Any:
-        return [
-            {"name": name, "seconds": length / 1e9, "meaning": meaning}
-            for name, length, meaning in self._node.timing.table()
-        ]
+    def _timing(self, _arguments: Arguments) -> list[answers.TimerLength]:
+        return [answers.TimerLength(name, length / 1e9, meaning) for name, length, meaning in self._node.timing.table()]
 
-    def _paths(self, _arguments: Arguments) -> Any:
-        """The settings that a participant needs before it attaches."""
-        node = self._node
-        return {
-            "node": node.node,
-            "participants": node.paths.participants,
-            "certificates": node.paths.certificates,
-            "one_host": _is_one_host({entry.host for entry in node.config.nodes}),
-            "poll": node.config.polls,
-        }
+    def _paths(self, _arguments: Arguments) -> answers.ParticipantSettings:
+        paths, config = self._node.paths, self._node.config
+        one_host = _is_one_host({entry.host for entry in config.nodes})
+        return answers.ParticipantSettings(
+            self._node.me.node, paths.participants, paths.certificates, one_host, config.polls
+        )
 
     def _statistics(self, _arguments: Arguments) -> Any:
         node = self._node
         return {
             "comm": msgspec.to_builtins(node.comm.statistics()),
-            "lapses": node.lapses,
-            "lease_seconds": max(0, node.lease_until() - node.world.now()) / 1e9,
-            "views": node.views,
+            "lapses": node.core.lapses,
+            "lease_seconds": max(0, node.core.lease_until() - node.world.now()) / 1e9,
+            "views": node.core.views,
             "recovery": node.recovery_times.statistics(),
             "fenced": node.fencing.fenced_count,
             "fence_failures": node.fencing.failures,
@@ -371,16 +366,15 @@ def _is_one_host(hosts: set[str]) -> bool:
     return len(hosts) == 1 or all(host.startswith("127.") or host in ("localhost", "[::1]") for host in hosts)
 
 
-def _fenced(fact: NodeFenced) -> dict[str, Any]:
-    return {
-        "node": fact.victim.node,
-        "incarnation": fact.victim.incarnation,
-        "how": HOW_NAMES[fact.how],
-        "proof": PROOF_NAMES[fact.proof],
-        "method": fact.method,
-        "agent": fact.agent,
-        "by": fact.by,
-        "seconds": fact.duration_ns / 1e9,
-        "at": fact.wall_seconds,
-        "text": fact.text,
-    }
+def _fenced(fact: NodeFenced) -> answers.FenceRecord:
+    return answers.FenceRecord(
+        *fact.victim,
+        how=HOW_NAMES[fact.how],
+        proof=PROOF_NAMES[fact.proof],
+        method=fact.method,
+        agent=fact.agent,
+        by=fact.by,
+        seconds=fact.duration_ns / 1e9,
+        at=fact.wall_seconds,
+        text=fact.text,
+    )

@@ -41,15 +41,14 @@ def test_questions_at_the_same_time_share_the_answers():
     async def body(sim):
         one, two = Local(1), Local(2)
         inquiries, figures = measuring(sim, one, two)
-        asked = [asyncio.ensure_future(figures.figures()) for _ in range(3)]
+        asked = [asyncio.ensure_future(figures.collect()) for _ in range(3)]
         await settle()
         assert [message.what for message in one.sent + two.sent] == ["figures"] * 2
         for local in (one, two):
             inquiries.answered(local, Inquired(local.sent[0].id, "", {"loop": {"stalls": local.member.serial}}))
         answers = [await task for task in asked]
         assert answers[0] == answers[1] == answers[2]
-        assert [entry["figures"] for entry in answers[0]] == [{"loop": {"stalls": 1}}, {"loop": {"stalls": 2}}]
-        assert answers[0][0] | {"figures": 0} == {"member": "1.1", "pid": 101, "purpose": "mount 1", "figures": 0}
+        assert answers[0] == {one.member: {"loop": {"stalls": 1}}, two.member: {"loop": {"stalls": 2}}}
 
     simulate(body)
 
@@ -59,10 +58,10 @@ def test_a_participant_that_hangs_delays_the_others_for_a_limited_time():
         good, hangs, old = Local(1), Local(2), Local(3, answers=False)
         inquiries, figures = measuring(sim, good, hangs, old)
         begun = sim.now
-        asked = asyncio.ensure_future(figures.figures())
+        asked = asyncio.ensure_future(figures.collect())
         await settle()
         inquiries.answered(good, Inquired(good.sent[0].id, "", {"clients": {}}))
-        assert [entry["figures"] for entry in await asked] == [{"clients": {}}, None, None]
+        assert await asked == {good.member: {"clients": {}}, hangs.member: None}
         assert ANSWER_NS <= sim.now - begun < 2 * ANSWER_NS
         assert old.sent == []  # it does not know the message, and would disconnect
 

@@ -1,0 +1,317 @@
+"""The questions that corrald answers, and the types of their answers (docs/format/ipc.md, Questions).
+
+    membership = await MEMBERSHIP.ask(client)
+
+An answer travels as a map, and the names of its fields are the released keys of `--json`. Tools and corralds of
+different versions meet, so a reader ignores unknown keys, and each later field has a default that means "not known".
+"""
+
+from collections.abc import Awaitable
+from typing import Any, Final, Generic, Protocol, TypeVar, final
+
+import msgspec
+
+from corral.api.dlm import Cause, ResourceUse, WaitInfo
+from corral.api.gfs import FileUse, FileWait
+from corral.base.errors import ClusterError
+from corral.base.ids import MemberId, NodeId
+
+T = TypeVar("T")
+
+
+class Askable(Protocol):
+    """A connection to corrald: `CorraldClient`, `asking.Corrald` or `Cluster`."""
+
+    def ask(self, what: str, /, **arguments: Any) -> Awaitable[Any]: ...
+
+
+@final
+class Question(Generic[T]):
+    """The name of a question, and the type of its answer."""
+
+    def __init__(self, what: str, answer: Any) -> None:
+        self.what: Final = what
+        self._answer: Final = answer
+
+    async def ask(self, corrald: Askable, /, **arguments: Any) -> T:
+        """Returns the checked answer. Raises ClusterError with corrald's error message."""
+        return self.read(await corrald.ask(self.what, **plain(arguments)))
+
+    def read(self, body: object) -> T:
+        """Checks the plain data of an answer. Raises ClusterError if it has another form."""
+        try:
+            answer: T = msgspec.convert(body, self._answer, builtin_types=(bytes,))
+        except (msgspec.ValidationError, RecursionError) as error:
+            raise ClusterError(
+                f"the answer to {self.what} cannot be read ({error}); use the same version of both programs"
+            ) from None
+        return answer
+
+
+def plain(answer: object) -> Any:
+    """Converts an answer to the maps and lists in which it travels."""
+    return msgspec.to_builtins(answer, builtin_types=(bytes,))
+
+
+# --- membership and fencing ------------------------------------------------------------------------------------------
+
+
+class FenceTable(msgspec.Struct, frozen=True):
+    """The [fence] table of a member, compared with that of the answering node: `same`, `different` or `unknown`."""
+
+    node: NodeId
+    table: str
+
+
+class FenceSetup(msgspec.Struct, frozen=True):
+    """The findings on whether fencing would work. `checked`: the first check of the agents has ended."""
+
+    checked: bool
+    problems: list[str]
+    tables: list[FenceTable]
+
+
+class ConfiguredNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node as the answering node sees it. `link` is `self`, `up` or `down`, and `why` gives the cause of `down`.
+    `reported` is the state that another cluster's membership reports."""
+
+    id: NodeId
+    name: str
+    address: str
+    member: bool
+    state: str = ""
+    reported: str = ""
+    link: str
+    round_trip: float = 0.0  # seconds
+    why: str = ""
+
+
+class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
+    """The view of the answering node. `waits_for` is empty when everything runs."""
+
+    cluster: str
+    provider: str = ""
+    node: NodeId
+    incarnation: int
+    members: list[NodeId]
+    quorate: bool
+    active: bool
+    epoch: int
+    coordinator: NodeId
+    lease: bool
+    waits_for: str
+    fence_setup: FenceSetup | None = None
+    nodes: list[ConfiguredNode]
+
+
+class PendingVictim(msgspec.Struct, frozen=True):
+    """A node that is not fenced yet."""
+
+    node: NodeId
+    incarnation: int
+    fencer: NodeId
+    method: str
+    running: bool
+    failures: int
+    last_error: str
+    waits_for: str
+
+
+class FenceRecord(msgspec.Struct, frozen=True):
+    """A completed fence. `at` is in seconds since 1970."""
+
+    node: NodeId
+    incarnation: int
+    how: str
+    proof: str
+    method: str
+    agent: str
+    by: NodeId
+    seconds: float
+    at: int
+    text: str
+
+
+class FencingState(msgspec.Struct, frozen=True, kw_only=True):
+    """The present round of fencing. `storage` is the reason why this node may not use guarded storage."""
+
+    round: int
+    done: bool
+    waits_for: str
+    storage: str = ""
+    fence_setup: FenceSetup | None = None
+    victims: list[PendingVictim]
+    history: list[FenceRecord]
+
+
+class CheckedMethod(msgspec.Struct, frozen=True):
+    """A fence method of a node whose agents have passed their check."""
+
+    node: NodeId
+    method: str
+    action: str
+    devices: list[str]
+    proof: str
+
+
+# --- services --------------------------------------------------------------------------------------------------------
+
+
+class ServiceMember(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of a service group. `member` has the form NODE.SERIAL."""
+
+    member: str
+    incarnation: int = 0
+    slot: int
+    pid: int
+
+    @property
+    def id(self) -> MemberId:
+        node, _, serial = self.member.partition(".")
+        return MemberId(int(node), self.incarnation, int(serial or 0))
+
+
+class ServiceGroupState(msgspec.Struct, frozen=True):
+    """A lockspace, a filesystem or another service. `round` is 0 unless it recovers."""
+
+    name: str
+    level: str
+    number: int
+    round: int
+    members: list[ServiceMember]
+    failed: list[str]
+
+
+class ParticipantState(msgspec.Struct, frozen=True):
+    """A process of the answering node that takes part in service groups."""
+
+    member: str
+    pid: int
+    purpose: str
+    groups: list[str]
+    dying: bool
+    waits_for: str
+
+
+class ParticipantFigures(msgspec.Struct, frozen=True):
+    """The numbers of a participant, by service group or part. `figures` is None without an answer in time."""
+
+    member: str
+    pid: int
+    purpose: str
+    figures: dict[str, dict[str, Any]] | None
+
+
+class MountUses(msgspec.Struct, frozen=True):
+    """The busiest files of a mount. `files` is None without an answer in time."""
+
+    filesystem: str
+    pid: int
+    files: list[FileUse] | None
+
+
+class StandingDeadlock(msgspec.Struct, frozen=True):
+    text: str
+
+
+class LongLockWait(msgspec.Struct, frozen=True):
+    """A request that waits in the lockspace of the service group `group`. `pid` is that of the participant."""
+
+    group: str
+    pid: int
+    wait: WaitInfo
+
+
+class DiskWait(msgspec.Struct, frozen=True):
+    """The writes of one mount that wait for the shared disk. `waited_ns` is the age of the oldest."""
+
+    filesystem: str
+    pid: int
+    writes: int
+    waited_ns: int
+
+
+class ChannelState(msgspec.Struct, frozen=True):
+    """An event channel. `last` is the id of its newest event, and `subscribers` counts those of the answering node."""
+
+    channel: str
+    last: int
+    retained: int
+    subscribers: int
+
+
+class TimerLength(msgspec.Struct, frozen=True):
+    name: str
+    seconds: float
+    meaning: str
+
+
+class ParticipantSettings(msgspec.Struct, frozen=True):
+    """The settings that a participant needs before it attaches. `one_host`: all nodes share one kernel."""
+
+    node: NodeId
+    participants: str
+    certificates: str
+    one_host: bool = True  # the first release behaves like this
+    poll: bool = True
+
+
+# --- a whole node ----------------------------------------------------------------------------------------------------
+
+
+class NodeState(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that the tools show of one node. Its size is bounded, because every node sends it to every tool. The
+    service groups are left out, because all members have the same ones, and `fencing.history` has only the last fences.
+
+    The deadlocks and waits lack those of the participants in `silent`, which did not answer in time, and those in
+    `older`, whose version answers no questions. Both lists hold pids."""
+
+    version: str = ""
+    membership: MembershipState
+    fencing: FencingState
+    participants: list[ParticipantState]
+    silent: list[int] = []
+    older: list[int] = []
+    deadlocks: list[StandingDeadlock] = []
+    lock_waits: list[LongLockWait] = []  # the longest first
+    disk_waits: list[DiskWait] = []
+
+
+# The causes for which the answer of a node is not known.
+NO_LINK: Final = "no-link"  # the asked node has no session with it
+NO_ANSWER: Final = "no-answer"  # it did not answer within the time limit
+OLDER_VERSION: Final = "older-version"  # its corrald, or the asked one, does not pass questions on
+OVERLOADED: Final = "overloaded"  # too many questions or bytes are on their way
+TOO_LARGE: Final = "too-large"  # the answer exceeds the limit for one node
+NO_ROOM: Final = "no-room"  # the answers of the other nodes have filled the message; ask this node alone
+FAILED: Final = "failed"  # it answered with an error, or its answer cannot be read
+
+
+class NodeAnswer(msgspec.Struct, frozen=True):
+    """The answer of one node to a question that was passed on. If `code` is empty, `body` is the answer as MessagePack.
+    Otherwise `code` is one of the causes above, and `detail` may add a sentence."""
+
+    node: NodeId
+    code: str = ""
+    detail: str = ""
+    body: bytes = b""
+
+
+MEMBERSHIP: Final = Question[MembershipState]("cman.status", MembershipState)
+FENCING: Final = Question[FencingState]("fence.status", FencingState)
+FENCE_CHECK: Final = Question[list[CheckedMethod]]("fence.check", list[CheckedMethod])
+SERVICE_GROUPS: Final = Question[list[ServiceGroupState]]("groups", list[ServiceGroupState])
+PARTICIPANTS: Final = Question[list[ParticipantState]]("participants", list[ParticipantState])
+FIGURES: Final = Question[list[ParticipantFigures]]("figures", list[ParticipantFigures])
+CHANNELS: Final = Question[list[ChannelState]]("event.channels", list[ChannelState])
+TIMING: Final = Question[list[TimerLength]]("timing", list[TimerLength])
+SETTINGS: Final = Question[ParticipantSettings]("paths", ParticipantSettings)
+STATISTICS: Final = Question[dict[str, Any]]("statistics", dict[str, Any])
+DEADLOCKS: Final = Question[list[StandingDeadlock]]("lock.deadlocks", list[StandingDeadlock])
+LOCK_WAITS: Final = Question[list[WaitInfo] | None]("lock.waits", list[WaitInfo] | None)
+LOCK_USES: Final = Question[list[ResourceUse] | None]("lock.uses", list[ResourceUse] | None)
+LOCK_CAUSES: Final = Question[list[Cause]]("lock.explain", list[Cause])
+FILE_WAITS: Final = Question[list[FileWait]]("file.waits", list[FileWait])
+FILE_USES: Final = Question[list[MountUses]]("file.uses", list[MountUses])
+NODE_STATE: Final = Question[NodeState]("node.state", NodeState)
+NODES_ASK: Final = Question[list[NodeAnswer]]("nodes.ask", list[NodeAnswer])

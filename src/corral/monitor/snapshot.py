@@ -1,0 +1,168 @@
+"""The state of the whole cluster as one node collects it. Every tool that shows the cluster starts from a `Snapshot`.
+
+The asked corrald passes the question on to the others (node/relay.py). A node without an answer has a `NotKnown` in
+place of its state, so no tool can take it for a healthy one.
+"""
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from corral.base.errors import ClusterError, NotMember
+from corral.base.ids import NodeId
+from corral.base.time import SECOND
+from corral.ipc import answers
+from corral.ipc.answers import Askable, MembershipState, NodeAnswer, NodeState, Question, ServiceGroupState
+from corral.node.names import NodeNames
+
+T = TypeVar("T")
+
+LIMIT_S: Final = 1.0  # for the answer of another node
+OWN_LIMIT_S: Final = 4.0  # in addition, for the asked corrald
+CAUSES: Final = {
+    answers.NO_LINK: "there is no link to it",
+    answers.NO_ANSWER: "it did not answer in time",
+    answers.OLDER_VERSION: "an older version of corrald does not pass questions on",
+    answers.OVERLOADED: "too many questions wait for it",
+    answers.TOO_LARGE: "its answer is too large",
+    answers.FAILED: "it could not answer",
+}
+
+
+class NotKnown(msgspec.Struct, frozen=True):
+    """The cause for which a node's answer is missing. `code` is a key of CAUSES, and `detail` may add a sentence."""
+
+    code: str
+    detail: str = ""
+
+    def __str__(self) -> str:
+        cause = CAUSES.get(self.code, self.code)
+        return f"not known: {cause} ({self.detail})" if self.detail else f"not known: {cause}"
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """`asked` is the node that collected the answers. `nodes` has every configured node, in the order of the ids.
+    `groups` are the service groups of the whole cluster as the asked node knows them."""
+
+    asked: NodeId
+    nodes: dict[NodeId, NodeState | NotKnown]
+    groups: list[ServiceGroupState] = []
+
+    @property
+    def here(self) -> NodeState:
+        """The state of the asked node."""
+        state = self.nodes[self.asked]
+        assert isinstance(state, NodeState), "there is no snapshot without it"
+        return state
+
+    @property
+    def membership(self) -> MembershipState:
+        """The view of the asked node."""
+        return self.here.membership
+
+    @property
+    def names(self) -> NodeNames:
+        return names_in(self.membership)
+
+    @property
+    def known(self) -> dict[NodeId, NodeState]:
+        return {node: state for node, state in self.nodes.items() if isinstance(state, NodeState)}
+
+    @property
+    def not_known(self) -> dict[NodeId, NotKnown]:
+        return {node: state for node, state in self.nodes.items() if isinstance(state, NotKnown)}
+
+
+def names_in(membership: MembershipState) -> NodeNames:
+    return NodeNames((node.id, node.name) for node in membership.nodes)
+
+
+async def take_snapshot(corrald: Askable, limit_s: float = LIMIT_S) -> Snapshot:
+    """Asks all nodes through that corrald. Raises ClusterError when the corrald itself does not answer."""
+    try:
+        async with asyncio.timeout(limit_s + OWN_LIMIT_S):
+            states = await ask_nodes(corrald, answers.NODE_STATE, limit_s=limit_s)
+            membership = await answers.MEMBERSHIP.ask(corrald)
+            groups = await answers.SERVICE_GROUPS.ask(corrald)
+            if isinstance(states[membership.node], NotKnown):
+                states[membership.node] = await _own_state(corrald, membership)
+    except TimeoutError:
+        raise ClusterError(
+            f"corrald has not answered for {limit_s + OWN_LIMIT_S:g} s: it is stopped, or the machine is overloaded"
+        ) from None
+    return Snapshot(membership.node, states, groups)
+
+
+async def ask_nodes(
+    corrald: Askable,
+    question: Question[T],
+    nodes: Collection[NodeId] | None = None,
+    /,
+    *,
+    limit_s: float = LIMIT_S,
+    **arguments: Any,
+) -> dict[NodeId, T | NotKnown]:
+    """Puts a question that changes nothing to these nodes, by default to all, and returns an entry for each. The limit
+    is at most 10 s and does not apply to the asked node. Raises ClusterError when its corrald cannot be reached."""
+
+    async def ask(asked: Collection[NodeId] | None) -> list[NodeAnswer]:
+        return await answers.NODES_ASK.ask(
+            corrald,
+            question=question.what,
+            arguments=arguments,
+            nodes=None if asked is None else sorted(asked),
+            limit_ns=int(limit_s * SECOND),
+        )
+
+    try:
+        found = {answer.node: answer for answer in await ask(nodes)}
+    except NotMember:
+        raise
+    except ClusterError:
+        return await _ask_older(corrald, question, nodes, arguments)
+    while left := [node for node, answer in found.items() if answer.code == answers.NO_ROOM]:
+        found |= {answer.node: answer for answer in await ask(left)}  # each message has room for at least one
+    return {node: _read(question, answer) for node, answer in sorted(found.items())}
+
+
+def _read(question: Question[T], answer: NodeAnswer) -> T | NotKnown:
+    if answer.code:
+        return NotKnown(answer.code, answer.detail)
+    try:
+        return question.read(msgspec.msgpack.decode(answer.body))
+    except (ClusterError, msgspec.MsgspecError, ValueError, RecursionError) as error:
+        return NotKnown(answers.FAILED, str(error))
+
+
+async def _ask_older(
+    corrald: Askable, question: Question[T], nodes: Collection[NodeId] | None, arguments: dict[str, Any]
+) -> dict[NodeId, T | NotKnown]:
+    """An older corrald answers only for its own node."""
+    membership = await answers.MEMBERSHIP.ask(corrald)
+    asked = sorted((node.id for node in membership.nodes) if nodes is None else nodes)
+    found: dict[NodeId, T | NotKnown] = dict.fromkeys(asked, NotKnown(answers.OLDER_VERSION))
+    if membership.node in found:
+        try:
+            found[membership.node] = await question.ask(corrald, **arguments)
+        except ClusterError as error:
+            found[membership.node] = NotKnown(answers.FAILED, str(error))
+    return found
+
+
+async def _own_state(corrald: Askable, membership: MembershipState) -> NodeState:
+    """Puts the state of an older corrald together from the questions that it knows."""
+    participants = await answers.PARTICIPANTS.ask(corrald)
+    deadlocks = []
+    with suppress(ClusterError, TimeoutError):  # a stopped process delays this answer
+        async with asyncio.timeout(LIMIT_S):
+            deadlocks = await answers.DEADLOCKS.ask(corrald)
+    return NodeState(
+        membership=membership,
+        fencing=await answers.FENCING.ask(corrald),
+        participants=participants,
+        older=[participant.pid for participant in participants],
+        deadlocks=deadlocks,
+    )

@@ -1,0 +1,73 @@
+"""The parts of a running node, for the code that answers questions about it. node/node.py makes and connects them."""
+
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.time import Instant
+from corral.base.view import View
+from corral.base.world import World
+from corral.cman.recovery import RecoveryEngine
+from corral.cman.timing import Timing
+from corral.node.agreement import Agreement
+from corral.node.config import ClusterConfig
+from corral.node.control import ControlSocket
+from corral.node.eventlog import EventLog
+from corral.node.events.service import EventService
+from corral.node.fencing import Fencing
+from corral.node.groups.service import GroupService
+from corral.node.measuring import Measuring, RecoveryTimes
+from corral.node.names import NodeNames
+from corral.node.supervisor import Supervisor
+from corral.node.voteclaim import VoteClaim
+from corral.participant.comm import NativeComm
+
+
+class Paths(NamedTuple):
+    """The paths of a node's files. The World keeps the stores `cman` and `recovery` in the state directory."""
+
+    socket: str
+    lock_socket: str
+    page: str
+    participants: str
+    certificates: str = ""
+    group_socket: str = ""  # empty: programs cannot join groups
+    event_socket: str = ""  # empty: programs can neither publish nor subscribe
+
+
+class NodeCore(Protocol):
+    """The state that the node keeps itself, and its commands."""
+
+    view: View | None
+    active: bool
+    lapses: int
+    views: int
+
+    def lease_until(self) -> Instant: ...
+
+    def fence(self, node: NodeId, reason: str) -> None: ...
+
+    async def leave(self) -> None: ...
+
+
+class NodeParts(NamedTuple):
+    core: NodeCore
+    world: World
+    config: ClusterConfig
+    me: NodeIncarnation
+    paths: Paths
+    names: NodeNames
+    timing: Timing
+    event_log: EventLog
+    comm: NativeComm
+    agreement: Agreement
+    claim: VoteClaim | None
+    recovery: RecoveryEngine
+    recovery_times: RecoveryTimes
+    fencing: Fencing
+    groups: GroupService
+    events: EventService
+    supervisor: Supervisor
+    control: ControlSocket
+    measuring: Measuring
+    loop_statistics: Callable[[], dict[str, int]]
