@@ -50,24 +50,45 @@ validation:
 nav:
   - Overview: README.md
   - First steps: docs/guide/getting-started.md
+  - The filesystem: docs/guide/filesystem.md
   - Programs:
       - Locks: docs/guide/locks.md
-      - Every mode and flag: docs/guide/lock-flags.md
       - Recipes: docs/guide/recipes.md
-      - Files: docs/guide/files.md
+      - Files without a mount: docs/guide/files.md
       - Messages: docs/guide/messages.md
-      - Reference: reference/corral.md
-      - Reference of the recipes: reference/corral.recipes.md
-      - Reference for threads: reference/corral.sync.md
+      - fsspec and tooz: docs/guide/integrations.md
   - Operating:
-      - Operating: docs/guide/operating.md
-      - Snapshots, backups and rescue: docs/guide/copies.md
-      - Monitoring: docs/guide/monitoring.md
-      - cluster.toml: docs/guide/configuration.md
-      - Fencing: docs/guide/fencing.md
+      - Tasks: docs/guide/operating.md
+      - Install:
+          - Over ssh: docs/guide/install.md
+          - Packages: docs/guide/packages.md
+          - By hand: docs/guide/install-by-hand.md
+      - Fencing:
+          - Choose and test: docs/guide/fencing.md
+          - By power: docs/guide/fencing-power.md
+          - Through the shared disk: docs/guide/fencing-disk.md
+      - Start and stop: docs/guide/start-and-stop.md
+      - Upgrade: docs/guide/upgrade.md
+      - Replace a node: docs/guide/replace-node.md
+      - Change the nodes: docs/guide/change-nodes.md
+      - Two nodes: docs/guide/two-nodes.md
+      - Pacemaker: docs/guide/pacemaker.md
       - Membership from another cluster: docs/guide/membership.md
-      - Limits: docs/guide/limits.md
+      - Timeouts and polling: docs/guide/timing.md
+      - Snapshots, backups and rescue: docs/guide/copies.md
+      - Status and logs: docs/guide/status-and-logs.md
+      - Monitoring: docs/guide/monitoring.md
+      - Why does a program wait?: docs/guide/explain.md
       - Troubleshooting: docs/guide/troubleshooting.md
+  - Reference:
+      - cluster.toml: docs/guide/configuration.md
+      - The fence table: docs/guide/fencing-reference.md
+      - Exit statuses: docs/guide/exit-statuses.md
+      - Sizes and lengths: docs/guide/limits.md
+      - Lock modes and flags: docs/guide/lock-flags.md
+      - corral: reference/corral.md
+      - corral.recipes: reference/corral.recipes.md
+      - corral.sync: reference/corral.sync.md
   - Inside:
       - Architecture: docs/architecture.md
       - Invariants: docs/invariants.md

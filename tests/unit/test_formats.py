@@ -1,4 +1,4 @@
-"""Compares docs/format/ipc.md, store.md and the reference of docs/guide/fencing.md with the code."""
+"""Compares docs/format/ipc.md, store.md and docs/guide/fencing-reference.md with the code."""
 
 import re
 import tomllib
@@ -31,7 +31,7 @@ from corral.real import store, stream
 FORMATS = Path(__file__).parents[2] / "docs" / "format"
 IPC = (FORMATS / "ipc.md").read_text()
 STORE = (FORMATS / "store.md").read_text()
-FENCING = (FORMATS.parent / "guide" / "fencing.md").read_text()
+FENCING = (FORMATS.parent / "guide" / "fencing-reference.md").read_text()
 
 MESSAGES = [
     *ipc_wire.TO_CORRALD.types,

@@ -1,7 +1,7 @@
 """Every timer of the cluster, derived from the two options `detect` and `recover`.
 
 A link without heartbeats stays up for `detect`. `recover` limits a round, a stalled process and a flapping link.
-All other lengths are derived here and nowhere else. `table()` returns them for `corral status --timing`.
+All other lengths are derived here and nowhere else. `table()` returns them for `corral cman timing`.
 
 The lease: L = detect - heartbeat - rho * detect. The newest counter of a peer is first echoed at most one heartbeat
 after its arrival, and services wait L(1 + rho) after that echo. The sum is below `detect`. So after a plain crash,
@@ -100,7 +100,7 @@ class Timing:
         return min(self.retry_ns << min(attempt, 8), self.detect_ns) + (node % 32) * (self.retry_ns // 32)
 
     def table(self) -> list[tuple[str, Nanoseconds, str]]:
-        """Name, length and meaning of every timer, for `corral status --timing`."""
+        """Name, length and meaning of every timer, for `corral cman timing`."""
         return [
             ("detect", self.detect_ns, "a link without a heartbeat or an echo for this long is down"),
             ("recover", self.recover_ns, "bounds a round, a stalled participant or corrald, and a flapping link"),

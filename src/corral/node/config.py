@@ -92,7 +92,7 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             bool,
             setting(
-                "busy mounts and lock services [poll](operating.md#polling) for the next request instead of sleeping",
+                "busy mounts and lock services [poll](timing.md#polling) for the next request instead of sleeping",
                 "`true`, `false`",
                 lambda value: True,
                 example=False,
@@ -166,7 +166,7 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     two_node: Annotated[
         bool,
         setting(
-            "of two nodes, one may continue alone after it has fenced the other ([two nodes](operating.md#two-nodes))",
+            "of two nodes, one may continue alone after it has fenced the other ([two nodes](two-nodes.md))",
             "`true` with exactly two nodes, whose fence methods end the processes of a node",
             lambda value: True,
             example=True,

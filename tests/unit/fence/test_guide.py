@@ -1,4 +1,4 @@
-"""The configurations of docs/guide/fencing.md pass `corral fence check`, with the metadata of the agents."""
+"""The configurations in the guides to fencing pass `corral fence check`, with the metadata of the agents."""
 
 import re
 import tomllib
@@ -15,7 +15,8 @@ from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
 from tests.unit.fence.pacemaker import Pacemaker, device
 
 METADATA = Path(__file__).parent / "metadata"
-GUIDE = (Path(__file__).parents[3] / "docs" / "guide" / "fencing.md").read_text()
+PAGES = ("fencing-power.md", "fencing-disk.md", "pacemaker.md", "fencing.md")
+GUIDE = "".join((Path(__file__).parents[3] / "docs" / "guide" / page).read_text() for page in PAGES)
 RECIPES = dict(re.findall(r"^## ([^\n]+)\n(?:(?!^## ).)*?^```toml\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL))
 
 
@@ -41,10 +42,10 @@ PROOFS = {
     "Power by IPMI": "powered",
     "Power by libvirt": "powered",
     "Power by VMware or Proxmox": "powered",
-    "Pacemaker": "powered",
     "Power strip": "powered",
     "Keys on the shared disk": "keyed",
     "Watchdog": "waited",
+    "Fencing by Pacemaker": "powered",
     "By hand": "manual",
 }
 

@@ -118,13 +118,13 @@ def test_the_manual_has_every_option(kind: type[msgspec.Struct]) -> None:
 
 @pytest.mark.parametrize("kind", [FenceConfig, Device, NodeFencing, Method])
 def test_the_manual_has_every_option_of_fencing_with_its_default(kind: type[msgspec.Struct]) -> None:
-    rows = re.findall(r"^\| `?(\w+)`? \| (.*?) ?\|", (GUIDE / "fencing.md").read_text(), flags=re.M)
+    rows = re.findall(r"^\| `?(\w+)`? \| (.*?) ?\|", (GUIDE / "fencing-reference.md").read_text(), flags=re.M)
     for field in msgspec.structs.fields(kind):
         defaults = {default for key, default in rows if key == field.encode_name}
-        assert defaults or field.encode_name in ("devices", "nodes"), f"docs/guide/fencing.md lacks {field.encode_name}"
+        assert defaults or field.encode_name in ("devices", "nodes"), f"fencing-reference.md lacks {field.encode_name}"
         if isinstance(field.default, str | int | float) and field.default != "":
             written = str(field.default).lower() if isinstance(field.default, bool) else str(field.default)
-            assert written in defaults, f"docs/guide/fencing.md: {field.encode_name} is {written} by default"
+            assert written in defaults, f"fencing-reference.md: {field.encode_name} is {written} by default"
 
 
 # --- as editors save it

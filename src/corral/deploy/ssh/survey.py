@@ -108,7 +108,7 @@ class Survey:
             raise ConfigurationError(
                 f"{asked.directory} has a cluster that differs in: {', '.join(differing)}. Give the arguments with "
                 "which it was made (without --fence, if that table was edited since), or name a new directory for a "
-                "new cluster. To change the nodes of a cluster, see 'More nodes, or fewer' in docs/guide/operating.md"
+                "new cluster. To change the nodes of a cluster, see docs/guide/change-nodes.md"
             )
         return config
 

@@ -108,7 +108,7 @@ def _download(target: Platform, directory: Path) -> None:
         raise ClusterError(
             f"the libraries for Python {python} on {target.machine} cannot be downloaded: {error}. Set pip's index for "
             "this machine, or run this command on a machine with the same system as the nodes, or install corral on "
-            "the nodes first (docs/guide/operating.md)"
+            "the nodes first (docs/guide/packages.md)"
         )
 
 
