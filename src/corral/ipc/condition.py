@@ -1,0 +1,73 @@
+"""The condition of one node, as corrald reports it for the checks of `corral health` (docs/format/ipc.md).
+
+Times are seconds since 1970 by the clock of that node; 0 stands for a time that is not known.
+"""
+
+from enum import StrEnum
+
+import msgspec
+
+from corral.base.ids import Incarnation, NodeId
+
+
+class MountState(StrEnum):
+    STARTING = "starting"
+    MOUNTED = "mounted"
+    NOT_ANSWERING = "not answering"  # its process exists, and is stalled
+    DEAD = "dead"  # its process has ended, and programs get errors at the mountpoint
+    WITHDRAWN = "withdrawn"  # like DEAD, but the mount itself has given up
+    MISSING = "missing"  # /etc/fstab has it, and it is not mounted
+
+
+class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
+    """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
+
+    state: MountState
+    mountpoint: str
+    device: str = ""
+    filesystem: str = ""  # its name; empty if no process has reported it
+    options: str = ""  # for `corral gfs mount -o`
+    pid: int = 0  # of the process that serves it, or has served it
+    in_fstab: bool = False
+    namespace_pid: int = 0  # a process of its mount namespace, if that is not the namespace of corrald
+    since: int = 0  # when it started, or ended
+    reason: str = ""  # why it has ended
+    size_bytes: int | None = None
+    free_bytes: int | None = None  # without the changes of other nodes in the last 30 s
+    waited_seconds: float = 0  # by its oldest waiting operation, apart from requests for flock and fcntl locks
+
+    @property
+    def served(self) -> bool:
+        """Whether a process serves this mount."""
+        return self.state in (MountState.MOUNTED, MountState.NOT_ANSWERING)
+
+
+class Absence(msgspec.Struct, frozen=True):
+    """A node that was a member and is none now. `stopped`: it has left on purpose. Otherwise it has failed, or the
+    reporting node has lost contact with it."""
+
+    node: NodeId
+    incarnation: Incarnation
+    stopped: bool
+    since: int
+
+
+class Installation(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about a corrald on which the commands for its operator depend."""
+
+    socket: str = ""
+    local_cluster: str = ""  # the directory of `corral up`; empty in a cluster of machines
+    certificates: str = ""  # the directory
+    certificate_ends: int = 0  # the one that corrald has loaded
+    authority_ends: int = 0
+
+
+class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
+    now: int = 0
+    installation: Installation = Installation()
+    mounts: tuple[MountCondition, ...] = ()
+    mounts_error: str = ""  # why the mount table or /etc/fstab could not be read, so that `mounts` may be out of date
+    absences: tuple[Absence, ...] = ()
+    # A digest for each part of cluster.toml. [fence] has passwords, so only the result of its comparison is reported.
+    config_digests: dict[str, str] = {}
+    stopped_seconds: float = 0  # for how long a service of this node has been stopped for a recovery

@@ -1,0 +1,100 @@
+"""The verdict about a cluster: its status, and the checks that have failed.
+
+`health.py` makes it from a snapshot. Codes and the keys of `--json` never change; sentences may.
+"""
+
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from corral.base.ids import NodeId
+from corral.base.words import count
+
+
+class Health(StrEnum):
+    """The status of a verdict, and the severity of a check. The position is the exit status of a Nagios plugin."""
+
+    OK = "ok"
+    WARNING = "warning"  # programs work, and an operator should look soon
+    ERROR = "error"  # programs fail or wait, or a node has failed
+    UNKNOWN = "unknown"  # no corrald answers
+
+    @property
+    def number(self) -> int:
+        return list(Health).index(self)
+
+
+class CheckCode(StrEnum):
+    """The checks. Among those of one severity, causes come before their effects."""
+
+    CORRALD_UNREACHABLE = "CORRALD_UNREACHABLE"
+    NO_QUORUM = "NO_QUORUM"
+    FENCE_BLOCKED = "FENCE_BLOCKED"
+    NODE_FAILED = "NODE_FAILED"
+    STORAGE_REFUSED = "STORAGE_REFUSED"
+    MOUNT_DEAD = "MOUNT_DEAD"
+    MOUNT_WITHDRAWN = "MOUNT_WITHDRAWN"
+    MOUNT_NOT_ANSWERING = "MOUNT_NOT_ANSWERING"
+    DEADLOCK = "DEADLOCK"
+    FILESYSTEM_FULL = "FILESYSTEM_FULL"
+    CERTIFICATE_ENDED = "CERTIFICATE_ENDED"
+    NODE_NOT_KNOWN = "NODE_NOT_KNOWN"
+    NODE_STOPPED = "NODE_STOPPED"
+    NODE_ABSENT = "NODE_ABSENT"
+    MOUNT_MISSING = "MOUNT_MISSING"
+    FENCE_MAY_FAIL = "FENCE_MAY_FAIL"
+    CONFIG_DIFFERS = "CONFIG_DIFFERS"
+    LONG_WAIT = "LONG_WAIT"
+    FILESYSTEM_NEARLY_FULL = "FILESYSTEM_NEARLY_FULL"
+    CERTIFICATE_ENDS_SOON = "CERTIFICATE_ENDS_SOON"
+    NOT_CHECKED = "NOT_CHECKED"
+
+    @property
+    def severity(self) -> Health:
+        if self is CheckCode.CORRALD_UNREACHABLE:
+            return Health.UNKNOWN
+        return Health.ERROR if self in _ERRORS else Health.WARNING
+
+
+_ERRORS: Final = frozenset(
+    {
+        CheckCode.NO_QUORUM,
+        CheckCode.FENCE_BLOCKED,
+        CheckCode.NODE_FAILED,
+        CheckCode.STORAGE_REFUSED,
+        CheckCode.MOUNT_DEAD,
+        CheckCode.MOUNT_WITHDRAWN,
+        CheckCode.MOUNT_NOT_ANSWERING,
+        CheckCode.DEADLOCK,
+        CheckCode.FILESYSTEM_FULL,
+        CheckCode.CERTIFICATE_ENDED,
+    }
+)
+
+
+class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """A check that has failed."""
+
+    code: CheckCode
+    severity: Health
+    node: NodeId | None  # None if it concerns the cluster or a filesystem
+    fields: msgspec.Struct  # the facts from which the sentences were made; their type depends on the code
+    cause: str
+    next_step: str  # it ends with `command`, if there is one
+    command: str = ""  # for a shell
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """`checks` are in the order of their codes, so the worst one is the first."""
+
+    status: Health
+    checks: tuple[HealthCheck, ...] = ()
+
+    def headline(self) -> str:
+        """One line, such as `HEALTH_ERROR: the mount ... is dead (and 2 more checks)`."""
+        status = f"HEALTH_{self.status.name}"
+        if not self.checks:
+            return status
+        more = f" (and {count(len(self.checks) - 1, 'more check')})" if self.checks[1:] else ""
+        return f"{status}: {self.checks[0].cause}{more}"
