@@ -1,0 +1,284 @@
+"""The causes for which a node, a participant or fencing waits.
+
+A cause has a stable code and typed fields. Programs decide by these, and the sentence for people is made last.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, Self, get_args
+
+import msgspec
+
+from corral.base.ids import MemberId, NodeId
+
+Label = Callable[[NodeId], str]  # `3` or `3 (gamma)`
+
+
+class WaitCause(msgspec.Struct, frozen=True, tag_field="code"):
+    @property
+    def code(self) -> str:
+        return str(self.__struct_config__.tag)
+
+    def phrase(self, label: Label = str) -> str:
+        """The words that continue "waiting for"."""
+        raise NotImplementedError
+
+    def sentence(self, label: Label = str) -> str:
+        return f"waiting for {self.phrase(label)}"
+
+    def timeless(self) -> Self:
+        """This cause without the fields that change only because time passes, for comparisons."""
+        return msgspec.structs.replace(self, seconds=0.0) if hasattr(self, "seconds") else self
+
+
+class Unknown(WaitCause, frozen=True, tag="unknown"):
+    """The sentence of a corrald that sends no code, or one that this version lacks."""
+
+    text: str
+
+    def phrase(self, label: Label = str) -> str:
+        return self.text
+
+    def timeless(self) -> Self:
+        return type(self)("")  # the text may contain seconds
+
+
+# --- fencing -------------------------------------------------------------------------------------------------------
+
+
+class FenceState(WaitCause, frozen=True):
+    """A cause whose sentence describes the victim and does not begin with "waiting for"."""
+
+    node: NodeId
+
+    def phrase(self, label: Label = str) -> str:
+        return f"a fence: {self.sentence(label)}"
+
+
+class FenceDelay(FenceState, frozen=True, tag="fence_delay"):
+    failed: bool  # otherwise the node has never joined
+    seconds: float
+
+    def sentence(self, label: Label = str) -> str:
+        why = "failed" if self.failed else "has not joined since the cluster started"
+        return f"node {label(self.node)} {why}; it is fenced in {self.seconds:.1f} s unless it joins clean before"
+
+
+class FenceRetry(FenceState, frozen=True, tag="fence_retry"):
+    error: str
+    seconds: float
+
+    def sentence(self, label: Label = str) -> str:
+        return (
+            f"fencing node {label(self.node)} failed ({self.error}); next try in {self.seconds:.1f} s; "
+            f"if you know that it is off: `corral fence ack {self.node}`"
+        )
+
+
+class FenceSuspended(FenceState, frozen=True, tag="fence_suspended"):
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} must be fenced; waiting for a quorate view"
+
+
+class FenceQuorum(WaitCause, frozen=True, tag="fence_quorum"):
+    def phrase(self, label: Label = str) -> str:
+        return "a quorate view, because without one no node may be fenced"
+
+
+class FenceAgent(WaitCause, frozen=True, tag="fence_agent"):
+    node: NodeId
+    method: str
+    agent: str
+    seconds: float
+
+    def phrase(self, label: Label = str) -> str:
+        return f"agent {self.agent} here to fence node {label(self.node)} by {self.method}, {self.seconds:.1f} s so far"
+
+
+class FenceElsewhere(WaitCause, frozen=True, tag="fence_elsewhere"):
+    node: NodeId
+    by: NodeId
+    method: str  # empty until that member has begun
+
+    def phrase(self, label: Label = str) -> str:
+        return f"node {label(self.by)} to fence node {label(self.node)}" + (f" by {self.method}" if self.method else "")
+
+
+class FenceDevice(WaitCause, frozen=True, tag="fence_device"):
+    node: NodeId
+
+    def phrase(self, label: Label = str) -> str:
+        return f"a free fence device to fence node {label(self.node)}"
+
+
+class FenceAbandoned(WaitCause, frozen=True, tag="fence_abandoned"):
+    node: NodeId
+
+    def phrase(self, label: Label = str) -> str:
+        return f"the abandoned fence agent against node {label(self.node)} to end"
+
+
+class FenceOperator(WaitCause, frozen=True, tag="fence_operator"):
+    node: NodeId
+
+    def phrase(self, label: Label = str) -> str:
+        return f"an operator: make sure that node {label(self.node)} is off, then `corral fence ack {self.node}`"
+
+
+class AbsentNode(WaitCause, frozen=True, tag="absent_node"):
+    node: NodeId
+
+    def phrase(self, label: Label = str) -> str:
+        return f"node {label(self.node)} to join; if it is certainly off: `corral fence ack {self.node}`"
+
+
+FenceCause = (
+    FenceDelay | FenceRetry | FenceSuspended | FenceQuorum | FenceAgent | FenceElsewhere | FenceDevice | FenceAbandoned
+    | FenceOperator | AbsentNode
+)  # fmt: skip
+
+
+# --- participants --------------------------------------------------------------------------------------------------
+
+
+class KilledProcess(WaitCause, frozen=True, tag="killed_process"):
+    pid: int
+
+    def phrase(self, label: Label = str) -> str:
+        return (
+            f"killed process {self.pid} to end; if it does not, a thread of it is stuck in the kernel: see "
+            f"/proc/{self.pid}/task/*/stack and what its disk or mount waits for"
+        )
+
+
+class NoStorageAccess(WaitCause, frozen=True, tag="storage_access"):
+    def phrase(self, label: Label = str) -> str:
+        return "the fence devices to give this node access to the shared storage"
+
+
+class RoundBlocked(WaitCause, frozen=True, tag="round_blocked"):
+    group: str
+    text: str  # the participant's own words
+
+    def phrase(self, label: Label = str) -> str:
+        return f"{self.group}: {self.text}"
+
+
+class EarlierRound(WaitCause, frozen=True, tag="earlier_round"):
+    group: str
+
+    def phrase(self, label: Label = str) -> str:
+        return f"the round of {self.group} in which it left has not finished"
+
+
+class NoSlot(WaitCause, frozen=True, tag="no_slot"):
+    group: str
+    failed: tuple[tuple[int, MemberId], ...]  # with their slots
+
+    def phrase(self, label: Label = str) -> str:
+        slots = ", ".join(f"{slot} of {member}" for slot, member in self.failed)
+        return f"no slot of {self.group} is free, and a failed member is not recovered yet (slot {slots})"
+
+
+ParticipantCause = KilledProcess | NoStorageAccess | RoundBlocked | EarlierRound | NoSlot
+
+
+class Several(WaitCause, frozen=True, tag="several"):
+    causes: tuple[ParticipantCause, ...]
+
+    def phrase(self, label: Label = str) -> str:
+        return "; ".join(cause.phrase(label) for cause in self.causes)
+
+
+def joined(causes: list[ParticipantCause]) -> ParticipantCause | Several | None:
+    return Several(tuple(causes)) if len(causes) > 1 else next(iter(causes), None)
+
+
+# --- nodes ---------------------------------------------------------------------------------------------------------
+
+
+class ProviderTrouble(WaitCause, frozen=True, tag="provider"):
+    text: str  # the provider's own words
+
+    def phrase(self, label: Label = str) -> str:
+        return self.text
+
+
+class FirstView(WaitCause, frozen=True, tag="first_view"):
+    def phrase(self, label: Label = str) -> str:
+        return "the first view: other configured nodes have not answered yet"
+
+
+class NoQuorum(WaitCause, frozen=True, tag="quorum"):
+    present: int
+    configured: int
+    needed: int
+
+    def phrase(self, label: Label = str) -> str:
+        return f"quorum: {self.present} of {self.configured} nodes are here, {self.needed} are needed"
+
+
+class NewVoters(WaitCause, frozen=True, tag="new_voters"):
+    def phrase(self, label: Label = str) -> str:
+        return "quorum: nodes that have just started, or lost their state, do not vote yet"
+
+
+class OtherVote(WaitCause, frozen=True, tag="second_vote"):
+    fence: FenceCause | None
+
+    def phrase(self, label: Label = str) -> str:
+        fence = self.fence.sentence(label) if isinstance(self.fence, FenceState) else phrase(self.fence, label)
+        return "the vote of the other node" + (f": {fence}" if fence else "")
+
+    def timeless(self) -> Self:
+        return type(self)(self.fence and self.fence.timeless())
+
+
+class GuardPending(WaitCause, frozen=True, tag="lease_guard"):
+    def phrase(self, label: Label = str) -> str:
+        return "every member to pass its lease guard"
+
+
+class NoLease(WaitCause, frozen=True, tag="no_lease"):
+    provider: str = ""  # empty with corral's own heartbeats
+
+    def phrase(self, label: Label = str) -> str:
+        if self.provider:
+            return f"the lease: {self.provider} does not count this node as present in a quorate cluster"
+        return "the lease: too few members have echoed this node's heartbeats"
+
+
+class RecoveryPending(WaitCause, frozen=True, tag="recovery"):
+    group: str
+    nodes: tuple[NodeId, ...]
+    here: ParticipantCause | Several | None = None  # if this node is one of them
+
+    def phrase(self, label: Label = str) -> str:
+        here = f" ({self.here.phrase(label)})" if self.here is not None else ""
+        return f"{self.group} to recover on node {', '.join(map(label, self.nodes))}{here}"
+
+
+AnyCause = (
+    Unknown | FenceCause | ParticipantCause | Several | ProviderTrouble | FirstView | NoQuorum | NewVoters | OtherVote
+    | GuardPending | NoLease | RecoveryPending
+)  # fmt: skip
+CAUSES: Final[tuple[type[WaitCause], ...]] = get_args(AnyCause)
+
+
+def phrase(cause: WaitCause | None, label: Label = str) -> str:
+    """The value of `waits_for` in an answer."""
+    return "" if cause is None else cause.phrase(label)
+
+
+def packed(cause: WaitCause | None) -> dict[str, Any] | None:
+    """The value of `cause` in an answer."""
+    found: dict[str, Any] | None = msgspec.to_builtins(cause)
+    return found
+
+
+def unpacked(cause: object, waits_for: str) -> WaitCause | None:
+    """The cause in an answer with these values of `cause` and `waits_for`. None: nothing waits."""
+    try:
+        found: WaitCause = msgspec.convert(cause, AnyCause)
+    except msgspec.ValidationError:
+        return Unknown(waits_for) if waits_for else None
+    return found
