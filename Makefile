@@ -39,12 +39,12 @@ floors: $(STAMP)  ## import-linter: imports go down only
 
 # The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, tests/installed has new
 # environments, and ENGINES is all the rest. So each test, also one in a new file or directory, belongs to one target.
-PROCESSES := tests/integration tests/released
+PROCESSES := tests/integration tests/released tests/linear
 ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) tests/installed)
 PYTEST := $(BIN)/pytest --durations 10
 
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
-	$(PYTEST) -n 2 --dist worksteal -m "not slow" tests/unit tests/scenario tests/golden tests/released/test_surface.py
+	$(PYTEST) -n 2 --dist worksteal -m "not slow" tests/unit tests/scenario tests/golden tests/oracle/test_oracle.py tests/released/test_surface.py
 
 check: lint types floors unit  ## what every commit passes: three minutes on two cores
 
@@ -91,7 +91,7 @@ test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions o
 	$(BIN)/python -m tests.versions $(TESTS)
 
 test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
-	$(BIN)/python -m tests.versions -m "not slow" tests/unit/cli tests/unit/comm tests/unit/node tests/unit/real
+	$(BIN)/python -m tests.versions -m "not slow" $(addprefix tests/unit/,cli comm deploy ipc localcluster monitor mount node real)
 
 sim: $(STAMP)  ## one simulated seed again, with its story: SEED=n [BODY=mounts.shared] [TRACE=file]; or SEED=0..99
 	$(BIN)/python -m tests.sim.replay $(BODY) $(SEED) $(if $(TRACE),--trace $(TRACE))

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import uvloop
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 from corral.fuse.mount import Mount, mount
 from corral.real.polling import Polling

@@ -15,10 +15,11 @@ from pathlib import Path
 import corral_build
 
 ROOT = Path(__file__).parents[1]
-SIDE_BY_SIDE = ("-n", "2", "tests/unit", "tests/scenario", "tests/golden", "tests/conformance", "tests/sim")
-BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration")
+QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
+SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
+BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
 SHORT = (
-    ("-n", "2", "--dist", "worksteal", "-m", "not slow", "tests/unit", "tests/scenario", "tests/conformance"),
+    ("-n", "2", "--dist", "worksteal", "-m", "not slow", *QUICK),
     (
         *("-n", "2", "--dist", "worksteal", "-m", "not interpreted"),
         *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),

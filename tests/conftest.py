@@ -9,7 +9,7 @@ import pytest
 from hypothesis import settings
 
 import corral
-from tests.integration import netns
+from tests.support.real import netns
 
 # A shell has the programs that it starts in the background ignore SIGINT, and their children inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

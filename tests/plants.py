@@ -29,30 +29,23 @@ from tests.conformance import test_world_plants, world_suite
 from tests.conformance.test_world import RealLaboratory
 from tests.fuzz.target import Finding, run_case
 from tests.fuzz.targets import targets
-from tests.sim import (
+from tests.sim import test_comm, test_dlm, test_fence
+from tests.support.engines import (
     cman_cluster,
-    cman_plants,
     fence_cluster,
     gfs_busy,
     gfs_crash,
     gfs_deadlocks,
     gfs_nodes,
-    gfs_plants,
     gfs_power,
     gfs_records,
     group_cluster,
-    group_plants,
-    node_plants,
     presence_cluster,
-    presence_plants,
     recovery_cluster,
-    recovery_plants,
-    test_comm,
-    test_dlm,
-    test_fence,
 )
+from tests.support.gfs.world import StuckError
+from tests.support.plants import cman_plants, gfs_plants, group_plants, node_plants, presence_plants, recovery_plants
 from tests.unit import test_plants
-from tests.unit.gfs.world import StuckError
 
 SEEDS: Final = range(50)
 GFS_ERRORS: Final = (AssertionError, JournalDamaged, BlockDamaged, MountRefused, OSError, StuckError)

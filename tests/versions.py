@@ -15,7 +15,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OLDEST = (3, int(PROJECT["requires-python"].removeprefix(">=3.")))
-TESTS = ("tests/unit", "tests/scenario")
+TESTS = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario")
 
 
 def pythons() -> dict[tuple[int, int], Path]:

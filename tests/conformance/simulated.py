@@ -6,7 +6,7 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import Completed, World
 from corral.participant.participant import Participant
 from corral.sim.simulation import Simulation
-from tests.sim.nodes import Cluster
+from tests.support.nodes.nodes import Cluster
 
 
 class Nodes(Cluster):

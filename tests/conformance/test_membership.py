@@ -19,7 +19,7 @@ from tests.conformance.participant import participant
 from tests.conformance.rigs import Corralds, each
 from tests.conformance.simulated import Nodes
 from tests.conformance.small_membership import Group, SmallMembership
-from tests.sim.nodes import PATHS
+from tests.support.nodes.nodes import PATHS
 
 
 class Process:

@@ -63,8 +63,8 @@ from corral.wire.codec import Codec
 from tests.fuzz.decoders import control_frame, datagram, frame_bytes
 from tests.fuzz.generate import Values, damage, encode
 from tests.fuzz.target import Target
-from tests.unit.comm.rig import CLUSTER, UUID, hello
-from tests.unit.fence.bench import make_round, two_methods
+from tests.support.engines.comm_rig import CLUSTER, UUID, hello
+from tests.support.engines.fence_bench import make_round, two_methods
 
 ME = MemberId(2, 5, 0)
 PEERS = (MemberId(1, 5, 0), MemberId(3, 5, 0))

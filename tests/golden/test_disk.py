@@ -9,8 +9,8 @@ import struct
 import zlib
 from pathlib import Path
 
-from tests.unit.gfs.mounted import Mounted
-from tests.unit.gfs.world import BLOCK
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK
 
 HERE = Path(__file__).parent
 NUMBER = struct.Struct("<I")

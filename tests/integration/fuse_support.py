@@ -18,7 +18,7 @@ from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import FUSERMOUNT, Options, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.negotiation import Limits
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 ROOT_DIRECTORY = Path(__file__).parents[2]
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.integration import netns
+from tests.support.real import netns
 
 SSHD = "/usr/sbin/sshd"
 SYSTEMD = "lib/systemd/systemd"

@@ -9,7 +9,7 @@ import uvloop
 from corral.fuse.mount import mount
 from corral.fuse.mounting import Options
 from corral.fuse.negotiation import Limits
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 SECOND = 1_000_000_000
 

@@ -12,7 +12,7 @@ from corral.base.world import Connection
 from corral.comm.actions import Rejected
 from corral.participant.comm import Limits, NativeComm
 from corral.real.world import RealWorld
-from tests.unit.comm.rig import hello
+from tests.support.engines.comm_rig import hello
 from tests.unit.real.support import Bench, Recorder, eventually, on_loop
 
 PORT = 64

@@ -13,7 +13,7 @@ import pytest
 from corral.api.dlm import BREAKDEADLK
 from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import Local, command
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 

@@ -23,7 +23,7 @@ from corral.node.agents.service import FenceAgents
 from corral.node.agents.storage import StorageAccess
 from corral.real.world import RealWorld
 from tests.integration.reservations import Storage, block_device, why_not_real
-from tests.integration.stories import until
+from tests.support.real.stories import until
 from tests.unit.real.support import Bench, on_loop
 
 pytestmark = pytest.mark.slow

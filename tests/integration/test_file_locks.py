@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.locks_beside import TIMEOUT, WAITS, Beside
-from tests.integration.stories import Mounted, calm_cluster
+from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [pytest.mark.slow, *needs_fuse]
 

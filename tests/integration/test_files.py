@@ -23,7 +23,7 @@ from corral.localcluster.demo.trees import Differs, compare, copy
 from corral.real.world import RealWorld
 from corral.sync.files import File
 from corral.sync.loop import LoopThread
-from tests.unit.interrupts import Interrupt, Interrupted
+from tests.support.real.interrupts import Interrupt, Interrupted
 
 CREATE = os.O_RDWR | os.O_CREAT
 

@@ -22,7 +22,7 @@ from corral.api.gfs import ROOT
 from corral.fuse import sizes
 from corral.fuse.mount import Mount
 from tests.integration.fuse_support import ended, mountpoint_in, needs_fuse, python, serve
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 pytestmark = needs_fuse
 

@@ -26,7 +26,7 @@ from corral.fuse.mounting import FUSERMOUNT, MountError, Options, is_dead, open_
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.session import Withdrawn
 from tests.integration.fuse_support import Server, ended, mountpoint_in, needs_fuse, python, serve
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 pytestmark = needs_fuse
 
@@ -365,7 +365,7 @@ AS_NOBODY = """
 import asyncio, concurrent.futures.thread, os, sys
 from corral.fuse.mount import mount
 from corral.fuse.mounttable import mounted_at
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 path = sys.argv[1]
 if os.stat("/dev/fuse").st_mode & 0o006 == 0o006:
     os.chown(path, 65534, 65534)

@@ -15,7 +15,7 @@ from corral.fuse.window import WINDOW
 from corral.mount import servers
 from corral.real import aio
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.stories import Mounted, calm_cluster
+from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 

@@ -12,8 +12,8 @@ import corral
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.node.config import write
-from tests.integration.netns import Network
-from tests.sim.node_groups import Talk, Violation
+from tests.support.nodes.node_groups import Talk, Violation
+from tests.support.real.netns import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns]
 

@@ -29,7 +29,7 @@ from corral.real import pki
 from corral.real.stream import MESSAGE_LIMIT, Stream
 from corral.real.world import RealWorld
 from corral.wire.frame import ACK, CLOSE, DATA, HEADER, HELLO, MAGIC, PORT_CMAN, PORT_RECOVERY, VERSION, pack_header
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 RSS_GROWTH_MAX = 32 << 20
 TIMEOUT = 60.0

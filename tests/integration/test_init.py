@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from corral.localcluster.layout import free_port
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 BIN = Path(sys.executable).parent
 UNIT = "etc/systemd/system/corrald.service"

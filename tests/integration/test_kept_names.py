@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.stories import Mounted, calm_cluster
+from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 

@@ -16,7 +16,7 @@ import pytest
 from corral import sync
 from corral.localcluster.layout import free_port
 from tests.integration.commands import Local, command, local
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 

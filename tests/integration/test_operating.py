@@ -19,7 +19,7 @@ from corral.fuse.mounttable import mounted_at
 from corral.localcluster.cluster import LocalCluster
 from corral.mount import processes, servers
 from tests.integration.commands import CORRAL, Local, command
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 pytestmark = [
     pytest.mark.slow,

@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from corral.node.config import ClusterConfig
-from tests.integration.netns import Network
-from tests.integration.stories import DETECT, RECOVER, Mounted, Work, until
+from tests.support.real.netns import Network
+from tests.support.real.stories import DETECT, RECOVER, Mounted, Work, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.stories import calm_cluster
+from tests.support.real.stories import calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 

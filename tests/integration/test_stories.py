@@ -20,7 +20,7 @@ import pytest
 import corral
 from tests.integration.differential import Differential
 from tests.integration.onefile import OneFile
-from tests.integration.stories import TIMEOUT, Mounted, until
+from tests.support.real.stories import TIMEOUT, Mounted, until
 
 pytestmark = [pytest.mark.root, pytest.mark.fuse]
 

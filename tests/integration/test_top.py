@@ -19,7 +19,7 @@ import pytest
 
 from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 

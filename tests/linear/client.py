@@ -22,10 +22,10 @@ from typing import Any, Final
 import corral
 from corral import recipes
 from corral.locks.space import LockSpace
+from tests.support.models.history import PERMITS
 
 TIMEOUT: Final = 3.0  # seconds, of an operation
 KEYS: Final = 2
-PERMITS: Final = 2
 BACKLOG: Final = 3  # no client puts more elements into a queue
 VALUE_SIZE: Final = 256
 

@@ -25,8 +25,8 @@ from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
 from corral.node.config import write
-from tests.linear import history
-from tests.linear.checker import check
+from tests.support.models import history
+from tests.support.models.checker import check
 
 ROOT: Final = Path(__file__).parents[2]
 RESULTS: Final = ROOT / "campaign" / "linear.jsonl"

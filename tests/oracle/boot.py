@@ -13,14 +13,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-KERNEL: Final = "linux.uml"
+from tests.support.real.usermode import KERNEL, MEMORY, MEMORY_DIRECTORY, PATH
+
 PROGRAMS: Final = {KERNEL: "user-mode-linux", "corosync": "corosync", "dlm_controld": "dlm-controld"}
 MODULES: Final = Path("/usr/lib/uml/modules")
 LIBRARIES: Final = Path("/usr/lib")
-MEMORY: Final = "192M"
-MEMORY_DIRECTORY: Final = Path("/dev/shm")  # the guest's memory is a file here
 SILENCE_SECONDS: Final = 180  # a guest without output for so long hangs
-PATH: Final = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 LOOPBACK: Final = "127.0.0.1"
 ADDRESSES: Final = ("10.0.0.1", "10.0.0.2")  # of two guests, between which a pair of sockets is the network

@@ -7,7 +7,7 @@ from corral.api.dlm import VALNOTVALID, VALUE_SIZE, Request
 from corral.dlm.events import Blocked, Submit
 from corral.dlm.replay import CLIENT, UNDEFINED, Mismatch, Parting, equal, replay
 from corral.dlm.resource import Lock
-from tests.unit.dlm.members import Members
+from tests.support.engines.dlm_members import Members
 
 Step = list[Any]
 

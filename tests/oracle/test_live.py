@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.oracle.boot import missing
-from tests.usermode import run_program
+from tests.support.real.usermode import run_program
 
 
 @pytest.mark.slow

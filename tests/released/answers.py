@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.integration.stories import until
 from tests.released.version import SECONDS, Version
+from tests.support.real.stories import until
 
 HOLDER: Final = """
 import corral, sys

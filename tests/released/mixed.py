@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.integration.stories import until
 from tests.released.version import PRESENT, SECONDS, Release, Version
+from tests.support.real.stories import until
 
 NODES = (1, 2, 3)
 DETECT = 5  # seconds; a busy machine must not look like a failed node

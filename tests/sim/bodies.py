@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from corral.base.time import MILLISECOND, SECOND
 from corral.sim import harness
-from tests.sim.notation import Story
+from tests.support.engines.notation import Story
 
 SEEDS: Final = Path(__file__).parent / "seeds.txt"  # that failed once
 
@@ -29,13 +29,17 @@ class Run(NamedTuple):
 
 
 class Body(NamedTuple):
-    """`target`: `module:function` below tests.sim. Engines under a model of their surroundings, or whole nodes in
-    virtual time, which run with the knobs that belong to the seed."""
+    """`target`: `module:function`. Engines under a model of their surroundings (tests.support.engines), or whole
+    nodes in virtual time (tests.support.nodes), which run with the knobs that belong to the seed."""
 
     target: str
     seeds: int  # to have been run, for a campaign to be whole
     batch: int
     whole: bool
+
+    @property
+    def package(self) -> str:
+        return "tests.support.nodes" if self.whole else "tests.support.engines"
 
     @property
     def module(self) -> str:
@@ -44,12 +48,12 @@ class Body(NamedTuple):
     def run(self, seed: int, trace: Path | None = None) -> Run:
         """Raises the error of the body. `trace`: the story goes to this file, also when the seed fails."""
         if self.whole:
-            body = harness.find_body(f"tests.sim.{self.target}")
+            body = harness.find_body(f"{self.package}.{self.target}")
             outcome = harness.run(seed, body, knobs=harness.nasty(seed), trace_to=trace)
             return Run(outcome.virtual_ns, outcome.result["faults"], outcome.result["operations"])
         story = None if trace is None else Story()
         try:
-            return ENGINES[self.module](importlib.import_module(f"tests.sim.{self.module}"), seed, story)
+            return ENGINES[self.module](importlib.import_module(f"{self.package}.{self.module}"), seed, story)
         finally:
             if trace is not None:
                 trace.write_text("".join(f"{line}\n" for line in story or ()), encoding="utf-8")

@@ -4,7 +4,7 @@
     python -m tests.sim.replay BODY FIRST..LAST             (`make sim BODY=dlm SEED=0..2000`): up to the first failure
 
 A seed that fails is explained: the error with the invariant that it names, the last events, and the command that shows
-all events. Engines and scenarios use one notation (`tests/sim/notation.py`).
+all events. Engines and scenarios use one notation (`tests/support/engines/notation.py`).
 """
 
 import argparse
@@ -63,7 +63,8 @@ def invariant(text: str, body: Body) -> str:
     for number in re.findall(r"[A-Z]+-\d+", text):
         if number in sentences:
             return f"{number} of docs/invariants.md: {sentences[number]}"
-    numbers = [row[0] for row in rows if len(row) == 5 and f"tests/sim/{body.module}.py" in row[3]]
+    file = f"{body.package.replace('.', '/')}/{body.module}.py"
+    numbers = [row[0] for row in rows if len(row) == 5 and file in row[3]]
     return f"the error names no invariant; this body checks {', '.join(numbers) or 'none'} of docs/invariants.md"
 
 

@@ -7,10 +7,10 @@ from random import SystemRandom
 import pytest
 
 from corral.base.time import MILLISECOND, SECOND
-from tests.sim.cman_cluster import DETECT, TIMING, Cluster, Violation, run
-from tests.sim.cman_plants import PLANTS, Plant
-from tests.sim.notation import Story
 from tests.sim.replay import explained
+from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Violation, run
+from tests.support.engines.notation import Story
+from tests.support.plants.cman_plants import PLANTS, Plant
 
 FRESH_SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "4"))
 

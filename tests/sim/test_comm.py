@@ -13,8 +13,8 @@ import pytest
 
 from corral.comm import session as session_module
 from corral.comm.session import SessionEngine
-from tests.sim.comm_sessions import run
 from tests.sim.replay import explained
+from tests.support.engines.comm_sessions import run
 
 
 class Plant(NamedTuple):
@@ -114,7 +114,7 @@ def violation(seed: int) -> str:
 
 
 def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
-    program = "from tests.sim.comm_sessions import run; print(run(4), run(5))"
+    program = "from tests.support.engines.comm_sessions import run; print(run(4), run(5))"
     traces = {
         subprocess.run(
             [sys.executable, "-c", program],

@@ -18,8 +18,8 @@ from corral.gfs.tools.inuse import refuse_mounted
 from corral.gfs.volume import VolumeOptions
 from corral.participant.localmount import LocalMount, ReadingMount
 from corral.sim.disk import Flushed, Landed
-from tests.sim.by_hand import MountsByHand, run
-from tests.sim.files import CALLER, DEVICE, SIZE
+from tests.support.nodes.by_hand import MountsByHand, run
+from tests.support.nodes.files import CALLER, DEVICE, SIZE
 
 COPY = "copy"
 ZEROS = bytes(1 << 16)

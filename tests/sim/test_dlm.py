@@ -16,9 +16,9 @@ from corral.dlm.orphans import Orphans
 from corral.dlm.queries import Queries
 from corral.dlm.resource import Resource
 from corral.dlm.space import Space
-from tests.sim import dlm_deadlocks, dlm_departures, dlm_values
-from tests.sim.dlm_cluster import run
 from tests.sim.replay import explained
+from tests.support.engines import dlm_deadlocks, dlm_departures, dlm_values
+from tests.support.engines.dlm_cluster import run
 
 pytestmark = pytest.mark.slow
 

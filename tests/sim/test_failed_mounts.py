@@ -13,9 +13,9 @@ from corral.gfs.tools import mkfs
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
-from tests.sim.by_hand import JOURNALS, MountsByHand, run
-from tests.sim.files import CALLER, SIZE
-from tests.sim.nodes import PATHS, RECOVER
+from tests.support.nodes.by_hand import JOURNALS, MountsByHand, run
+from tests.support.nodes.files import CALLER, SIZE
+from tests.support.nodes.nodes import PATHS, RECOVER
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ import pytest
 from corral.fence.engine import FenceEngine
 from corral.fence.events import AttemptDone
 from corral.fence.wire import TurnFailed
-from tests.sim import fence_cluster
 from tests.sim.replay import explained, outputs_by_hash_seed
+from tests.support.engines import fence_cluster
 
 SEEDS = range(150)
 PLANT_SEEDS = range(50)
@@ -26,7 +26,7 @@ def test_no_violation() -> None:
 @pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
-    code = "from tests.sim.fence_cluster import run; print([run(seed) for seed in range(20)])"
+    code = "from tests.support.engines.fence_cluster import run; print([run(seed) for seed in range(20)])"
     assert len(outputs_by_hash_seed(code)) == 1
 
 

@@ -4,7 +4,7 @@ import msgspec
 
 from corral.base.time import SECOND
 from corral.sim import harness
-from tests.sim.nodes import Cluster
+from tests.support.nodes.nodes import Cluster
 
 
 class Edited(Cluster):

@@ -6,8 +6,8 @@ The other ones, and fresh ones, are the campaign's: each takes ten seconds and m
 import pytest
 
 from corral.sim import harness
-from tests.sim import files
 from tests.sim.replay import SEEDS, run_seed
+from tests.support.nodes import files
 
 pytestmark = pytest.mark.slow
 

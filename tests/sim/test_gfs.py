@@ -5,10 +5,10 @@ import pytest
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
-from tests.sim import gfs_busy, gfs_crash, gfs_deadlocks, gfs_nodes, gfs_power, gfs_records
-from tests.sim.gfs_plants import BUSY_PLANTS, NODE_PLANTS, PLANTS, POWER_FIRST, POWER_PLANTS, RECORD_PLANTS
 from tests.sim.replay import explained
-from tests.unit.gfs.world import StuckError
+from tests.support.engines import gfs_busy, gfs_crash, gfs_deadlocks, gfs_nodes, gfs_power, gfs_records
+from tests.support.gfs.world import StuckError
+from tests.support.plants.gfs_plants import BUSY_PLANTS, NODE_PLANTS, PLANTS, POWER_FIRST, POWER_PLANTS, RECORD_PLANTS
 
 
 @pytest.mark.parametrize("seed", range(8))

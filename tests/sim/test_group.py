@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.sim import group_cluster
-from tests.sim.group_plants import PLANTS, Plant
 from tests.sim.replay import explained, outputs_by_hash_seed
+from tests.support.engines import group_cluster
+from tests.support.plants.group_plants import PLANTS, Plant
 
 SEEDS = range(100)
 PLANT_SEEDS = range(400)
@@ -22,7 +22,8 @@ def test_no_violation() -> None:
 
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
-    code = "from tests.sim.group_cluster import run; print([run(seed).trace.hexdigest() for seed in range(10)])"
+    code = "from tests.support.engines.group_cluster import run\n"
+    code += "print([run(seed).trace.hexdigest() for seed in range(10)])"
     assert len(outputs_by_hash_seed(code)) == 1
 
 

@@ -9,7 +9,7 @@ from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim.nodes import Cluster, lock_worker
+from tests.support.nodes.nodes import Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import pytest
 from corral.gfs.kernel import caches as kernelcaches
 from corral.gfs.kernel.sweep import Sweep
 from corral.sim import harness
-from tests.sim import mount_crowds, mount_names, mount_views, mounts
+from tests.support.nodes import mount_crowds, mount_names, mount_views, mounts
 
 
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:

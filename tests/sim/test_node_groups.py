@@ -14,8 +14,8 @@ from corral.node.node import Node
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim.node_groups import talk
-from tests.sim.nodes import PATHS, Cluster
+from tests.support.nodes.node_groups import talk
+from tests.support.nodes.nodes import PATHS, Cluster
 
 pytestmark = pytest.mark.slow
 

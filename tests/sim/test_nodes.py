@@ -22,8 +22,8 @@ from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.machine import USER
 from corral.sim.simulation import Simulation
-from tests.sim import nodes
 from tests.sim.replay import run_seeds
+from tests.support.nodes import nodes
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from corral.sim import harness
 from corral.sim.machine import Machine
 from corral.sim.process import Process
 from corral.sim.simulation import Simulation
-from tests.sim.nodes import DETECT, RECOVER, Cluster, lock_worker
+from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim import nodes
-from tests.sim.pair import Pair, cut_after_a_restart
 from tests.sim.replay import run_seeds
+from tests.support.nodes import nodes
+from tests.support.nodes.pair import Pair, cut_after_a_restart
 
 pytestmark = pytest.mark.slow
 

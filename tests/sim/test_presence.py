@@ -11,11 +11,11 @@ from corral.base.time import SECOND
 from corral.node.config import CmanTable
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim import nodes, provided
-from tests.sim.cman_plants import Plant
-from tests.sim.presence_cluster import ReleasedCluster, run
-from tests.sim.presence_plants import PLANTS
 from tests.sim.replay import explained
+from tests.support.engines.presence_cluster import ReleasedCluster, run
+from tests.support.nodes import nodes, provided
+from tests.support.plants.cman_plants import Plant
+from tests.support.plants.presence_plants import PLANTS
 
 FRESH_SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "3"))
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.sim import recovery_cluster
-from tests.sim.recovery_plants import PLANTS, Plant
 from tests.sim.replay import explained, outputs_by_hash_seed
+from tests.support.engines import recovery_cluster
+from tests.support.plants.recovery_plants import PLANTS, Plant
 
 SEEDS = range(100)
 PLANT_SEEDS = range(50)
@@ -25,7 +25,7 @@ def test_no_violation() -> None:
 @pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
-    code = "from tests.sim.recovery_cluster import run; print([run(seed) for seed in range(20)])"
+    code = "from tests.support.engines.recovery_cluster import run; print([run(seed) for seed in range(20)])"
     assert len(outputs_by_hash_seed(code)) == 1
 
 

@@ -9,18 +9,9 @@ from typing import Any
 import pytest
 
 from corral.fence.engine import FenceEngine
-from tests.sim import (
-    cman_plants,
-    gfs_plants,
-    group_plants,
-    node_plants,
-    recovery_plants,
-    replay,
-    test_comm,
-    test_dlm,
-    test_fence,
-)
+from tests.sim import replay, test_comm, test_dlm, test_fence
 from tests.sim.bodies import BODIES
+from tests.support.plants import cman_plants, gfs_plants, group_plants, node_plants, recovery_plants
 
 SEEDS = range(30)
 ENGINE_EVENT = re.compile(r" *\d+(\.\d{3})?  \S")

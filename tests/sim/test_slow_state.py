@@ -10,7 +10,7 @@ from corral.base.world import Completed, World
 from corral.cman.timing import DISK_MIN
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim.nodes import DETECT, RECOVER, Cluster, lock_worker
+from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.real.usermode import run_program
 from tests.tipc.__main__ import missing
-from tests.usermode import run_program
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.linear import models
-from tests.linear.checker import Model, NotLinearizable, Operation, Undecided, check
+from tests.support.models import objects as models
+from tests.support.models.checker import Model, NotLinearizable, Operation, Undecided, check
 
 
 def op(client: str, kind: str, argument: Any, called: int, returned: int | None, result: Any = None) -> Operation:

@@ -46,10 +46,10 @@ from corral.real.store import RealStore
 from corral.sim.harness import Failed
 from corral.sim.loop import Escaped
 from tests.sim import test_disk_identity
-from tests.sim.gfs_plants import no_gate
 from tests.sim.test_comm import mutate
+from tests.support.engines.comm_rig import Rig
+from tests.support.plants.gfs_plants import no_gate
 from tests.unit.comm import test_gate, test_session
-from tests.unit.comm.rig import Rig
 from tests.unit.dlm import test_states
 from tests.unit.event import test_engine as test_events
 from tests.unit.fence import test_engine, test_guarded, test_pacemaker, test_storage, test_watch

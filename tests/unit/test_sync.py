@@ -22,7 +22,7 @@ from corral.base.errors import Busy, ClusterError, LockLost, TimedOut, WouldBloc
 from corral.files import File as AsyncFile
 from corral.files.modes import form
 from corral.sync.loop import LoopThread
-from tests.unit.interrupts import Interrupt, Interrupted
+from tests.support.real.interrupts import Interrupt, Interrupted
 
 
 def test_many_threads_share_one_cluster_and_lose_no_increment():

@@ -16,7 +16,7 @@ from corral.base.errors import ClusterError, LockLost, WouldBlock
 from corral.base.time import FOREVER
 from corral.sync import kept
 from corral.sync.loop import LoopThread
-from tests.unit.interrupts import Interrupt, Interrupted
+from tests.support.real.interrupts import Interrupt, Interrupted
 
 
 @pytest.fixture

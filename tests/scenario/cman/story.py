@@ -27,8 +27,8 @@ from corral.cman import wire
 from corral.cman.events import Excluded, Expel, FencingNow, Leave, Outdated
 from corral.sim.messages import nodes_of
 from tests.scenario import command
-from tests.sim.cman_cluster import DETECT, TIMING, Cluster, Node, Session
-from tests.sim.notation import membership
+from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Node, Session
+from tests.support.engines.notation import membership
 
 
 class Story(Cluster):

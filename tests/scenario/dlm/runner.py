@@ -34,7 +34,7 @@ from corral.dlm.events import Blocked, ClientGone, Done, Finish, Lease, RoundDon
 from corral.dlm.resource import Lock
 from corral.dlm.wire import CODEC
 from tests.scenario import command
-from tests.sim.notation import outcome
+from tests.support.engines.notation import outcome
 
 MODES = {name: mode for mode, name in enumerate(MODE_NAMES)}
 

@@ -28,7 +28,7 @@ from corral.fence.events import AttemptDone, FenceRequest, ManualAck, RunAttempt
 from corral.fence.wire import CODEC
 from corral.sim.messages import brief
 from tests.scenario import command
-from tests.sim.notation import fencing
+from tests.support.engines.notation import fencing
 
 
 def life(word: str) -> NodeIncarnation:

@@ -15,7 +15,7 @@ from corral.comm import wire
 from corral.comm.actions import LOGGED_MAX, Limits, Rejected
 from corral.comm.seal import parse as parse_datagram
 from corral.wire.frame import CLOSE, DATA, HELLO, REFUSE, WELCOME, pack_header, parse
-from tests.unit.comm.rig import DETECT, Host, Rig, hello, kinds
+from tests.support.engines.comm_rig import DETECT, Host, Rig, hello, kinds
 
 CALLER = MemberId(1, 5, 0)
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from corral.base.time import MILLISECOND
 from corral.comm import seal
 from corral.comm.seal import FORGED, FRESH, REPLAYED, WINDOW, Opener, Sealer, derive, parse
-from tests.unit.comm.rig import Host, Rig
+from tests.support.engines.comm_rig import Host, Rig
 
 KEY = derive(bytes(32), b"1" * 32, True)
 

@@ -9,7 +9,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.comm import wire
 from corral.comm.actions import Connect, Deliver, Limits, RefusedAsStale
 from corral.wire.frame import ACK, REFUSE, USER_PORT_MIN, pack_header, parse
-from tests.unit.comm.rig import DETECT, Host, Rig, hello, kinds
+from tests.support.engines.comm_rig import DETECT, Host, Rig, hello, kinds
 
 PORT = 64
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from tests.support.engines.dlm_members import Members
 from tests.unit.dlm.dumb import ORDER, DumbSpace
-from tests.unit.dlm.members import Members
 
 import corral.api.dlm as api
 from corral.api.dlm import Request

@@ -1,7 +1,7 @@
 """The search for deadlocks over several resources and members, and the explanation of a wait."""
 
 import pytest
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import BREAKDEADLK, EX, IV, NODLCKBLK, NODLCKWT, PR, Request, WaitInfo
 from corral.base.engine import TICK, Received

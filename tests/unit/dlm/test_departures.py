@@ -1,7 +1,7 @@
 """A master that leaves in good order hands over its values; the next master does the operations of that time."""
 
 import pytest
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import EUNLOCK, EX, NL, PR, VALBLK, Request
 from corral.base.engine import Received

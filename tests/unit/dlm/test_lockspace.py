@@ -1,7 +1,7 @@
 """Properties of a whole lockspace: lengths of value blocks, warnings, tables of orphans."""
 
 import pytest
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import CR, EUNLOCK, EX, NL, NODLCKWT, ORPHAN, PERSISTENT, PR, VALBLK, Request
 from corral.base.time import SECOND

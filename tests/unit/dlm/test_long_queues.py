@@ -2,7 +2,7 @@
 
 from time import process_time
 
-from tests.unit.dlm.members import Members
+from tests.support.engines.dlm_members import Members
 
 from corral.api.dlm import EX, NL, NOQUEUE, Request
 from corral.base.engine import TICK

@@ -1,7 +1,7 @@
 """Queries: every bit, from every member, with every member as the master."""
 
 import pytest
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import (
     CR,

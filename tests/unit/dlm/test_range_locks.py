@@ -1,7 +1,7 @@
 """Locks on a part of a resource: conflicts, order, cycles, conversions, and their recovery."""
 
 import pytest
-from tests.unit.dlm.members import Members
+from tests.support.engines.dlm_members import Members
 
 from corral.api.dlm import (
     CR,

@@ -1,7 +1,7 @@
 """The value of a resource whose master died: the new master never loses an acknowledged write (DLM-4)."""
 
 import pytest
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import ALTMODE, ALTPR, CR, EX, IVVALBLK, NL, PR, PW, QUERY_ALL, QUEUE_GRANT, VALBLK, Request
 from corral.base.engine import Received

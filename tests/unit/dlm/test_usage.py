@@ -1,6 +1,6 @@
 """The most used resources: counted by their masters, reported to any member."""
 
-from tests.unit.dlm.members import Members, member
+from tests.support.engines.dlm_members import Members, member
 
 from corral.api.dlm import EX, IV, NL, PR, Request, ResourceUse
 from corral.base.time import MILLISECOND, SECOND

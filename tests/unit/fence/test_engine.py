@@ -37,7 +37,7 @@ from corral.fence.events import (
 )
 from corral.fence.victim import KINDS_MAX
 from corral.fence.wire import Attempting, FencePlease, HistoryQuery, HistoryReply, TurnFailed, VictimDone
-from tests.unit.fence.bench import Bench, life, make_round, only, two_methods
+from tests.support.engines.fence_bench import Bench, life, make_round, only, two_methods
 
 ONE, TWO, THREE = life(1), life(2), life(3)
 AGAIN = life(3, 2)

@@ -20,7 +20,7 @@ from corral.fuse.interrupts import LOOKS, Signalled
 from corral.fuse.negotiation import Limits, UnsupportedKernel
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import FORGETS_A_TURN, Withdrawn
-from tests.integration.memfs import F_WRLCK, MemoryFilesystem
+from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
 from tests.unit.fuse.kernel import EVERY_FLAG, OUT, Kernel, init_body, request
 
 GETATTR = struct.pack("=IIQ", 0, 0, 0)

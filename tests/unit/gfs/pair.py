@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from tests.sim.gfs_nodes import ME, Cluster
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_nodes import ME, Cluster
+from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT, Changes
 from corral.gfs.locking.glock import INODE

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.unit.gfs.world import MemoryDisk, World
+from tests.support.gfs.world import MemoryDisk, World
 
 from corral.base.time import SECOND
 from corral.gfs.disk.device import Device

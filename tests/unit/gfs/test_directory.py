@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.unit.gfs.world import World
+from tests.support.gfs.world import World
 
 from corral.gfs.disk import directory as module
 from corral.gfs.disk import format as fmt

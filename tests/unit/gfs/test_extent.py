@@ -4,7 +4,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.unit.gfs.world import World
+from tests.support.gfs.world import World
 
 from corral.gfs.disk import extent as module
 from corral.gfs.disk import format as fmt

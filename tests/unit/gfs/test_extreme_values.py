@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
+from tests.support.gfs.mounted import ME, Mounted
 
 from corral.api.gfs import ROOT
 from corral.fuse import protocol as p

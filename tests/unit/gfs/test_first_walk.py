@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.test_placement import FILES, make_files, two_nodes
 
 from corral.api.gfs import ROOT, Dirent

@@ -5,8 +5,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.sim.gfs_nodes import F_UNLCK, F_WRLCK, ME, Cluster
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_nodes import F_UNLCK, F_WRLCK, ME, Cluster
+from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT, LockRange
 

@@ -1,6 +1,6 @@
 """What one node has written without a flush, and another one relies on."""
 
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT

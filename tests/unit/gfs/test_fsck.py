@@ -6,7 +6,7 @@ from itertools import islice
 from random import Random
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device

@@ -6,8 +6,8 @@ GFS-3 and GFS-13. Nodes fail while the newest state is in their journals only, a
 from random import Random
 
 import pytest
-from tests.sim.gfs_nodes import Cluster
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_nodes import Cluster
+from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.gfs.disk import format as fmt

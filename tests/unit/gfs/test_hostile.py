@@ -4,8 +4,8 @@ from errno import EIO
 from random import Random
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
-from tests.unit.gfs.world import MemoryDisk, World
+from tests.support.gfs.mounted import ME, Mounted
+from tests.support.gfs.world import MemoryDisk, World
 
 from corral.base.time import SECOND
 from corral.gfs.disk import format as fmt

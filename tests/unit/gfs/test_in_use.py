@@ -1,6 +1,6 @@
 """mkfs and a repair on a machine outside the cluster see that the filesystem is mounted."""
 
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 
 from corral.gfs.commits import SIGN_INTERVAL
 from corral.gfs.disk.format import BLOCK

@@ -7,7 +7,7 @@ kernel.
 from typing import Any
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import O_APPEND, O_RDONLY, O_RDWR, O_WRONLY, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT, Changes

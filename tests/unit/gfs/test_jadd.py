@@ -5,10 +5,10 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.sim.gfs_crash import Log, before_flush, crash_image, survey
-from tests.sim.gfs_nodes import ME, Cluster, Node
-from tests.unit.gfs.mounted import Mounted
-from tests.unit.gfs.world import BLOCK, MemoryDisk, World
+from tests.support.engines.gfs_crash import Log, before_flush, crash_image, survey
+from tests.support.engines.gfs_nodes import ME, Cluster, Node
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND

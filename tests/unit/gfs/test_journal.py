@@ -4,7 +4,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.unit.gfs.world import MemoryDisk, World
+from tests.support.gfs.world import MemoryDisk, World
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device

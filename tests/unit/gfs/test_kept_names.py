@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import RENAME_EXCHANGE, REPLY_HELD, ROOT, Caller, Changes

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
+from tests.support.gfs.mounted import ME, Mounted
 from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
-from tests.unit.gfs.world import BLOCK, World
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK, World
 
 from corral.base.world import Write
 from corral.gfs import allocation

@@ -5,8 +5,8 @@ from itertools import islice
 from random import Random
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
-from tests.unit.gfs.world import BLOCK
+from tests.support.gfs.mounted import ME, Mounted
+from tests.support.gfs.world import BLOCK
 
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt

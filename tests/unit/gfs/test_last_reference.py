@@ -4,9 +4,9 @@ import errno
 from random import Random
 
 import pytest
-from tests.sim.gfs_nodes import Cluster
-from tests.unit.gfs.mounted import ME, O_RDONLY, O_WRONLY, Mounted
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_nodes import Cluster
+from tests.support.gfs.mounted import ME, O_RDONLY, O_WRONLY, Mounted
+from tests.support.gfs.world import World
 
 from corral.api.gfs import O_TRUNC, ROOT
 from corral.base.time import SECOND

@@ -1,7 +1,7 @@
 """GFS-27: a removed file stays while a kernel knows it, and its space comes back afterwards."""
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT, Changes

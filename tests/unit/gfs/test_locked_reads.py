@@ -3,7 +3,7 @@
 from asyncio import CancelledError
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import O_RDWR, Pair, until
 
 from corral.api.gfs import Changes, LockRange

@@ -10,7 +10,7 @@ import time
 from unittest import mock
 
 import pytest
-from tests.unit.gfs.world import World
+from tests.support.gfs.world import World
 
 from corral.api.gfs import LockRange
 from corral.gfs.locking.glock import PLOCK

@@ -4,7 +4,7 @@ import os
 from asyncio import Future
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.operations import Operations

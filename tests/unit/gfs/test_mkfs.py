@@ -1,8 +1,8 @@
 """The earlier content of a device after mkfs."""
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
-from tests.unit.gfs.world import BLOCK, MemoryDisk, World
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 from corral.gfs.disk.format import SUPERBLOCK_AT
 from corral.gfs.tools import mkfs

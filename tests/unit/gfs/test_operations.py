@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted
+from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted
 from tests.unit.gfs.pair import until
 
 from corral.api.gfs import O_APPEND, O_DSYNC, O_SYNC, ROOT, Changes, LockRange

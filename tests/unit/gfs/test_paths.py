@@ -1,6 +1,6 @@
 """The path of a file in use, for operators: the one by which the kernel has found it last."""
 
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 
 from corral.api.gfs import ROOT
 

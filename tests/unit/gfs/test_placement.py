@@ -4,8 +4,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.sim.gfs_nodes import ME, Cluster
-from tests.unit.gfs.world import BLOCK, World
+from tests.support.engines.gfs_nodes import ME, Cluster
+from tests.support.gfs.world import BLOCK, World
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND

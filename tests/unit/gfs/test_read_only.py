@@ -4,7 +4,7 @@ import errno
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import ME, Mounted
+from tests.support.gfs.mounted import ME, Mounted
 
 from corral.gfs.volume import VolumeOptions
 

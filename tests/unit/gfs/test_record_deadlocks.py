@@ -6,11 +6,11 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.sim.gfs_deadlocks import SEARCH, Links
-from tests.sim.gfs_nodes import Cluster
-from tests.sim.gfs_records import Call, Interrupted
-from tests.unit.gfs.enginelocks import Engines
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_deadlocks import SEARCH, Links
+from tests.support.engines.gfs_nodes import Cluster
+from tests.support.engines.gfs_records import Call, Interrupted
+from tests.support.gfs.enginelocks import Engines
+from tests.support.gfs.world import World
 
 from corral.api.gfs import FileHolder, FileWait, LockRange
 from corral.gfs.locking.glock import PLOCK

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from random import Random
 
 import pytest
-from tests.sim.gfs_nodes import F_UNLCK, F_WRLCK, ME, Cluster, Node
-from tests.sim.gfs_records import Call
-from tests.unit.gfs.enginelocks import Engines
-from tests.unit.gfs.world import World
+from tests.support.engines.gfs_nodes import F_UNLCK, F_WRLCK, ME, Cluster, Node
+from tests.support.engines.gfs_records import Call
+from tests.support.gfs.enginelocks import Engines
+from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT, LockRange
 from corral.gfs.disk.format import LOCKS_MAX

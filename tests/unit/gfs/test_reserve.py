@@ -1,8 +1,8 @@
 """fallocate: blocks behind the end of a file, and a full filesystem while another node uses the same file."""
 
 import pytest
-from tests.sim.gfs_nodes import ME
-from tests.unit.gfs.mounted import Mounted
+from tests.support.engines.gfs_nodes import ME
+from tests.support.gfs.mounted import Mounted
 from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair
 
 from corral.api.gfs import ROOT

@@ -4,7 +4,7 @@ disk."""
 from random import Random
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 from tests.unit.gfs.pair import ME, O_RDWR, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.sim.gfs_nodes import ME
+from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import O_RDONLY, O_RDWR, O_WRONLY, Pair
 
 from corral.gfs.locking.glock import EX

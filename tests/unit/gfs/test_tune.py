@@ -1,7 +1,7 @@
 """A new identity keeps every synced file, wherever a power failure interrupts it."""
 
 import pytest
-from tests.unit.gfs.mounted import Mounted
+from tests.support.gfs.mounted import Mounted
 
 from corral.base.errors import OutOfRange
 from corral.gfs.disk.format import BLOCK

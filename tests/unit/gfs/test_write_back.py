@@ -5,7 +5,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.unit.gfs.mounted import ME, O_RDWR, Mounted
+from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.unit.gfs.pair import until
 
 from corral.api.gfs import ROOT, Changes

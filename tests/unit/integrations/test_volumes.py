@@ -14,7 +14,7 @@ from corral.files.modes import form
 from corral.integrations.volumes import RawFile, Volume, Volumes
 from corral.sync import File
 from corral.sync.loop import LoopThread
-from tests.unit.interrupts import Interrupt, Interrupted
+from tests.support.real.interrupts import Interrupt, Interrupted
 
 
 class Memory:

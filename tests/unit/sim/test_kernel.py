@@ -14,7 +14,7 @@ from corral.base.world import Buffer, World
 from corral.sim.kernel import PAGE, SimKernel
 from corral.sim.simulation import Simulation
 from corral.sim.syscalls import Syscalls
-from tests.integration.memfs import MemoryFilesystem
+from tests.support.models.memfs import MemoryFilesystem
 
 from .rig import simulate
 

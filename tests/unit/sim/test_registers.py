@@ -4,7 +4,7 @@ from itertools import permutations
 from random import Random
 
 from corral.base.time import FOREVER
-from tests.sim.registers import INITIAL, Operation, complaint
+from tests.support.models.registers import INITIAL, Operation, complaint
 
 
 def write(began: int, ended: int, value: int) -> Operation:

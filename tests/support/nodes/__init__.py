@@ -1,0 +1,1 @@
+"""Whole nodes in the simulated world, with their workloads and checkers."""

@@ -1,0 +1,1 @@
+"""Planted bugs, each with the invariant whose checker must catch it."""

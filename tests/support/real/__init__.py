@@ -1,0 +1,1 @@
+"""Real clusters, processes, networks and kernels."""

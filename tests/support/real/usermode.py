@@ -1,0 +1,61 @@
+"""Runs the test programs that start Linux in user mode."""
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+KERNEL = "linux.uml"
+MEMORY = "192M"
+MEMORY_DIRECTORY = Path("/dev/shm")  # the guest's memory is a file here
+PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+SECONDS = 600
+TRIAL_SECONDS = 120
+TRIAL = f"#!/bin/sh\necho the guest runs\nPATH={PATH} poweroff -f\n"
+
+
+def _run(command: list[str], directory: Path, seconds: float, **variables: str) -> tuple[int, str]:
+    """A guest that fails sends a signal to its whole process group, so the command gets a group of its own."""
+    with (directory / "output").open("w+", errors="replace") as output:
+        process = subprocess.Popen(
+            command, cwd=directory, env=os.environ | variables, start_new_session=True,
+            stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+        )  # fmt: skip
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(seconds)
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGTERM)
+        status = process.wait()
+        output.seek(0)
+        return status, output.read()
+
+
+def _require_guests(directory: Path) -> None:
+    """Linux in user mode needs ptrace, and older versions of it do not know the registers of every processor."""
+    init = directory / "trial.sh"
+    init.write_text(TRIAL)
+    init.chmod(0o700)
+    command = [
+        *(shutil.which(KERNEL, path=PATH) or KERNEL, f"mem={MEMORY}", "quiet", "noreboot", "con=null"),
+        *("con0=null,fd:1", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
+        *(f"init={init}", f"uml_dir={directory}", "umid=trial"),
+    ]
+    _, printed = _run(command, directory, TRIAL_SECONDS, TMPDIR=str(MEMORY_DIRECTORY))
+    if "the guest runs" not in printed:
+        pytest.skip(f"Linux in user mode does not run on this machine: {printed[-300:]}")
+
+
+def run_program(missing: str, directory: Path, *arguments: str) -> str:
+    """Runs Python, and returns what it printed. `missing`: the packages that the program lacks, if any."""
+    if missing:
+        pytest.skip(missing)
+    _require_guests(directory)
+    status, printed = _run([sys.executable, *arguments], directory, SECONDS, PYTHONPATH=str(ROOT))
+    assert status == 0, printed
+    return printed
