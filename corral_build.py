@@ -114,6 +114,7 @@ COMPILED = (
     "corral/gfs/room.py",
     "corral/gfs/totals.py",
     "corral/gfs/volume.py",
+    "corral/ipc/end.py",
     "corral/ipc/page.py",
     "corral/locks/arguments.py",
     "corral/locks/local.py",

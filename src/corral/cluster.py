@@ -12,7 +12,6 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Generator
-from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, final
@@ -30,6 +29,7 @@ from corral.client.events import Channel, Channels
 from corral.client.groups.group import Group, Groups
 from corral.client.groups.state import Restore, Snapshot
 from corral.client.locks import SocketBackend
+from corral.ipc import end
 from corral.ipc.page import PAGE_SIZE
 from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
@@ -173,10 +173,8 @@ class Cluster:
     def _disown(self) -> None:
         self._forked = True
         self._client.disown(FORKED)
-        with suppress(RuntimeError):  # the event loop is closed, so no task waits for a message
-            self._groups.disown()
-        with suppress(RuntimeError):
-            self._channels.broken(FORKED)
+        self._groups.disown(FORKED)
+        self._channels.disown(FORKED)
         for space in self._spaces.values():
             backend = space.backend
             if isinstance(backend, TracedBackend):
@@ -197,10 +195,7 @@ async def _connect(world: RealWorld, client: CorraldClient, service: str, handle
     socket = client.identity.group_socket if service == "group" else client.identity.event_socket
     if not socket:
         raise ClusterError(f"the corrald of this node is older and has no {service} service; upgrade it")
-    try:
-        return await world.local.connect(socket, handler)
-    except OSError as error:
-        raise ClusterError(f"no {service} service answers at {socket} ({error.strerror or error})") from None
+    return await end.connect(world, socket, handler, f"{service} service")
 
 
 _clusters: Final[WeakSet[Cluster]] = WeakSet()

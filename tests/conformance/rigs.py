@@ -64,8 +64,7 @@ class Client:
         """Its sockets close without a word, which is all that corrald notices when a program is killed."""
         for space in self._cluster._spaces.values():
             assert isinstance(space.backend, SocketBackend)
-            assert space.backend._connection is not None
-            space.backend._connection.close()
+            space.backend._end.close()
 
 
 class Corralds:

@@ -35,7 +35,7 @@ def test_a_watcher_ends_with_the_connection_and_none_begins_after_it() -> None:
         client = await connected()
         watching = client.watch()
         assert await anext(watching) == ViewChanged(VIEW, True)
-        client.broken("corrald has ended")
+        client._end.broken("corrald has ended")
         assert [change async for change in watching] == []
         with pytest.raises(NotMember, match="corrald has ended"):
             await anext(client.watch())

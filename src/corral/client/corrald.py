@@ -1,16 +1,13 @@
 """The client side of corrald's control socket: questions, changes of the view, and the end of the connection."""
 
 import asyncio
-import shlex
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final, final
 
 from corral.api.cman import ViewChanged
-from corral.base.errors import Busy, ClusterError, NotMember, PeerError
+from corral.base.errors import Busy, ClusterError, NotMember
 from corral.base.view import View
-from corral.base.world import Connection, World
+from corral.base.world import World
 from corral.ipc.control import (
     CLIENT,
     FROM_CORRALD,
@@ -20,11 +17,12 @@ from corral.ipc.control import (
     Ask,
     Attach,
     Attached,
+    FromCorrald,
     Refusal,
-    ToCorrald,
     ViewNow,
     Watch,
 )
+from corral.ipc.end import SocketEnd, connect
 from corral.ipc.questions import check_question
 
 CHANGES_MAX: Final = 1024  # view changes that a slow watcher may be behind
@@ -51,12 +49,14 @@ class _Silent:
 
 @final
 class CorraldClient:
-    """One connection. Implements `ConnectionHandler`. Call its methods only in the event loop that opened it."""
+    """One connection. Call its methods only in the event loop that opened it."""
 
     def __init__(self, world: World, socket: str) -> None:
         self._world = world
         self._socket = socket
-        self._connection: Connection | None = None
+        self._end = SocketEnd(f"corrald at {socket}", FROM_CORRALD, TO_CORRALD, self._handle, self._ended)
+        self.close: Final = self._end.close
+        self.disown: Final = self._end.disown
         self._attached: asyncio.Future[Attached] = world.future()
         self._answers: dict[int, asyncio.Future[Any]] = {}
         self._next = 0
@@ -69,27 +69,11 @@ class CorraldClient:
 
     async def open(self) -> None:
         """Raises ClusterError when no corrald answers there or it refuses."""
-        try:
-            self._connection = await self._world.local.connect(self._socket, self)
-        except OSError as error:
-            reason = (error.strerror or str(error)).removeprefix(f"{self._socket}: ")
-            step = f"start it ({_start(self._socket)}), or name another socket with --socket or CORRAL_SOCKET"
-            if isinstance(error, PermissionError):
-                step = "run this program as the user of corrald, as root, or as a member of the socket's group"
-            raise ClusterError(f"no corrald answers at {self._socket} ({reason}); {step}") from None
-        self._send(Attach(IPC_VERSION, CLIENT))
-        self._send(Watch())
+        self._end.attach(await connect(self._world, self._socket, self._end))
+        self._end.send(Attach(IPC_VERSION, CLIENT))
+        self._end.send(Watch())
         self.identity = await self._attached
         await self._first_view
-
-    def close(self) -> None:
-        self._end("the connection to corrald was closed")
-
-    def disown(self, reason: str) -> None:
-        """Runs in the child of a fork: the connection belongs to the parent."""
-        self._connection = None
-        with suppress(RuntimeError):  # the event loop is closed, so no task waits for the end
-            self._end(reason)
 
     @property
     def view(self) -> View | None:
@@ -107,7 +91,7 @@ class CorraldClient:
         self._next += 1
         answer: asyncio.Future[Any] = self._world.future()
         self._answers[self._next] = answer
-        self._send(Ask(self._next, what, arguments))
+        self._end.send(Ask(self._next, what, arguments))
         return await answer
 
     async def watch(self) -> AsyncIterator[ViewChanged]:
@@ -128,33 +112,16 @@ class CorraldClient:
             if queue in self._watchers:
                 self._watchers.remove(queue)
 
-    # -- ConnectionHandler
-
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            try:
-                message = FROM_CORRALD.decode(payload)
-            except PeerError as error:
-                self._end(f"corrald sent an unknown message ({error}); use the same version of both programs")
-                return
-            if isinstance(message, Answer):
-                self._answer(message)
-            elif isinstance(message, ViewNow):
-                self._view(message)
-            elif isinstance(message, Attached):
-                if not self._attached.done():
-                    self._attached.set_result(message)
-            elif isinstance(message, Refusal):
-                self._end(message.reason)
-
-    def broken(self, reason: str) -> None:
-        self._end(f"the connection to corrald at {self._socket} broke: {reason}")
-
-    # -- handlers and helpers
-
-    def _send(self, message: ToCorrald) -> None:
-        assert self._connection is not None
-        self._connection.send([TO_CORRALD.encode(message)])
+    def _handle(self, message: FromCorrald) -> None:
+        if isinstance(message, Answer):
+            self._answer(message)
+        elif isinstance(message, ViewNow):
+            self._view(message)
+        elif isinstance(message, Attached):
+            if not self._attached.done():
+                self._attached.set_result(message)
+        elif isinstance(message, Refusal):
+            self._end.close(message.reason)
 
     def _answer(self, message: Answer) -> None:
         answer = self._answers.pop(message.id, None)
@@ -178,10 +145,9 @@ class CorraldClient:
             else:
                 queue.put_nowait(ViewChanged(message.view, message.active))
 
-    def _end(self, reason: str) -> None:
-        if self.gone.done():
-            return
-        self.gone.set_result(reason)
+    def _ended(self, reason: str) -> None:
+        if not self.gone.done():  # it is cancelled with a task that awaits it
+            self.gone.set_result(reason)
         for future in (self._attached, self._first_view):
             if not future.done():
                 future.set_exception(ClusterError(reason))
@@ -193,13 +159,3 @@ class CorraldClient:
         for queue in self._watchers:
             if not queue.full():
                 queue.put_nowait(None)
-        if self._connection is not None:
-            self._connection.close()
-
-
-def _start(socket: str) -> str:
-    """The command that starts the corrald of this socket. A local cluster has its sockets in DIR/nodeN."""
-    node = Path(socket).absolute().parent
-    if node.name.startswith("node") and (node.parent / "cluster.toml").exists():
-        return f"corral node start {node.name.removeprefix('node')} --dir {shlex.quote(str(node.parent))}"
-    return "systemctl start corrald"

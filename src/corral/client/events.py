@@ -22,12 +22,12 @@ from corral.api.event import (
     Event,
     Lost,
 )
-from corral.base.errors import ClusterError, Disconnected, NotMember, OutcomeUnknown, OutOfRange, PeerError
+from corral.base.errors import ClusterError, Disconnected, NotMember, OutcomeUnknown, OutOfRange
 from corral.base.time import Seconds
-from corral.base.world import Connection
 from corral.client.groups.group import Connect
 from corral.event.topics import pattern_for
 from corral.ipc import events as wire
+from corral.ipc.end import SocketEnd
 from corral.ipc.limits import ID_MAX, check_number, check_text
 
 TAKEN: Final = 128  # items that a program takes before corrald is notified
@@ -35,11 +35,11 @@ TAKEN: Final = 128  # items that a program takes before corrald is notified
 
 @final
 class Channels:
-    """The channels of one program, over one connection. Implements `ConnectionHandler`."""
+    """The channels of one program, over one connection. The next use after its end makes a new one."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
-        self._connection: Connection | None = None
+        self._end: SocketEnd[wire.FromEvents, wire.ToEvents] | None = None
         self._opening = asyncio.Lock()
         self._next = 0
         self._requests: dict[int, asyncio.Future[Any]] = {}
@@ -55,8 +55,10 @@ class Channels:
 
     async def open(self) -> None:
         async with self._opening:
-            if self._connection is None:
-                self._connection = await self._connect(self)
+            if self._end is None:
+                end = SocketEnd("the event service", wire.FROM_EVENTS, wire.TO_EVENTS, self._handle, self._ended)
+                end.attach(await self._connect(end))
+                self._end = end
 
     async def ask(self, make: Any) -> Any:
         """Sends `make(request)` and returns the value of its Done."""
@@ -74,7 +76,7 @@ class Channels:
         request = wire.Subscribe(self._next, channel, list(map(pattern_for, patterns) if exact else patterns), after)
         subscription = Subscription(self, request, frozenset(patterns) if exact else None)
         finalize(subscription, _dropped, asyncio.get_running_loop(), self, self._next).atexit = False
-        if self._connection is not None:
+        if self._end is not None:
             self.begin(subscription)
         return subscription
 
@@ -91,45 +93,33 @@ class Channels:
             self.transmit(wire.Unsubscribe(number))
 
     def transmit(self, message: wire.ToEvents) -> None:
-        if self._connection is None:
+        if self._end is None:
             raise NotMember("the connection to the event service is closed; connect again")
-        self._connection.send([wire.TO_EVENTS.encode(message)])
+        self._end.send(message)
 
-    def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-            self._end("it was closed")
+    def close(self, reason: str = "") -> None:
+        if self._end is not None:
+            self._end.close(reason)
 
-    # --- ConnectionHandler -------------------------------------------------------------------------------------------
+    def disown(self, reason: str) -> None:
+        if self._end is not None:
+            self._end.disown(reason)
 
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            try:
-                message = wire.FROM_EVENTS.decode(payload)
-            except PeerError as error:
-                self.close()
-                self._end(f"corrald sent an unknown message ({error}); use the same version of both programs")
-                return
-            if isinstance(message, wire.EventBatch):
-                subscription = self._subscriptions.get(message.subscription)
-                if subscription is not None:
-                    subscription.add(message.items)
-            elif isinstance(message, wire.Done):
-                done = self._requests.pop(message.request, None)
-                if done is None or done.done():
-                    continue
-                if message.error:
-                    done.set_exception((OutcomeUnknown if message.unknown else ClusterError)(message.error))
-                else:
-                    done.set_result(message.value)
+    def _handle(self, message: wire.FromEvents) -> None:
+        if isinstance(message, wire.EventBatch):
+            subscription = self._subscriptions.get(message.subscription)
+            if subscription is not None:
+                subscription.add(message.items)
+        elif isinstance(message, wire.Refused):
+            self.close(message.reason)
+        elif (done := self._requests.pop(message.request, None)) is not None and not done.done():
+            if message.error:
+                done.set_exception((OutcomeUnknown if message.unknown else ClusterError)(message.error))
             else:
-                self._end(message.reason)
+                done.set_result(message.value)
 
-    def broken(self, reason: str) -> None:
-        self._end(f"the connection to the event service broke: {reason}")
-
-    def _end(self, reason: str) -> None:
-        self._connection = None
+    def _ended(self, reason: str) -> None:
+        self._end = None
         requests, self._requests = self._requests, {}
         for done in requests.values():
             if not done.done():

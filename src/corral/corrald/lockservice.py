@@ -29,7 +29,6 @@ from corral.ipc.control import (
     BlockingBatch,
     CloseSpace,
     CompletedBatch,
-    FromLockService,
     Opened,
     OpenSpace,
     Released,
@@ -42,6 +41,7 @@ from corral.ipc.control import (
     in_messages,
     read_apart,
 )
+from corral.ipc.end import SocketEnd, peer_of
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -160,58 +160,45 @@ class Client:
         self._blocked: dict[int, list[tuple[int, int]]] = {}
         self._flushing = False  # a call of `_flush` follows
         self._reading: Timer | None = None  # while it has much to read
-        self._closed = False
-        self._dropped = False  # its locks are lost to it, and nothing is received or sent any more
-
-    # -- ConnectionHandler
+        self._expelled = False
+        self._end = SocketEnd(
+            peer_of(connection), TO_LOCK_SERVICE, FROM_LOCK_SERVICE, self._handle, undecodable=self._submit_apart
+        )
+        self._end.attach(connection, UNREAD_HARD, self._drop)
+        self.send: Final = self._end.send
 
     def received(self, messages: list[bytes]) -> None:
         self._flushing = True
-        self._receive(messages)
+        self._end.received(messages)
         self._flush()
 
-    def _receive(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            if self._closed or self._dropped:
-                return
-            try:
-                message = self._read(payload)
-            except PeerError as error:
-                self._service.rejected += 1
-                self._expel(f"sent a message that cannot be decoded ({error})")
-                return
-            if isinstance(message, SubmitBatch):
-                self._submit(message)
-            elif isinstance(message, OpenSpace):
-                self._open(message)
-            elif isinstance(message, ReleaseSpace):
-                self._service.world.spawn(self._release(message.space, message.force), "release a lockspace")
-            else:
-                assert isinstance(message, CloseSpace)
-                self._close_space(message.space)
+    def broken(self, reason: str) -> None:
+        self._end.broken(reason)
+        if not self._expelled:
+            self._free()
 
-    def _read(self, payload: bytes) -> ToLockService:
+    def _handle(self, message: ToLockService) -> None:
+        if isinstance(message, SubmitBatch):
+            self._submit(message)
+        elif isinstance(message, OpenSpace):
+            self._open(message)
+        elif isinstance(message, ReleaseSpace):
+            self._service.world.spawn(self._release(message.space, message.force), "release a lockspace")
+        else:
+            assert isinstance(message, CloseSpace)
+            self._close_space(message.space)
+
+    def _submit_apart(self, payload: bytes, reason: str) -> None:
         """One malformed request does not disconnect the client: it completes with EINVAL."""
         try:
-            return TO_LOCK_SERVICE.decode(payload)
-        except PeerError as error:
-            try:
-                batch, invalid = read_apart(payload)
-            except PeerError:
-                raise error from None
+            batch, invalid = read_apart(payload)
+        except PeerError:
+            self._expel(reason)
+            return
         for handle, cookie in invalid:
             if cookie != UNAWAITED:
                 self.complete(batch.space, handle, cookie, Completion(EINVAL, 0, IV, b"", False, 0))
-        return batch
-
-    def broken(self, _reason: str) -> None:
-        if not self._closed:
-            self._disconnect()
-            self._free()
-
-    def _disconnect(self) -> None:
-        self._closed = True
-        self.connection.close()
+        self._submit(batch)
 
     def _free(self) -> None:
         self._service.clients.discard(self)
@@ -221,8 +208,10 @@ class Client:
     def _expel(self, reason: str) -> None:
         """Disconnects a client, and frees its locks once its process is gone. Until a busy process notices the
         disconnection, it considers its locks valid, because the lease that it sees on the page is ours."""
-        log.warning("a client of the lock service %s; it is disconnected", reason)
-        self._disconnect()
+        log.warning("the lock service disconnects a client: %s", reason)
+        self._service.rejected += 1
+        self._expelled = True
+        self._end.close(reason)
         self._service.world.spawn(self._free_after_exit(), "free the locks of a client when it has ended")
 
     async def _free_after_exit(self) -> None:
@@ -234,10 +223,9 @@ class Client:
         """Ends the service for a client that is behind, but leaves the connection open. After the answers that it has
         not read yet, the client finds SpaceGone and disconnects. Only then are its locks free, because until then it
         considers them valid."""
-        log.warning("a client of the lock service %s; it loses its locks", reason)
-        self._dropped = True
-        gone = [SpaceGone(number, f"this program {reason}") for number in sorted(self._spaces)]
-        self.connection.send([FROM_LOCK_SERVICE.encode(message) for message in gone])
+        log.warning("%s; it loses its locks", reason)
+        self._end.stop(reason)
+        self.connection.send([FROM_LOCK_SERVICE.encode(SpaceGone(number, reason)) for number in sorted(self._spaces)])
 
     # -- requests
 
@@ -277,8 +265,7 @@ class Client:
     def _submit(self, message: SubmitBatch) -> None:
         found = self._spaces.get(message.space)
         if found is None or not found[0].opening.done() or len(message.requests) > BATCH_MAX:
-            self._service.rejected += 1
-            self._expel("sent too many requests at once, or one for a lockspace that it has not opened")
+            self._expel("it sent too many requests at once, or one for a lockspace that it has not opened")
             return
         space, user = found
         if space.releasing:
@@ -361,22 +348,10 @@ class Client:
         completions, self._completions = self._completions, {}
         blocked, self._blocked = self._blocked, {}
         for number, batch in completions.items():
-            self._write(in_messages(FROM_LOCK_SERVICE, partial(CompletedBatch, number), batch))
+            self._end.write(in_messages(FROM_LOCK_SERVICE, partial(CompletedBatch, number), batch))
         for number, callbacks in blocked.items():
-            self._write(in_messages(FROM_LOCK_SERVICE, partial(BlockingBatch, number), callbacks))
-
-    def send(self, message: FromLockService) -> None:
-        self._write([FROM_LOCK_SERVICE.encode(message)])
-
-    def _write(self, messages: list[bytes]) -> None:
-        if self._closed or self._dropped:
-            return
-        pending = self.connection.pending
-        if pending > UNREAD_HARD:
-            self._drop(f"has not read {UNREAD_HARD} bytes of its answers")
-            return
-        self.connection.send(messages)
-        if pending <= UNREAD_MAX:
+            self._end.write(in_messages(FROM_LOCK_SERVICE, partial(BlockingBatch, number), callbacks))
+        if self._end.unread <= UNREAD_MAX:
             if self._reading is not None:
                 self._reading.cancel()
                 self._reading = None
@@ -386,8 +361,9 @@ class Client:
 
     def _look_behind(self) -> None:
         self._reading = None
-        if not self._closed and not self._dropped and self.connection.pending > UNREAD_MAX:
-            self._drop(f"has not read {UNREAD_MAX} bytes of its answers for {READING_S:g} seconds")
+        self._end.unread = self.connection.pending
+        if not self._end.reason and self._end.unread > UNREAD_MAX:
+            self._drop(f"{self._end.peer} has not read {UNREAD_MAX} bytes of its answers for {READING_S:g} seconds")
 
 
 @final

@@ -57,17 +57,20 @@ class Outbox:
             self._turns[queue] = None
         return request
 
-    def abandon(self, queue: RequestQueue) -> None:
+    def abandon(self, queue: RequestQueue) -> int:
         """The program has disconnected, so it has no promise about these requests. They move to a queue that all such
-        programs share. The first one that does not fit is dropped with all later ones, so there is no gap."""
+        programs share. The first one that does not fit is dropped with all later ones, so there is no gap. Returns the
+        number of dropped requests."""
         self._turns.pop(queue, None)
-        shared = self._abandoned
+        shared, dropped = self._abandoned, len(queue.requests)
         for request in queue.requests:
             if len(shared.requests) >= WAITING_MAX or shared.bytes + request.size > WAITING_BYTES:
                 break
             self.add(shared, request._replace(answer=unanswered))
+            dropped -= 1
         queue.requests.clear()
         queue.bytes = 0
+        return dropped
 
 
 def unanswered(_id: int | None, _error: str) -> None:

@@ -17,14 +17,14 @@ from typing import Any, Final, final
 
 from corral.api.cman import Peer, Recoverable
 from corral.api.comm import PeerDown, PeerUp
-from corral.base.errors import ClusterError, NotMember, PeerError
+from corral.base.errors import ClusterError, NotMember
 from corral.base.hostfiles import MountedDisk
 from corral.base.ids import MemberId
 from corral.base.limits import PURPOSE_MAX
 from corral.base.text import excerpt
 from corral.base.time import Instant
 from corral.base.view import Round, View
-from corral.base.world import Connection, World
+from corral.base.world import World
 from corral.comm.gate import DELIVER, OVERFLOW, RoundGate
 from corral.ipc.control import (
     FROM_CORRALD,
@@ -52,6 +52,7 @@ from corral.ipc.control import (
     ViewNow,
     Waits,
 )
+from corral.ipc.end import CORRALD, SocketEnd, connect
 from corral.ipc.page import PAGE_SIZE, PageReader
 from corral.participant.service import Answerer, Endpoint, Measurable, Service, StartFailed
 
@@ -135,7 +136,12 @@ class Participant:
         self.purpose = excerpt(purpose, PURPOSE_MAX)
         self.disk = MountedDisk("", 0)
         """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
-        self._connection: Connection | None = None
+        # A lost participant leaves its socket open until `close`. Otherwise corrald would kill the process at once,
+        # before its owner has withdrawn from the disk.
+        self._corrald: SocketEnd[FromCorrald, ToCorrald] = SocketEnd(
+            CORRALD, FROM_CORRALD, TO_CORRALD, self._handle, self._lose, undecodable=self._undecodable
+        )
+        self._send: Callable[[ToCorrald], None] = self._corrald.send
         self._attached: asyncio.Future[Attached] = world.future()
         self._groups: dict[str, _Membership] = {}
         self._sessions: set[MemberId] = set()
@@ -167,12 +173,10 @@ class Participant:
         """Raises ClusterError when corrald does not answer or refuses."""
         self._registration = await self._world.process.register_participant(self._participants_path)
         try:
-            self._connection = await self._world.local.connect(self._socket, self)
-        except OSError as error:
+            self._corrald.attach(await connect(self._world, self._socket, self._corrald))
+        except ClusterError:
             self._registration.release()
-            raise ClusterError(
-                f"no corrald answers at {self._socket} ({error.strerror or error}); start it, or name another socket"
-            ) from None
+            raise
         self._send(Attach(IPC_VERSION, PARTICIPANT, self.purpose, True))
         self.identity = await self._attached
         if self.lost.done():
@@ -193,8 +197,7 @@ class Participant:
         for group in self._groups.values():
             if group.task is not None:
                 group.task.cancel()
-        if self._connection is not None:
-            self._connection.close()
+        self._corrald.close()
         if hasattr(self, "comm"):
             self.comm.close()
         if hasattr(self, "_registration"):
@@ -319,24 +322,8 @@ class Participant:
 
     # -- messages from corrald
 
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            if self.lost.done():
-                return  # all waiting tasks have been notified
-            try:
-                message = FROM_CORRALD.decode(payload)
-            except PeerError as error:
-                self._lose(f"corrald sent an unknown message ({error}); use the same version of both programs")
-                return
-            self._handle(message)
-
-    def broken(self, reason: str) -> None:
-        if not self._closing:
-            self._lose(f"the connection to corrald broke ({reason}): this process may no longer act")
-
-    def _send(self, message: ToCorrald) -> None:
-        if self._connection is not None:
-            self._connection.send([TO_CORRALD.encode(message)])
+    def _undecodable(self, _payload: bytes, reason: str) -> None:
+        self._corrald.stop(reason)
 
     def _handle(self, message: FromCorrald) -> None:
         if isinstance(message, StartRound):
@@ -357,7 +344,7 @@ class Participant:
         elif isinstance(message, LeftGroup):
             self._end(message.group)
         elif isinstance(message, Refusal):
-            self._lose(message.reason)
+            self._corrald.stop(message.reason)
         elif isinstance(message, Inquire):
             self._world.spawn(self._inquired(message), f"answer {message.what}")
         else:
@@ -398,7 +385,7 @@ class Participant:
         return membership
 
     def _lose(self, reason: str) -> None:
-        if self.lost.done():
+        if self._closing or self.lost.done():
             return
         self.lost.set_result(reason)
         self.end_lease()
@@ -453,7 +440,7 @@ class Participant:
             if not group.joined.done():
                 group.joined.set_exception(error)
             elif group.joined.exception() is None:
-                self._lose(str(error))
+                self._corrald.stop(str(error))
             return
         group.started = True
         self._send(StartDone(group.name, round.id))

@@ -21,7 +21,7 @@ class Service:
         self.closed = False
         world = SimpleNamespace(future=asyncio.get_running_loop().create_future, at_turn_end=lambda flush: None)
         self.backend = SocketBackend(world, "/nowhere", "orders", 32, memoryview(b""))
-        self.backend._connection = self
+        self.backend._end.attach(self)
         self.backend.lease_until = lambda: 1 << 62
 
     def send(self, messages):
@@ -31,7 +31,7 @@ class Service:
         self.closed = True
 
     def answer(self, error=""):
-        self.backend.received([FROM_LOCK_SERVICE.encode(Released(1, error))])
+        self.backend._end.received([FROM_LOCK_SERVICE.encode(Released(1, error))])
 
 
 async def begun(coroutine):
@@ -79,7 +79,7 @@ def test_releases_take_turns():
             await first
         await asyncio.sleep(0)
         assert service.asked == [ReleaseSpace(1, 0), ReleaseSpace(1, 1)]
-        service.backend.broken("the end")
+        service.backend._end.broken("the end")
         with pytest.raises(LockLost, match="the end"):
             await second
 

@@ -1,6 +1,7 @@
 """A program that floods the event service, or does not read, neither delays the others nor fills corrald's memory."""
 
 import asyncio
+import re
 from contextlib import asynccontextmanager
 from unittest import mock
 
@@ -100,6 +101,10 @@ def test_programs_that_have_disconnected_share_one_limit():
             for program in range(8):
                 own = [topic for topic in topics if topic.startswith(f"{program} ")]
                 assert own == [f"{program} {number}" for number in range(1, len(own) + 1)], "there is no gap"
+            logged = [
+                int(count) for line in nodes.log for count in re.findall(r"last (\d+) requests are dropped", line)
+            ]
+            assert sum(logged) == 8 * 10 - len(topics) > 0
 
     asyncio.run(main())
 
@@ -108,9 +113,10 @@ def test_a_program_that_does_not_read_its_answers_is_disconnected():
     async def main():
         async with two_nodes() as (nodes, service):
             nodes.hold(PAIR)
-            caller = service.accept(connection := Unread())
             with mock.patch.object(native_event, "UNREAD_BYTES", 10_000):
-                caller.received([publishing(number, "t") for number in range(1, 3000)])
+                caller = service.accept(connection := Unread())
+            caller.received([publishing(number, "t") for number in range(1, 3000)])
+            assert "has not read 10000 bytes" in nodes.log[-1]
             assert connection.closed
             assert connection.pending < 11_000
 
@@ -120,13 +126,13 @@ def test_a_program_that_does_not_read_its_answers_is_disconnected():
 def test_a_stopped_subscriber_keeps_its_connection():
     async def main():
         async with two_nodes() as (_, service):
-            caller = service.accept(connection := Unread())
-            caller.received([wire.TO_EVENTS.encode(wire.Subscribe(number, "c", ["*"])) for number in (1, 2)])
-            channel = await Channels(service.connect).channel("c")
             with mock.patch.object(native_event, "UNREAD_BYTES", 10_000):
-                for _ in range(6):
-                    await channel.publish("t", bytes(1_000_000))
-                caller.received([publishing(1, "t")])
+                caller = service.accept(connection := Unread())
+                caller.received([wire.TO_EVENTS.encode(wire.Subscribe(number, "c", ["*"])) for number in (1, 2)])
+            channel = await Channels(service.connect).channel("c")
+            for _ in range(6):
+                await channel.publish("t", bytes(1_000_000))
+            caller.received([publishing(1, "t")])
             assert connection.pending > 4_000_000
             assert not connection.closed
 

@@ -209,7 +209,7 @@ def test_a_channel_can_be_subscribed_to_again_after_the_connection_was_lost() ->
             assert isinstance(event, Event)
             assert event.id == last
             for caller in list(events.services[2].callers):
-                caller.refuse("it ends")
+                caller.end.refuse("it ends")
             with pytest.raises(NotMember, match="subscribe again"):
                 await anext(first)
             again, unused = channel.subscribe(after=last), channel.subscribe()

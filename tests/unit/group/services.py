@@ -46,7 +46,7 @@ class Nodes:
         """The program on that node ends without leaving its groups. Another one takes its place."""
         connection = self.groups[node]._connection
         assert connection is not None
-        connection.close()
+        connection.end.close()
         self.groups[node] = self.program(node)
 
     def install_view(self, *nodes: NodeId) -> None:

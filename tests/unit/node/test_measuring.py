@@ -84,12 +84,12 @@ def test_a_participant_reports_the_figures_of_its_services_and_of_its_process():
             sim.machines["n1"].attach("worker").world, "/run/c", "/state/p", lambda *_: Endpoint(), purpose="test"
         )
         participant.comm = Endpoint()
-        participant._connection = connection = ToCorrald()
+        participant._corrald.attach(connection := ToCorrald())
         participant.figures["loop"] = lambda: {"stalls": 0}
         joins = [participant.register(GROUP, 1, Lockspace()), participant.register("gfs:home", 2, Service())]
         tasks = [asyncio.ensure_future(join) for join in joins]
         await asyncio.sleep(0)
-        participant.received([FROM_CORRALD.encode(Inquire(5, "", FIGURES))])
+        participant._corrald.received([FROM_CORRALD.encode(Inquire(5, "", FIGURES))])
         await settle()
         assert connection.sent[-1] == Inquired(5, "", {GROUP: {"held": 7}, "loop": {"stalls": 0}})
         for task in tasks:

@@ -56,7 +56,7 @@ class Rig:
         world = sim.machines["n1"].attach("worker").world
         self.participant = Participant(world, "/run/c", "/state/p", lambda *_: Endpoint(), purpose="test")
         self.participant.comm = Endpoint()
-        self.participant._connection = connection = ToCorrald()
+        self.participant._corrald.attach(connection := ToCorrald())
         self.messages = connection.sent
 
     @property
@@ -64,7 +64,7 @@ class Rig:
         return [type(message).__name__ for message in self.messages]
 
     def receives(self, *messages: Any) -> None:
-        self.participant.received([FROM_CORRALD.encode(message) for message in messages])
+        self.participant._corrald.received([FROM_CORRALD.encode(message) for message in messages])
 
     async def registers(self) -> "asyncio.Task[None]":
         task = asyncio.ensure_future(self.participant.register(GROUP, 1, Service()))

@@ -5,17 +5,16 @@ Messages that its members send in one turn of the event loop leave at the end of
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, final
 
 import msgspec
 
 from corral.api.group import Sent
-from corral.base.errors import NotMember, OutcomeUnknown, PeerError
-from corral.base.world import Connection
+from corral.base.errors import NotMember, OutcomeUnknown
 from corral.client.groups.window import Room, Window
 from corral.ipc import groups as wire
+from corral.ipc.end import SocketEnd
 
 BATCH_MESSAGES: Final = 4096  # in one batch; positions have room for this number
 BATCH_TARGET: Final = 64 << 10  # bytes at which a batch of several messages is complete
@@ -83,35 +82,22 @@ class Batch:
 
 @final
 class GroupConnection:
-    """Implements `ConnectionHandler`. Call its methods only in the event loop that opened it."""
+    """The members of one program and their batches. Call its methods only in the event loop that opened it."""
 
     def __init__(self) -> None:
-        self._connection: Connection | None = None
+        self.end: Final = SocketEnd("the group service", wire.FROM_GROUPS, wire.TO_GROUPS, self._handle, self._ended)
         self._loop = asyncio.get_running_loop()
         self._groups: dict[int, Member] = {}
         self._next = 0
         self._outbox: list[tuple[Member, Batch]] = []
         self._scheduled = False
         self.room: Final = Room()
-        self.gone = ""
-
-    async def open(self, connect: "Callable[[GroupConnection], Awaitable[Connection]]") -> None:
-        self._connection = await connect(self)
 
     async def leave_all(self) -> None:
         """The youngest first, because an older one waits until it has sent its state to younger ones."""
         for group in reversed(list(self._groups.values())):
             with suppress(OutcomeUnknown):  # the member has logged it, and the other ones must leave too
                 await group.leave()
-
-    def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-        self._end("it was closed")
-
-    def disown(self) -> None:
-        """Runs in the child of a fork: the parent is still the member of the groups."""
-        self._end("it belongs to the process that this one was forked from; connect again here")
 
     # --- members -----------------------------------------------------------------------------------------------------
 
@@ -120,8 +106,8 @@ class GroupConnection:
         return self._next
 
     def add(self, member: Member, *, state: bool, receive: bool, name: str) -> None:
-        if self.gone:
-            raise NotMember(self.gone)
+        if self.end.reason:
+            raise NotMember(self.end.reason)
         self._groups[member.number] = member
         self.transmit(wire.JoinGroup(member.number, name, state, receive))
 
@@ -131,9 +117,8 @@ class GroupConnection:
         self._groups.pop(member.number, None)
 
     def transmit(self, message: wire.ToGroups) -> None:
-        assert self._connection is not None
         self.flush()
-        self._connection.send([wire.TO_GROUPS.encode(message)])
+        self.end.send(message)
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
@@ -171,42 +156,25 @@ class GroupConnection:
             part.append((group.number, batch.number, batch.flags, batch.target, _encode(batch.messages)))
             size += batch.size
             if size > BATCH_TARGET:
-                self._send(part)
+                self.end.send(wire.SendBatches(part))
                 part, size = [], 0
         if part:
-            self._send(part)
+            self.end.send(wire.SendBatches(part))
 
-    def _send(self, batches: list[Any]) -> None:
-        if self._connection is not None and not self.gone:
-            self._connection.send([wire.TO_GROUPS.encode(wire.SendBatches(batches))])
+    # --- receiving ---------------------------------------------------------------------------------------------------
 
-    # --- ConnectionHandler -------------------------------------------------------------------------------------------
-
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            try:
-                message = wire.FROM_GROUPS.decode(payload)
-            except PeerError as error:
-                self._end(f"corrald sent an unknown message ({error}); use the same version of both programs")
-                self.close()
-                return
-            if isinstance(message, wire.Refused):
-                self._end(message.reason)
-                return
-            for item in message.items:
-                group = self._groups.get(item.member)
-                if group is not None:
-                    group.happened(item)
-                    if isinstance(item, wire.Ended):
-                        del self._groups[item.member]
-
-    def broken(self, reason: str) -> None:
-        self._end(f"the connection to corrald broke: {reason}")
-
-    def _end(self, reason: str) -> None:
-        if self.gone:
+    def _handle(self, message: wire.FromGroups) -> None:
+        if isinstance(message, wire.Refused):
+            self.end.close(message.reason)
             return
-        self.gone = reason
+        for item in message.items:
+            group = self._groups.get(item.member)
+            if group is not None:
+                group.happened(item)
+                if isinstance(item, wire.Ended):
+                    del self._groups[item.member]
+
+    def _ended(self, reason: str) -> None:
         groups, self._groups = self._groups, {}
         for group in groups.values():
             group.end(reason)

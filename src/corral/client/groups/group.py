@@ -64,9 +64,9 @@ class Groups:
 
     async def _open(self) -> GroupConnection:
         async with self._opening:
-            if self._connection is None or self._connection.gone:
+            if self._connection is None or self._connection.end.reason:
                 connection = GroupConnection()
-                await connection.open(self._connect)
+                connection.end.attach(await self._connect(connection.end))
                 self._connection = connection
             return self._connection
 
@@ -74,12 +74,12 @@ class Groups:
         """Leaves every group."""
         if self._connection is not None:
             await self._connection.leave_all()
-            self._connection.close()
+            self._connection.end.close()
 
-    def disown(self) -> None:
+    def disown(self, reason: str) -> None:
         """Runs in the child of a fork: the parent is still the member of the groups."""
         if self._connection is not None:
-            self._connection.disown()
+            self._connection.end.disown(reason)
 
 
 @final

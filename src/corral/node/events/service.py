@@ -24,6 +24,7 @@ from corral.event.outbox import WAITING_BYTES, WAITING_MAX, Answer, Outbox, Requ
 from corral.event.takeover import Takeover
 from corral.event.wire import CODEC, SNAPSHOT, Clear, Publish, Snapshot
 from corral.ipc import events as wire
+from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.pipe import join
 from corral.node.events.subscribers import AHEAD_BYTES, Subscribers, Subscription
 
@@ -47,7 +48,7 @@ class EventService:
         self.subscribers: Final = Subscribers(world, self.engine)
         self._me = me
         self._groups = Groups(connect)
-        self._log = log
+        self.log: Final = log
         self._group: Group | None = None
         self._serial = 0
         self._answers: deque[tuple[int, Answer]] = deque()  # by serial, for requests that are sent and not applied yet
@@ -91,7 +92,7 @@ class EventService:
             except ClusterError as error:
                 self._group = None
                 self.engine.separated()  # perhaps, without a change that says so
-                self._log(f"the event service lost its group and joins again: {error}")
+                self.log(f"the event service lost its group and joins again: {error}")
                 await self.world.sleep_until(self.world.now() + SECOND)
 
     async def _post(self) -> None:
@@ -198,9 +199,14 @@ class EventService:
         """Id 0: nothing is cleared. The answer then shows that this node has applied all that was ordered before."""
         self._order(queue, Clear(self._me.node, self._me.incarnation, 0, channel, id), answer)
 
-    def abandon(self, queue: RequestQueue) -> None:
+    def abandon(self, queue: RequestQueue, program: str) -> None:
         """The program of this queue has disconnected."""
-        self._outbox.abandon(queue)
+        if dropped := self._outbox.abandon(queue):
+            self.log(
+                f"{program} closed its event connection, and its last {dropped} requests are dropped, because closed "
+                f"connections share room for {WAITING_MAX} requests and {WAITING_BYTES} bytes; "
+                "await each publish before closing"
+            )
 
     def note(self, channel: str, topic: str, data: bytes, retain_ms: int) -> None:
         """Publishes an event of this node itself. While the service does not run, the first NOTES_MAX are kept."""
@@ -246,7 +252,7 @@ class EventService:
     def accept(self, connection: Connection) -> "Caller":
         caller = Caller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
-            caller.refuse(f"the event service of a node has at most {CALLERS_MAX} connections; close one first")
+            caller.end.refuse(f"the event service of a node has at most {CALLERS_MAX} connections; close one first")
         else:
             self.callers.add(caller)
         return caller
@@ -268,49 +274,22 @@ class Caller:
         self.connection: Final = connection
         self._service = service
         self._subscriptions: dict[int, Subscription] = {}
-        self._most_subscriptions = 0  # at the same time
         self._queue = RequestQueue()
         self._waiting = 0  # requests without an answer
         self._waiting_bytes = 0
-        self._closed = False
-
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            if self._closed:
-                return
-            if self._does_not_read():
-                self.refuse(f"this program has not read {self.connection.pending} bytes of its answers; read them")
-                return
-            try:
-                message = wire.TO_EVENTS.decode(payload)
-            except PeerError as error:
-                self.refuse(
-                    f"this is not a message for the event service ({error}); use the same version of both programs"
-                )
-                return
-            self._handle(message)
-
-    def _does_not_read(self) -> bool:
-        """A stopped program stays below this limit, because only further requests cause further answers."""
-        windows = self._most_subscriptions * (AHEAD_BYTES + DATA_MAX)
-        return self.connection.pending > UNREAD_BYTES + windows
+        self.end: Final = SocketEnd(
+            peer_of(connection), wire.TO_EVENTS, wire.FROM_EVENTS, self._handle, refusal=wire.Refused
+        )
+        self.end.attach(connection, UNREAD_BYTES, lambda reason: service.log(f"{reason}; its event connection ends"))
+        self.received: Final = self.end.received
 
     def broken(self, reason: str) -> None:
-        self._closed = True
-        self._service.abandon(self._queue)
+        self.end.broken(reason)
+        self._service.abandon(self._queue, self.end.peer)
         self._service.callers.discard(self)
         for subscription in self._subscriptions.values():
             self._service.subscribers.unsubscribe(subscription)
         self._subscriptions.clear()
-
-    def refuse(self, reason: str) -> None:
-        self._send(wire.Refused(reason))
-        self.connection.close()
-        self.broken(reason)
-
-    def _send(self, message: wire.FromEvents) -> None:
-        if not self._closed:
-            self.connection.send([wire.FROM_EVENTS.encode(message)])
 
     def _handle(self, message: wire.ToEvents) -> None:
         if isinstance(message, wire.PublishEvent | wire.ClearEvent):
@@ -331,7 +310,7 @@ class Caller:
         length = len(message.data) if isinstance(message, wire.PublishEvent) else 0
         if self._waiting >= WAITING_MAX or self._waiting_bytes + length > WAITING_BYTES:
             error = f"{self._waiting} events of this program are not ordered yet, with {self._waiting_bytes} bytes; "
-            self._send(wire.Done(message.request, error + "wait for one"))
+            self.end.send(wire.Done(message.request, error + "wait for one"))
             return
         self._waiting += 1
         self._waiting_bytes += length
@@ -339,7 +318,7 @@ class Caller:
         def answer(id: int | None, error: str) -> None:
             self._waiting -= 1
             self._waiting_bytes -= length
-            self._send(wire.Done(message.request, error, id, unknown=error == LOST))
+            self.end.send(wire.Done(message.request, error, id, unknown=error == LOST))
 
         if isinstance(message, wire.ClearEvent):
             self._service.clear(self._queue, message.channel, message.id, answer)
@@ -349,10 +328,12 @@ class Caller:
 
     def _subscribe(self, message: wire.Subscribe) -> None:
         if message.subscription in self._subscriptions or len(self._subscriptions) >= SUBSCRIPTIONS_MAX:
-            self.refuse(f"a connection has at most {SUBSCRIPTIONS_MAX} subscriptions, each with its own number")
+            self.end.refuse(f"a connection has at most {SUBSCRIPTIONS_MAX} subscriptions, each with its own number")
             return
         subscribers = self._service.subscribers
-        subscription = self._subscriptions[message.subscription] = subscribers.subscribe(message, self._send)
-        self._most_subscriptions = max(self._most_subscriptions, len(self._subscriptions))
+        subscription = self._subscriptions[message.subscription] = subscribers.subscribe(message, self.end.send)
+        # A stopped program stays below this limit, because only further requests cause further answers.
+        windows = len(self._subscriptions) * (AHEAD_BYTES + DATA_MAX)
+        self.end.unread_max = max(self.end.unread_max, UNREAD_BYTES + windows)
         if subscription.ahead:
             self._service.begin_later(subscription)
