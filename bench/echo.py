@@ -25,6 +25,7 @@ from typing import Any
 
 import uvloop
 
+from corral.deploy.authority import create_authority, create_node
 from corral.real import pki
 from corral.real.world import RealWorld
 
@@ -225,9 +226,9 @@ async def serve(way: str, home: str) -> None:
 def measure(way: str, rounds: int = 20_000, size: int = 64) -> Result:
     """`way`: bare, world, local or datagram."""
     with tempfile.TemporaryDirectory(prefix="corral-bench-") as home:
-        pki.create_authority(home, CLUSTER)
+        create_authority(home, CLUSTER)
         for node in (1, 2):
-            pki.create_node(home, node)
+            create_node(home, node)
         command = [sys.executable, __file__, "--serve", way, home]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as server:
             assert server.stdin is not None

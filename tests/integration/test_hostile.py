@@ -18,6 +18,7 @@ import pytest
 
 from corral import sync
 from corral.api.dlm import EX, VALBLK, Request
+from corral.deploy.authority import create_authority, create_node
 from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     TO_CORRALD,
@@ -33,7 +34,6 @@ from corral.ipc.control import (
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, free_port, make
 from corral.mount import processes
-from corral.real import pki
 from corral.real.stream import GREETING
 from tests.integration.stories import until
 
@@ -190,8 +190,8 @@ def test_strangers_at_the_network_port_are_refused_and_logged_once(cluster: Loca
             except ConnectionResetError:
                 pass
     other = tmp_path / "pki"
-    pki.create_authority(other, "elsewhere")
-    pki.create_node(other, 2)
+    create_authority(other, "elsewhere")
+    create_node(other, 2)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

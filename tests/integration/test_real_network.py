@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 from corral.base.world import Connection, Listener
-from corral.real import datagrams, pki
+from corral.deploy.authority import create_node
+from corral.real import datagrams
 from corral.real import network as networks
 from corral.real.address import parse
 from corral.real.identity import NodeCertificate
@@ -454,8 +455,8 @@ def test_a_certificate_of_our_ca_for_another_cluster_is_a_stranger(
 ) -> None:
     """As when two clusters share a CA: the signature is good, the name is not."""
     caplog.set_level(logging.WARNING, "corral.network")
-    monkeypatch.setattr(pki, "_cluster_of", lambda *_: "neighbours")
-    pki.create_node(authority("home"), 9)
+    monkeypatch.setattr("corral.deploy.authority.cluster_of", lambda *_: "neighbours")
+    create_node(authority("home"), 9)
     monkeypatch.undo()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

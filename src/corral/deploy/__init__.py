@@ -1,1 +1,1 @@
-"""The installation of a cluster of several machines: archives, systemd units and `corral init --ssh`."""
+"""The installation of a cluster of several machines: certificates, archives, systemd units and `corral init --ssh`."""

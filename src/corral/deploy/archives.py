@@ -17,9 +17,9 @@ from typing import Final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.deploy import units as unit
+from corral.deploy.authority import create_authority, create_node
 from corral.deploy.firststate import first_states
 from corral.node.config import ClusterConfig, NodeConfig, dumps
-from corral.real import pki
 
 CONFIG: Final = "etc/corral/cluster.toml"
 CERTIFICATES: Final = "etc/corral/pki"
@@ -35,13 +35,13 @@ def make(directory: Path, config: ClusterConfig, prefix: str) -> None:
     try:
         (new / "cluster.toml").write_text(dumps(config))
         (new / "cluster.toml").chmod(0o600)  # parameters of fence devices are secrets
-        pki.create_authority(new / "pki", config.name)
+        create_authority(new / "pki", config.name)
         roots = {entry.id: new / f"root-{entry.id}" for entry in config.nodes}
         for root in roots.values():
             (root / STATE).parent.mkdir(parents=True)
         first_states(config, lambda node: roots[node] / STATE)
         for entry in config.nodes:
-            pki.create_node(new / "pki", entry.id)
+            create_node(new / "pki", entry.id)
             for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)
             _furnish(roots[entry.id], entry.id, new, for_systemd)
             _pack(roots[entry.id], archive_of(new, entry), (STATE, *for_systemd))

@@ -162,7 +162,7 @@ def make(
 
 def _fill(layout: Layout, nodes: int, name: str, detect: Seconds, over: str) -> ClusterConfig:
     """Creates all files of a new cluster, or none, because half a cluster would prevent the next attempt."""
-    from corral.real import pki  # it loads a large library, which no other command for a cluster needs
+    from corral.deploy import authority  # it loads a large library, which no other command for a cluster needs
 
     taken: set[int] = set()
     entries = tuple(NodeConfig(node, f"127.0.0.1:{free_port(taken)}", f"node{node}") for node in range(1, nodes + 1))
@@ -177,9 +177,9 @@ def _fill(layout: Layout, nodes: int, name: str, detect: Seconds, over: str) -> 
     )
     temporary = layout.config.with_suffix(".new")
     try:
-        pki.create_authority(layout.pki, name)
+        authority.create_authority(layout.pki, name)
         for entry in entries:
-            pki.create_node(layout.pki, entry.id)
+            authority.create_node(layout.pki, entry.id)
             layout.node(entry.id).root.mkdir()
         first_states(config, lambda node: layout.node(node).state)
         if over != "native":

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from corral.base.ids import NodeId
 from corral.base.limits import FILE_MAX
-from corral.real.identity import NodeCertificate, names_of
+from corral.real.identity import NodeCertificate, context, names_of
 
 FLIGHTS: Final = 4  # of a handshake, with room to spare
 
@@ -42,19 +42,6 @@ def _load(home: Path, node: NodeId) -> NodeCertificate | None:
     if len(clusters) != 1 or key.stat().st_mode & 0o077 or names_of(_greet(client, server)) != (clusters[0], node):
         return None
     return NodeCertificate(clusters[0], node, server, client)
-
-
-def context(side: int, ca: Path, certificate: Path, key: Path) -> ssl.SSLContext:
-    """Raises OSError if a file is missing or cannot be used."""
-    made = ssl.SSLContext(side)
-    made.minimum_version = ssl.TLSVersion.TLSv1_3
-    made.check_hostname = False  # TLS checks host names; corral checks cluster and node after the handshake
-    made.verify_mode = ssl.CERT_REQUIRED
-    if side == ssl.PROTOCOL_TLS_SERVER:
-        made.num_tickets = 0  # no resumption, because every connection must show its certificate
-    made.load_verify_locations(ca)
-    made.load_cert_chain(certificate, key)
-    return made
 
 
 def _greet(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:

@@ -6,6 +6,7 @@ process that uses only local sockets does not.
 """
 
 import ssl
+from pathlib import Path
 from typing import Any, Final, final
 from urllib.parse import quote, unquote
 
@@ -57,3 +58,17 @@ class NodeCertificate:
         self.node: Final = node
         self.server_context: Final = server_context
         self.client_context: Final = client_context
+
+
+def context(side: int, ca: Path, certificate: Path, key: Path) -> ssl.SSLContext:
+    """Returns a context for TLS 1.3 in which both sides must show a certificate of the CA. Raises OSError if a file is
+    missing or cannot be used."""
+    made = ssl.SSLContext(side)
+    made.minimum_version = ssl.TLSVersion.TLSv1_3
+    made.check_hostname = False  # TLS checks host names; corral checks cluster and node after the handshake
+    made.verify_mode = ssl.CERT_REQUIRED
+    if side == ssl.PROTOCOL_TLS_SERVER:
+        made.num_tickets = 0  # no resumption, because every connection must show its certificate
+    made.load_verify_locations(ca)
+    made.load_cert_chain(certificate, key)
+    return made

@@ -42,7 +42,7 @@ from corral.mount import control as mounts
 from corral.mount import images, processes
 from corral.mount import options as mountoptions
 from corral.node.config import load
-from corral.real import clock, pki
+from corral.real import clock
 from corral.real.process import boot_id, start_time
 from corral.real.world import RealWorld
 
@@ -201,7 +201,7 @@ def test_bash_completes_with_the_line_of_the_guide():
 @pytest.mark.parametrize("trouble", [full, interrupted])
 def test_a_failed_creation_of_a_cluster_leaves_its_directory_unchanged(tmp_path, monkeypatch, trouble):
     with monkeypatch.context() as patched:
-        patched.setattr(pki, "create_node", trouble)
+        patched.setattr("corral.deploy.authority.create_node", trouble)
         with pytest.raises((ClusterError, KeyboardInterrupt)):
             make(Layout(tmp_path), 2)
     assert not list(tmp_path.iterdir())

@@ -10,6 +10,7 @@ from typing import Any
 
 import uvloop
 
+from corral.deploy.authority import create_authority, create_node
 from corral.real import pki
 from corral.real.identity import NodeCertificate
 from corral.real.world import RealWorld
@@ -26,9 +27,9 @@ def authority(cluster: str, serial: int = 0) -> str:
 def _authority(cluster: str, serial: int) -> str:
     directory = tempfile.TemporaryDirectory(prefix="corral-pki-")
     atexit.register(directory.cleanup)
-    pki.create_authority(directory.name, cluster)
+    create_authority(directory.name, cluster)
     for node in (1, 2, 3):
-        pki.create_node(directory.name, node)
+        create_node(directory.name, node)
     return directory.name
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NODE_MAX
+from corral.deploy.authority import create_authority, create_node
 from corral.real import pki
 from corral.real.certificate import load_certificate
 from corral.real.identity import names_of, node_uri, parse_node_uri
@@ -60,9 +61,9 @@ def test_a_certificate_with_two_identities_names_no_node() -> None:
 
 def test_never_overwrites(home: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"ca\.(key|crt) exists already"):
-        pki.create_authority(home, "home")
+        create_authority(home, "home")
     with pytest.raises(ConfigurationError, match=r"node-1\.(key|crt) exists already"):
-        pki.create_node(home, 1)
+        create_node(home, 1)
 
 
 def spoil(home: Path, what: str) -> None:
@@ -116,11 +117,11 @@ assert "cryptography" not in sys.modules
 @pytest.mark.parametrize("cluster", ["", "x" * 65, "ö" * 33, "a\nb", "a\0b"])
 def test_refuses_names_no_cluster_can_have(tmp_path: Path, cluster: str) -> None:
     with pytest.raises(ConfigurationError, match="cluster name"):
-        pki.create_authority(tmp_path, cluster)
+        create_authority(tmp_path, cluster)
     assert os.listdir(tmp_path) == []
 
 
 @pytest.mark.parametrize("node", [0, -1, NODE_MAX + 1])
 def test_refuses_ids_no_node_can_have(home: Path, node: int) -> None:
     with pytest.raises(ConfigurationError, match="node id"):
-        pki.create_node(home, node)
+        create_node(home, node)
