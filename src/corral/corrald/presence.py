@@ -14,7 +14,7 @@ from typing import Annotated, Final, final
 import msgspec
 
 from corral.api.cman import Presence, PresenceProvider
-from corral.base.errors import ClusterError
+from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.limits import NODE_NAME_MAX, QUOTED_MAX
 from corral.base.text import excerpt
@@ -33,6 +33,9 @@ BUILT_IN: Final[Mapping[str, Sequence[str]]] = {
     name: (sys.executable, "-m", f"corral.corrald.memberships.{name}") for name in ("corosync", "heartbeat", "tipc")
 }
 NOTHING: Final = Presence(frozenset(), False)
+
+Factory = Callable[[ClusterConfig, NodeId, Callable[[str], None]], PresenceProvider]
+"""`factory(config, node, log)` makes the provider for this node; `log` takes a sentence for the log of corrald."""
 
 
 class Line(msgspec.Struct, forbid_unknown_fields=True):
@@ -270,4 +273,16 @@ def provider_of(config: ClusterConfig, node: NodeId, log: Callable[[str], None])
         return None
     if name in BUILT_IN or config.cman.program:
         return ProgramProvider(config, node, log)
-    return plugins.factory(name)(config, node, log)
+    return _factory(name)(config, node, log)
+
+
+def _factory(name: str) -> Factory:
+    """Loads the provider of another package. Raises ConfigurationError."""
+    entry = plugins.find(name)
+    if entry is None:
+        raise ConfigurationError(f"no installed package provides the membership {name}: install it where corrald runs")
+    try:
+        factory: Factory = entry.load()
+    except Exception as error:  # the code of another package
+        raise ConfigurationError(f"the membership {name} cannot be loaded from {entry.value}: {error!r}") from error
+    return factory
