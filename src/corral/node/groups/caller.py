@@ -2,19 +2,18 @@
 slow."""
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, final
+from collections.abc import Callable
+from typing import Final, Protocol, final
 
 from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW
 from corral.base.errors import PeerError
-from corral.base.time import Instant
-from corral.base.world import Connection, Timer
+from corral.base.time import Instant, Nanoseconds
+from corral.base.world import Connection, Timer, World
 from corral.group import events
-from corral.group.engine import GroupEvent
+from corral.group.engine import GroupEngine, GroupEvent
 from corral.group.wire import StatePart, StateTaken
 from corral.ipc import groups as wire
-
-if TYPE_CHECKING:
-    from corral.node.groups.service import GroupService
+from corral.node.groups.transfers import Transfers
 
 MEMBERS_MAX: Final = 100_000  # on this node
 FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays below this limit
@@ -26,11 +25,31 @@ ITEMS_BYTES: Final = 1 << 20  # the limit for several items in one message
 MEMBER_BYTES: Final = 64  # of one member or departure in a change, at most
 
 
+class CallerHost(Protocol):
+    """The part of the group service that a caller uses."""
+
+    @property
+    def world(self) -> World: ...
+    @property
+    def engine(self) -> GroupEngine: ...
+    @property
+    def transfers(self) -> Transfers: ...
+    @property
+    def recover_ns(self) -> Nanoseconds: ...
+    @property
+    def log(self) -> Callable[[str], None]: ...
+    @property
+    def callers(self) -> set["Caller"]: ...
+    def feed(self, *happened: GroupEvent) -> None: ...
+    def add_member(self, caller: "Caller", member: int) -> int | None: ...
+    def group_of(self, number: int) -> str: ...
+
+
 @final
 class Caller:
     """One connection of a program. Implements `ConnectionHandler`."""
 
-    def __init__(self, service: "GroupService", connection: Connection) -> None:
+    def __init__(self, service: CallerHost, connection: Connection) -> None:
         self.connection: Final = connection
         self._service = service
         self._numbers: dict[int, int] = {}  # the program's numbers of members -> the engine's
