@@ -2,12 +2,14 @@
 that can have no answer."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from errno import EIO
-from typing import final
+from typing import Any, TypeVar, final
 
 from corral.base.time import SECOND, Nanoseconds
+
+T = TypeVar("T")
 
 
 @final
@@ -61,6 +63,14 @@ class Gate:
             self._refuse()
         finally:
             self._inside.discard(task)
+
+    async def guarded(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs one request, and returns its result once the lease allows it."""
+        try:
+            async with self.request():
+                return await work
+        finally:
+            work.close()  # only needed if the call was refused before it began
 
     async def _wait(self) -> None:
         while not self._may_act():

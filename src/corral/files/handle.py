@@ -7,14 +7,12 @@ from contextlib import suppress
 from errno import EBADF, EINVAL
 from io import UnsupportedOperation
 from operator import index
-from typing import TYPE_CHECKING, Any, Final, TypeVar, final
+from typing import Any, Final, TypeVar, final
 
-from corral.api.gfs import Attributes, Changes, Filesystem, LockRange
+from corral.api.gfs import Attributes, Caller, Changes, Filesystem, LockRange
 from corral.base.errors import ClusterError
 from corral.base.world import Buffer
-
-if TYPE_CHECKING:
-    from corral.files.paths import Files
+from corral.files.gate import Gate
 
 CHUNK: Final = 1 << 20  # bytes per request to the filesystem, as the kernel does it
 WHOLE: Final = (1 << 63) - 1
@@ -29,9 +27,10 @@ T = TypeVar("T")
 class Handle:
     """Closing it ends the calls under way, and then releases its flock."""
 
-    def __init__(self, files: "Files", filesystem: Filesystem, ino: int, handle: int, flags: int) -> None:
-        self._files = files
+    def __init__(self, filesystem: Filesystem, caller: Caller, gate: Gate, ino: int, handle: int, flags: int) -> None:
         self._filesystem = filesystem
+        self._caller = caller
+        self._gate = gate
         self._ino = ino
         self._handle = handle
         self._access = flags & os.O_ACCMODE
@@ -47,7 +46,7 @@ class Handle:
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:
         self._calls += 1
         try:
-            return await self._files.guarded(work)
+            return await self._gate.guarded(work)
         finally:
             self._calls -= 1
             if self._idle is not None and not self._calls and not self._idle.done():
@@ -98,7 +97,7 @@ class Handle:
     async def truncate(self, size: int) -> int:
         self.check(os.O_WRONLY)
         changes = Changes(size=from_zero(size, "size"), kill_suidgid=True)
-        await self._call(self._filesystem.setattr(self._ino, changes, self._handle, self._files._caller))
+        await self._call(self._filesystem.setattr(self._ino, changes, self._handle, self._caller))
         return size
 
     async def stat(self) -> Attributes:
@@ -175,7 +174,7 @@ class Handle:
 
     async def close(self) -> None:
         """Returns when no call is under way any more and the flock is free. A second call does nothing."""
-        if self._files._gate.disowned:
+        if self._gate.disowned:
             self.closed = True  # the flock belongs to the parent process
         elif self._closing is None:
             self.closed = True

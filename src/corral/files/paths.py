@@ -125,7 +125,7 @@ class Files:
     async def _create(self, path: Path, flags: int, mode: int) -> Handle:
         async with self._parent(path) as (parent, name):
             entry, opened = await self._filesystem.create(parent, name, mode, flags, self._caller)
-            return Handle(self, self._filesystem, entry.ino, opened.handle, flags)
+            return Handle(self._filesystem, self._caller, self._gate, entry.ino, opened.handle, flags)
 
     async def _open_there(self, path: Path, flags: int) -> Handle:
         walked: list[int] = []
@@ -137,7 +137,7 @@ class Files:
                 raise OSError(EISDIR, "is a directory", os.fsdecode(path))
             opened = await self._filesystem.open(ino, flags, self._caller)
             walked.remove(ino)  # it is forgotten when the file is closed
-            return Handle(self, self._filesystem, ino, opened.handle, flags)
+            return Handle(self._filesystem, self._caller, self._gate, ino, opened.handle, flags)
         finally:
             self._forget(walked)
 
@@ -239,11 +239,7 @@ class Files:
 
     async def guarded(self, work: Coroutine[Any, Any, T]) -> T:
         """Returns the result once the lease allows it."""
-        try:
-            async with self._gate.request():
-                return await work
-        finally:
-            work.close()  # only needed if the call was refused before it began
+        return await self._gate.guarded(work)
 
     told = guarded  # the released name
 
