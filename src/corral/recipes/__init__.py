@@ -17,6 +17,7 @@ message names what it waited for. Cancelling a task that waits leaves nothing be
 raise LockLost.
 """
 
+from corral.recipes import blocking
 from corral.recipes.barrier import DoubleBarrier
 from corral.recipes.counter import Counter
 from corral.recipes.election import Election, Leadership
@@ -26,8 +27,6 @@ from corral.recipes.ratelimit import RateLimit
 from corral.recipes.register import Register, ValueLost
 from corral.recipes.rwlock import ReadWriteLock
 from corral.recipes.semaphore import Permit, Semaphore
-
-from corral.recipes import blocking  # isort: skip  # it imports all of the others
 
 __all__ = [
     "Counter",

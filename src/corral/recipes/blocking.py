@@ -15,10 +15,10 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Generic, Protocol, Self, TypeVar, final
 
-from corral import recipes
 from corral.api.dlm import EX, PR
 from corral.base.ids import NAME_MAX
 from corral.base.time import Seconds
+from corral.recipes import barrier, counter, election, queue, ratelimit, register, semaphore
 from corral.recipes.election import Leader
 from corral.recipes.waiting import named
 
@@ -72,7 +72,7 @@ class ReadWriteLock:
 
 @final
 class Permit:
-    def __init__(self, space: "Space", permit: recipes.Permit) -> None:
+    def __init__(self, space: "Space", permit: semaphore.Permit) -> None:
         self.number: Final = permit.number
         self.token: Final = permit.token
         self._space = space
@@ -90,16 +90,16 @@ class Permit:
 class Semaphore:
     def __init__(self, space: "Space", name: str, permits: int) -> None:
         self._space = space
-        self._semaphore = recipes.Semaphore(_asynchronous(space), name, permits)
+        self._semaphore = semaphore.Semaphore(_asynchronous(space), name, permits)
 
     def acquire(self, *, timeout: Seconds | None = None) -> Permit:
         acquiring = self._semaphore.acquire(timeout=timeout)
-        return Permit(self._space, self._space.call(acquiring, recipes.Permit.release))
+        return Permit(self._space, self._space.call(acquiring, semaphore.Permit.release))
 
     def try_acquire(self, *, timeout: Seconds | None = None) -> Permit:
         """Raises WouldBlock."""
         acquiring = self._semaphore.try_acquire(timeout=timeout)
-        return Permit(self._space, self._space.call(acquiring, recipes.Permit.release))
+        return Permit(self._space, self._space.call(acquiring, semaphore.Permit.release))
 
     @contextmanager
     def hold(self, *, timeout: Seconds | None = None) -> Iterator[Permit]:
@@ -135,9 +135,9 @@ class _Member(Generic[R]):
 
 
 @final
-class Register(_Member[recipes.Register]):
+class Register(_Member[register.Register]):
     def __init__(self, space: "Space", name: str, initial: bytes | str = b"") -> None:
-        super().__init__(space, recipes.Register(_asynchronous(space), name, initial))
+        super().__init__(space, register.Register(_asynchronous(space), name, initial))
 
     def read(self, *, timeout: Seconds | None = None) -> bytes:
         return self._space.call(self._recipe.read(timeout=timeout))
@@ -148,9 +148,9 @@ class Register(_Member[recipes.Register]):
 
 
 @final
-class Counter(_Member[recipes.Counter]):
+class Counter(_Member[counter.Counter]):
     def __init__(self, space: "Space", name: str, initial: int = 0) -> None:
-        super().__init__(space, recipes.Counter(_asynchronous(space), name, initial))
+        super().__init__(space, counter.Counter(_asynchronous(space), name, initial))
 
     def read(self, *, timeout: Seconds | None = None) -> int:
         return self._space.call(self._recipe.read(timeout=timeout))
@@ -164,7 +164,7 @@ class Counter(_Member[recipes.Counter]):
 
 @final
 class Leadership:
-    def __init__(self, space: "Space", leadership: recipes.Leadership) -> None:
+    def __init__(self, space: "Space", leadership: election.Leadership) -> None:
         self.identity: Final = leadership.identity
         self.token: Final = leadership.token
         self._space = space
@@ -182,7 +182,7 @@ class Leadership:
 class Election:
     def __init__(self, space: "Space", name: str, identity: bytes | str = b"") -> None:
         self._space = space
-        self._election = recipes.Election(_asynchronous(space), name, identity)
+        self._election = election.Election(_asynchronous(space), name, identity)
 
     @contextmanager
     def lead(self, *, timeout: Seconds | None = None) -> Iterator[Leadership]:
@@ -196,21 +196,21 @@ class Election:
 
     def stand(self, *, timeout: Seconds | None = None) -> Leadership:
         standing = self._election.stand(timeout=timeout)
-        return Leadership(self._space, self._space.call(standing, recipes.Leadership.resign))
+        return Leadership(self._space, self._space.call(standing, election.Leadership.resign))
 
     def try_stand(self, *, timeout: Seconds | None = None) -> Leadership:
         """Raises WouldBlock when another candidate leads or waits."""
         standing = self._election.try_stand(timeout=timeout)
-        return Leadership(self._space, self._space.call(standing, recipes.Leadership.resign))
+        return Leadership(self._space, self._space.call(standing, election.Leadership.resign))
 
     def leader(self, *, timeout: Seconds | None = None) -> Leader | None:
         return self._space.call(self._election.leader(timeout=timeout))
 
 
 @final
-class DoubleBarrier(_Member[recipes.DoubleBarrier]):
+class DoubleBarrier(_Member[barrier.DoubleBarrier]):
     def __init__(self, space: "Space", name: str, parties: int) -> None:
-        super().__init__(space, recipes.DoubleBarrier(_asynchronous(space), name, parties))
+        super().__init__(space, barrier.DoubleBarrier(_asynchronous(space), name, parties))
 
     def enter(self, *, timeout: Seconds | None = None) -> None:
         self._space.call(self._recipe.enter(timeout=timeout))
@@ -220,9 +220,9 @@ class DoubleBarrier(_Member[recipes.DoubleBarrier]):
 
 
 @final
-class RateLimit(_Member[recipes.RateLimit]):
+class RateLimit(_Member[ratelimit.RateLimit]):
     def __init__(self, space: "Space", name: str, uses: int, per: Seconds, *, burst: int | None = None) -> None:
-        super().__init__(space, recipes.RateLimit(_asynchronous(space), name, uses, per, burst=burst))
+        super().__init__(space, ratelimit.RateLimit(_asynchronous(space), name, uses, per, burst=burst))
 
     def acquire(self, *, timeout: Seconds | None = None) -> None:
         self._space.call(self._recipe.acquire(timeout=timeout))
@@ -237,7 +237,7 @@ class Element:
     """An element that was taken. In a `with`, the end of the body calls `done`; an exception gives the element back.
     After `done` or `give_back` in the body, its end changes nothing."""
 
-    def __init__(self, space: "Space", element: recipes.Element) -> None:
+    def __init__(self, space: "Space", element: queue.Element) -> None:
         self.number: Final = element.number
         self.data: Final = element.data
         self.token: Final = element.token
@@ -266,15 +266,15 @@ class Element:
 
 
 @final
-class Queue(_Member[recipes.Queue]):
+class Queue(_Member[queue.Queue]):
     def __init__(self, space: "Space", name: str) -> None:
-        super().__init__(space, recipes.Queue(_asynchronous(space), name))
+        super().__init__(space, queue.Queue(_asynchronous(space), name))
 
     def put(self, data: bytes | str, *, timeout: Seconds | None = None) -> int:
         return self._space.call(self._recipe.put(data, timeout=timeout))
 
     def take(self, *, timeout: Seconds | None = None) -> Element:
-        return Element(self._space, self._space.call(self._recipe.take(timeout=timeout), recipes.Element.give_back))
+        return Element(self._space, self._space.call(self._recipe.take(timeout=timeout), queue.Element.give_back))
 
     def try_take(self, *, timeout: Seconds | None = None) -> Element | None:
         element = self._space.call(self._recipe.try_take(timeout=timeout), _give_back)
@@ -284,6 +284,6 @@ class Queue(_Member[recipes.Queue]):
         return self._space.call(self._recipe.length(timeout=timeout))
 
 
-async def _give_back(element: recipes.Element | None) -> None:
+async def _give_back(element: queue.Element | None) -> None:
     if element is not None:
         await element.give_back()
