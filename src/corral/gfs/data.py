@@ -15,16 +15,14 @@ Invariant GFS-11: a dirty block of a file is allocated.
 
 from collections.abc import Callable, Iterable
 from errno import EIO
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from corral.base.world import Buffer, World
 from corral.gfs.disk.device import Device
+from corral.gfs.disk.extent import ExtentOwner
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.room import PLACE, Room
-
-if TYPE_CHECKING:
-    from corral.gfs.disk.inode import Inode
 
 CHUNK_BLOCKS: Final = 64
 CHUNK: Final = CHUNK_BLOCKS * BLOCK
@@ -114,7 +112,7 @@ class FileData:
 
     __slots__ = ("ahead", "cache", "chunks", "dirty_blocks", "dirty_chunks", "inode", "load", "next_read", "writing")
 
-    def __init__(self, cache: "DataCache", inode: "Inode") -> None:
+    def __init__(self, cache: "DataCache", inode: ExtentOwner) -> None:
         self.cache = cache
         self.inode = inode
         self.chunks: dict[int, Chunk] = {}

@@ -382,3 +382,14 @@ def _overlapping(items: list[Any], level: int, first: int, end: int) -> list[Ext
 
 def _logical(item: Any) -> int:
     return int(item[0])
+
+
+class ExtentOwner(Meta):
+    """The part of an inode that places file data on the device. `extents` is None if the file has no blocks for data,
+    or is not loaded."""
+
+    __slots__ = ("extents",)
+
+    def __init__(self, number: int, glock: Glock) -> None:
+        super().__init__(number, glock)
+        self.extents: ExtentTree | None = None

@@ -11,9 +11,9 @@ from corral.api.gfs import Attributes
 from corral.gfs.data import FileData
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
-from corral.gfs.disk.extent import END, ExtentTree, pack_items
+from corral.gfs.disk.extent import END, ExtentOwner, ExtentTree, pack_items
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.meta import Meta, Read
+from corral.gfs.disk.meta import Read
 from corral.gfs.kernel.view import KernelView
 from corral.gfs.locking.glock import Glock
 
@@ -29,7 +29,7 @@ KINDS: Final = frozenset((S_IFSOCK, S_IFLNK, S_IFREG, S_IFBLK, S_IFDIR, S_IFCHR,
 
 
 @final
-class Inode(Meta):
+class Inode(ExtentOwner):
     __slots__ = (
         "atime_ns",
         "blocks",
@@ -38,7 +38,6 @@ class Inode(Meta):
         "ctime_ns",
         "data",
         "directory",
-        "extents",
         "flags",
         "formal",
         "gid",
@@ -83,7 +82,6 @@ class Inode(Meta):
         self.xattr = self.xattr_inline = 0
         self.goal_data = self.goal_dinode = 0
         self.payload = bytearray()  # stuffed content of a file, link or system file
-        self.extents: ExtentTree | None = None
         self.directory: Directory | None = None
         self.data: FileData | None = None
         self.loaded = False
