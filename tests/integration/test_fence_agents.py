@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from corral.api.fence import BUILT_IN_PROOF, Device, DeviceUse, FenceConfig, Method, NodeFencing, parse_fencing
+from corral.api.fence_config import BUILT_IN_PROOF, Device, DeviceUse, FenceConfig, Method, NodeFencing, parse_fencing
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import ProcessId

@@ -2,28 +2,42 @@
 
 The semantics come from fenced(8) and dlm_controld(8) (domain, victims, delays, averted fences, override), from
 Pacemaker's fencing topology (levels, reboot as all off and then all on, target to port map), and from the FenceAgentAPI
-of fence-agents.
+of fence-agents. fence_config.py has the configuration.
 """
 
-from collections.abc import Awaitable, Collection, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Awaitable
+from typing import Final, NamedTuple, Protocol
 
-import msgspec
+from corral.api.fence_config import (
+    BUILT_IN_PROOF,
+    DEVICES_MAX,
+    METHODS_MAX,
+    PARAMETER_MAX,
+    PROGRAM_PROOF,
+    SECONDS_MAX,
+    Device,
+    DeviceUse,
+    FenceConfig,
+    Method,
+    NodeFencing,
+    check_fencing,
+    manual_fencing,
+    parse_fencing,
+    process_fencing,
+)
+from corral.api.proofs import KEYED, KILLED, MANUAL, NONE, POWERED, PROOF_NAMES, WAITED
+from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.time import Nanoseconds
 
-from corral.base import limits
-from corral.base.ids import NAME_MAX, NodeId, NodeIncarnation
-from corral.base.settings import convert, wrong
-from corral.base.time import Nanoseconds, Seconds
-from corral.base.toml import WrongSetting
-
-# The proofs of a successful fence, strongest first. Plain ints: the weakest of a method's devices is their maximum.
-NONE: Final = 0  # nothing: a gate such as fence_heuristics_ping, or an averted fence
-POWERED: Final = 1  # the machine was switched off, and was seen to be off
-KILLED: Final = 2  # every process of that incarnation has ended; a newer incarnation was not touched
-KEYED: Final = 3  # the storage refuses that node's writes
-WAITED: Final = 4  # the time within which a watchdog must have fired has passed
-MANUAL: Final = 5  # an operator's recorded confirmation
-PROOF_NAMES: Final = ("none", "powered", "killed", "keyed", "waited", "manual")
+__all__ = [  # noqa: RUF022
+    "AGENT", "ANY_INCARNATION", "Agent", "EXTERNAL", "Fence", "FenceDeferred", "FenceFailed", "FenceStarted",
+    "FenceStatus", "HOW_NAMES", "MEMBER", "NodeFenced", "OVERRIDE", "VictimStatus",
+    "KEYED", "KILLED", "MANUAL", "NONE", "POWERED", "PROOF_NAMES", "WAITED",
+    # These names were released here; corral itself imports them from fence_config.py.
+    "BUILT_IN_PROOF", "DEVICES_MAX", "Device", "DeviceUse", "FenceConfig", "METHODS_MAX", "Method", "NodeFencing",
+    "PARAMETER_MAX", "PROGRAM_PROOF", "SECONDS_MAX", "check_fencing", "manual_fencing", "parse_fencing",
+    "process_fencing",
+]  # fmt: skip
 
 # How a victim stopped being one.
 AGENT: Final = 1
@@ -32,41 +46,7 @@ OVERRIDE: Final = 3  # an operator confirmed it
 EXTERNAL: Final = 4  # something outside this cluster fenced it
 HOW_NAMES: Final = ("", "agent", "member", "manual", "external")
 
-BUILT_IN_PROOF: Final[Mapping[str, int]] = {
-    "process": KILLED,
-    "manual": MANUAL,
-    "dummy": POWERED,
-    "pacemaker": POWERED,
-}
-PACEMAKER_PROOFS: Final = (POWERED, KEYED, WAITED)  # those that an operator may declare for the devices of Pacemaker
-# The most that a success of these programs of fence-agents proves. All others switch machines off.
-PROGRAM_PROOF: Final[Mapping[str, int]] = {
-    "fence_scsi": KEYED,
-    "fence_mpath": KEYED,
-    "fence_brocade": KEYED,
-    "fence_cisco_mds": KEYED,
-    "fence_ifmib": KEYED,
-    "fence_sanbox2": KEYED,
-    "fence_sbd": WAITED,
-    "fence_heuristics_ping": NONE,
-    "fence_crosslink": NONE,  # a cable without an answer counts as a machine that is off
-    "fence_compute": NONE,  # this and the next make OpenStack move instances, and switch nothing off
-    "fence_evacuate": NONE,
-    "fence_kdump": KILLED,  # the victim reports that it runs its crash kernel; nothing is switched off
-    "fence_aws_vpc_net": NONE,
-}
-# Programs, and switches of programs, with which "off" means only that the network is cut. Shared disks of clouds do not
-# use that network.
-NETWORK_PROGRAMS: Final = ("fence_aws_vpc_net",)
-NETWORK_SWITCH: Final = "network_fencing"  # of fence_azure_arm
-FALSE: Final = frozenset(("", "0", "no", "false", "off"))  # values of a switch
 ANY_INCARNATION: Final = 0  # in a victim: every incarnation of that node from before this cluster started
-
-PARAMETER_MAX: Final = limits.PARAMETER_MAX  # bytes in one parameter value
-DEVICES_MAX: Final = 256
-METHODS_MAX: Final = 9
-SECONDS_MAX: Final = 3600.0
-
 
 # --- events --------------------------------------------------------------------------------------------------------
 
@@ -186,269 +166,3 @@ class Fence(Protocol):
 
     def fenced(self, victim: NodeIncarnation) -> bool:
         """True if this node knows that the victim can do no harm any more."""
-
-
-# --- configuration -------------------------------------------------------------------------------------------------
-
-
-class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """An agent with its parameters, which can cut nodes off: for example one power distribution unit.
-
-    `agent`: "process", "pacemaker", "manual", "dummy", or a program of the FenceAgentAPI by name (looked up in the
-    directories of PATH and in the system's own) or absolute path. `proof`: that of a success; "" means the agent's own
-    proof, which is "powered" for programs that PROGRAM_PROOF does not list, and for "pacemaker" the proof of its
-    devices. `limit`: how many victims the device can work on at once, 0 for any number."""
-
-    name: str
-    agent: str
-    parameters: dict[str, str] = {}
-    proof: str = ""
-    timeout: Seconds = 60.0
-    limit: int = 1
-
-    @property
-    def proof_number(self) -> int:
-        """The configured proof, limited to what the agent can prove."""
-        most = BUILT_IN_PROOF.get(self.agent, PROGRAM_PROOF.get(program_name(self.agent), POWERED))
-        if not self.proof or most == NONE:
-            return most
-        declared = PROOF_NAMES.index(self.proof)
-        return NONE if declared == NONE else max(declared, most)
-
-
-class DeviceUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A device as one node's method uses it. `parameters`, such as plug, replace those of the device."""
-
-    device: str
-    parameters: dict[str, str] = {}
-
-
-class Method(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """All devices must succeed, in order. A list inside the list is a group whose devices work at the same time.
-
-    `action` "off" leaves the node off. "reboot" switches all devices off, which fences the victim, and then all on.
-    """
-
-    name: str
-    devices: list[str | DeviceUse | list[str | DeviceUse]]
-    action: str = "off"
-
-    @property
-    def groups(self) -> tuple[tuple[DeviceUse, ...], ...]:
-        return tuple(
-            tuple(_use(use) for use in entry) if isinstance(entry, list) else (_use(entry),) for entry in self.devices
-        )
-
-    @property
-    def uses(self) -> tuple[DeviceUse, ...]:
-        return tuple(use for group in self.groups for use in group)
-
-
-class NodeFencing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How one node is fenced: its methods in order of preference. Fencing waits for `delay` before it begins, so when
-    two halves of a cluster fence each other, the half with the longer delays wins."""
-
-    methods: list[Method]
-    delay: Seconds = 0.0
-
-
-class FenceConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The `[fence]` table. `post_join_delay` -1 waits without limit for missing nodes. `startup` false treats every
-    missing node as clean when the cluster first forms; only an operator can know that."""
-
-    devices: list[Device] = []
-    nodes: dict[NodeId, NodeFencing] = {}
-    post_join_delay: Seconds = 6.0
-    post_fail_delay: Seconds = 0.0
-    retry_delay: Seconds = 5.0
-    concurrent: int = 8
-    startup: bool = True
-
-    def device(self, name: str) -> Device:
-        for device in self.devices:
-            if device.name == name:
-                return device
-        raise KeyError(name)
-
-    def proofs_of(self, node: NodeId) -> frozenset[int]:
-        """The proofs that a fence of this node may give, one per method. A service must accept each of them."""
-        fencing = self.nodes.get(node)
-        return frozenset(self.proof_of(method) for method in fencing.methods) if fencing else frozenset()
-
-    @property
-    def leaves_running(self) -> tuple[NodeId, ...]:
-        """The nodes with a method that only bars them from the storage."""
-        return tuple(node for node in sorted(self.nodes) if KEYED in self.proofs_of(node))
-
-    def proof_of(self, method: Method) -> int:
-        """The weakest proof of its devices. Gates, which prove nothing, do not count."""
-        return max(self.proof_of_use(use) for use in method.uses)
-
-    def proof_of_use(self, use: DeviceUse) -> int:
-        return NONE if self.cuts_network(use) else self.device(use.device).proof_number
-
-    def parameters_of(self, use: DeviceUse) -> dict[str, str]:
-        return {**self.device(use.device).parameters, **use.parameters}
-
-    def cuts_network(self, use: DeviceUse) -> bool:
-        """Whether the agent answers "off" for a machine that runs and reaches its disks (FENCE-10)."""
-        program = program_name(self.device(use.device).agent)
-        return program in NETWORK_PROGRAMS or is_set(self.parameters_of(use), NETWORK_SWITCH)
-
-
-def program_name(agent: str) -> str:
-    """The name of an agent's program, without its directory and without the suffix that it has in a source tree."""
-    return agent.rpartition("/")[2].removesuffix(".py")
-
-
-def parameter_name(spelling: str) -> str:
-    """The programs of fence-agents accept dashes for underscores."""
-    return spelling.replace("-", "_")
-
-
-def is_set(parameters: Mapping[str, str], switch: str) -> bool:
-    """Whether a switch is on, in any spelling."""
-    return any(parameter_name(name) == switch and value.lower() not in FALSE for name, value in parameters.items())
-
-
-def _use(entry: str | DeviceUse) -> DeviceUse:
-    return DeviceUse(entry) if isinstance(entry, str) else entry
-
-
-def process_fencing(nodes: Collection[NodeId], *, machine: str = "", post_join_delay: Seconds = 1.0) -> FenceConfig:
-    """The default of `corral up`: all nodes are processes of one machine, and are fenced by killing them. `machine` is
-    its /etc/machine-id; with it, a process from before a reboot counts as ended (node/agents/process.py)."""
-    parameters = {"machine": machine} if machine else {}
-    method = Method("process", ["process"])
-    return FenceConfig(
-        devices=[Device("process", "process", parameters, timeout=10.0, limit=0)],
-        nodes={node: NodeFencing([method]) for node in sorted(nodes)},
-        post_join_delay=post_join_delay,
-        retry_delay=1.0,
-    )
-
-
-def manual_fencing(nodes: Collection[NodeId]) -> FenceConfig:
-    """For a new cluster without fence devices: an operator switches a failed node off and confirms it."""
-    method = Method("by-hand", ["operator"])
-    return FenceConfig(
-        devices=[Device("operator", "manual")], nodes={node: NodeFencing([method]) for node in sorted(nodes)}
-    )
-
-
-def parse_fencing(table: Mapping[str, Any], nodes: Collection[NodeId]) -> FenceConfig:
-    """Convert the `[fence]` table of the TOML file and check it against the nodes. Raises ConfigurationError."""
-    config = convert(_with_texts(table), FenceConfig, ("fence",))
-    check_fencing(config, nodes)
-    return config
-
-
-def _with_texts(table: Any) -> Any:
-    """Convert every agent parameter to text, which agents expect: `ipport = 623` and `lanplus = true` are natural in
-    TOML."""
-    if isinstance(table, list):
-        return [_with_texts(entry) for entry in table]
-    if not isinstance(table, Mapping):
-        return table
-    return {
-        key: {name: _text(each) for name, each in value.items()}
-        if key == "parameters" and isinstance(value, Mapping)
-        else _with_texts(value)
-        for key, value in table.items()
-    }
-
-
-def _text(value: Any) -> Any:
-    if isinstance(value, bool):
-        return "1" if value else "0"
-    return str(value) if isinstance(value, int | float) else value
-
-
-def check_fencing(config: FenceConfig, nodes: Collection[NodeId]) -> None:
-    """Check what types cannot express. Raises ConfigurationError with key, cause and accepted values."""
-    join = config.post_join_delay
-    _require(join == -1 or 0 <= join <= SECONDS_MAX, "post_join_delay", "-1 (wait for ever) or 0 to 3600 seconds", join)
-    fail, retry = config.post_fail_delay, config.retry_delay
-    _require(0 <= fail <= SECONDS_MAX, "post_fail_delay", "0 to 3600 seconds", fail)
-    _require(0 < retry <= SECONDS_MAX, "retry_delay", "more than 0 and at most 3600 seconds", retry)
-    _require(1 <= config.concurrent <= 64, "concurrent", "1 to 64", config.concurrent)
-    _require(len(config.devices) <= DEVICES_MAX, "devices", f"at most {DEVICES_MAX} devices", len(config.devices))
-    names: set[str] = set()
-    for device in config.devices:
-        _check_device(device)
-        _require(device.name not in names, "devices", "names that differ", f"{device.name!r} twice")
-        names.add(device.name)
-    for node in sorted(config.nodes):
-        _require(node in nodes, f"nodes.{node}", f"one of the configured nodes {sorted(nodes)}", node)
-        _check_node(config, node, names)
-    for node in sorted(nodes):
-        fencing = config.nodes.get(node)
-        if fencing is None or not fencing.methods:
-            raise WrongSetting(
-                ("fence", "nodes", str(node)),
-                f"[fence] node {node} has no method, so its failure would stop the cluster: configure one, "
-                f"or a device of agent 'manual' if an operator does it",
-            )
-
-
-def _check_device(device: Device) -> None:
-    where = f"devices.{device.name}"
-    _require(0 < len(device.name.encode()) <= NAME_MAX, "devices", f"names of 1 to {NAME_MAX} bytes", device.name)
-    agent = device.agent
-    _require(len(agent.encode()) <= PARAMETER_MAX, f"{where}.agent", f"at most {PARAMETER_MAX} bytes", agent)
-    plain = bool(agent) and agent.isprintable() and " " not in agent
-    _require(
-        plain and ("/" not in agent or agent.startswith("/")),
-        f"{where}.agent",
-        "process, pacemaker, manual, dummy, or a program's name or absolute path",
-        agent,
-    )
-    _require(device.proof in ("", *PROOF_NAMES), f"{where}.proof", f"one of {', '.join(PROOF_NAMES)}", device.proof)
-    if agent in BUILT_IN_PROOF:
-        proofs = [PROOF_NAMES[each] for each in (PACEMAKER_PROOFS if agent == "pacemaker" else [BUILT_IN_PROOF[agent]])]
-        _require(device.proof in ("", *proofs), f"{where}.proof", f"{' or '.join(proofs)} for {agent}", device.proof)
-    _require(0 < device.timeout <= SECONDS_MAX, f"{where}.timeout", "more than 0, at most 3600 seconds", device.timeout)
-    _require(0 <= device.limit <= 64, f"{where}.limit", "0 (any number) to 64", device.limit)
-    _check_parameters(where, device.parameters)
-
-
-def _check_parameters(where: str, parameters: Mapping[str, str]) -> None:
-    for name, value in parameters.items():
-        key = f"{where}.parameters.{name}"
-        legal = name.isascii() and name.replace("_", "").replace("-", "").isalnum()
-        _require(legal and len(name) <= NAME_MAX, key, "names of letters, digits, _ and -", name)
-        _require(name not in ("action", "nodename"), key, "parameters other than action and nodename", name)
-        # Do not show the value, because it may be a password.
-        clean = not any(character in value for character in "\n\r\0") and len(value.encode()) <= PARAMETER_MAX
-        _require(clean, key, f"one line of at most {PARAMETER_MAX} bytes", f"{len(value)} characters")
-
-
-def _check_node(config: FenceConfig, node: NodeId, devices: set[str]) -> None:
-    fencing = config.nodes[node]
-    where = f"nodes.{node}"
-    _require(0 <= fencing.delay <= SECONDS_MAX, f"{where}.delay", "0 to 3600 seconds", fencing.delay)
-    _require(len(fencing.methods) <= METHODS_MAX, f"{where}.methods", f"at most {METHODS_MAX}", len(fencing.methods))
-    names: set[str] = set()
-    for method in fencing.methods:
-        key = f"{where}.methods.{method.name}"
-        _require(0 < len(method.name.encode()) <= NAME_MAX, key, f"a name of 1 to {NAME_MAX} bytes", method.name)
-        _require(method.name not in names, key, "names that differ", f"{method.name!r} twice")
-        names.add(method.name)
-        _require(method.action in ("off", "reboot"), f"{key}.action", "off or reboot", method.action)
-        uses = method.uses
-        _require(0 < len(uses) <= DEVICES_MAX, f"{key}.devices", "at least one device", len(uses))
-        for use in uses:
-            _require(use.device in devices, f"{key}.devices", f"one of {', '.join(sorted(devices))}", use.device)
-            _check_parameters(f"{key}.{use.device}", use.parameters)
-        keyed = [use.device for use in uses if config.device(use.device).proof == PROOF_NAMES[KEYED]]
-        _require(not keyed or method.action == "off", f"{key}.action", "off for a device that only bars storage", keyed)
-        # A released version accepted a method that only cuts the network. So it loads, always fails, and is reported.
-        loads = config.proof_of(method) != NONE or any(config.cuts_network(use) for use in uses)
-        _require(loads, f"{key}.devices", "at least one device that proves something", "only gates")
-        alone = len(uses) == 1 or all(config.device(use.device).agent != "manual" for use in uses)
-        _require(alone, f"{key}.devices", "'manual' alone in its method", [use.device for use in uses])
-
-
-def _require(condition: bool, key: str, accepted: str, got: object) -> None:
-    if not condition:
-        raise wrong(("fence", key), accepted, got)

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from corral.api.fence import FenceConfig, manual_fencing, parse_fencing
+from corral.api.fence_config import FenceConfig, manual_fencing, parse_fencing
 from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 
 from corral.api.cman import Presence
-from corral.api.fence import manual_fencing
+from corral.api.fence_config import manual_fencing
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.corrald.presence import ProgramProvider

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, final
 
-from corral.api.fence import FenceConfig, Method
+from corral.api.fence_config import FenceConfig, Method
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND, Instant, Nanoseconds, from_seconds
 from corral.fence.events import RunAttempt

@@ -6,7 +6,8 @@ coordinator: RoundDone, ExpelNode. For the agents: RunAttempt, CancelAttempt. Fo
 
 from typing import NamedTuple
 
-from corral.api.fence import NONE, DeviceUse
+from corral.api.fence import NONE
+from corral.api.fence_config import DeviceUse
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds
 from corral.base.view import Round

@@ -2,7 +2,8 @@
 
 from typing import final
 
-from corral.api.fence import ANY_INCARNATION, FenceConfig
+from corral.api.fence import ANY_INCARNATION
+from corral.api.fence_config import FenceConfig
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Nanoseconds, from_seconds
 from corral.base.view import Round

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from corral.api.fence import process_fencing
+from corral.api.fence_config import process_fencing
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.time import Seconds, from_seconds

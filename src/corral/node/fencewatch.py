@@ -14,7 +14,7 @@ from typing import Final, final
 
 import msgspec
 
-from corral.api.fence import FenceConfig
+from corral.api.fence_config import FenceConfig
 from corral.base.hostfiles import HostFiles
 from corral.base.ids import NodeId
 from corral.base.time import SECOND

@@ -9,7 +9,8 @@ from typing import final
 
 from corral.api.cman import FENCE_GROUP
 from corral.api.comm import PeerDown, PeerUp
-from corral.api.fence import ANY_INCARNATION, FenceConfig
+from corral.api.fence import ANY_INCARNATION
+from corral.api.fence_config import FenceConfig
 from corral.base.ids import MemberId, NodeIncarnation
 from corral.base.time import FOREVER, Nanoseconds
 from corral.base.view import Round, Slotted, View

@@ -19,7 +19,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, NamedTuple, NoReturn
 
-from corral.api.fence import ANY_INCARNATION, NONE, PROOF_NAMES, Agent, Device, Fence
+from corral.api.fence import ANY_INCARNATION, NONE, PROOF_NAMES, Agent, Fence
+from corral.api.fence_config import Device
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds

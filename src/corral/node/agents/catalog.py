@@ -7,7 +7,8 @@ ClusterLabs fence-agents, and the plugins of cluster-glue.
 
 from typing import Final, NamedTuple
 
-from corral.api.fence import KEYED, NETWORK_SWITCH, NONE, POWERED, PROGRAM_PROOF, WAITED, program_name
+from corral.api.fence import KEYED, NONE, POWERED, WAITED
+from corral.api.fence_config import NETWORK_SWITCH, PROGRAM_PROOF, program_name
 from corral.node.agents.cib import WATCHDOG, CibDevice
 from corral.node.agents.metadata import MISSING_AS_OFF, Metadata
 

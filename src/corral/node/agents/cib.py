@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple, final
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
-from corral.api.fence import parameter_name
+from corral.api.fence_config import parameter_name
 from corral.base.errors import FenceError
 from corral.node.agents.metadata import plain
 

@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final, final
 
-from corral.api.fence import KEYED, NONE, FenceConfig, Method
+from corral.api.fence import KEYED, NONE
+from corral.api.fence_config import FenceConfig, Method
 from corral.base.errors import FenceError
 from corral.base.hostfiles import HostFiles, MountedDisk
 from corral.base.ids import NodeId

@@ -21,7 +21,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from corral.api.fence import ANY_INCARNATION, KEYED, NONE, POWERED, PROOF_NAMES, SECONDS_MAX, Device
+from corral.api.fence import ANY_INCARNATION, KEYED, NONE, POWERED, PROOF_NAMES
+from corral.api.fence_config import SECONDS_MAX, Device
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND, Nanoseconds, from_seconds

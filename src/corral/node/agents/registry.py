@@ -3,7 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from corral.api.fence import BUILT_IN_PROOF, KEYED, NONE, POWERED, Agent, Device, DeviceUse, FenceConfig, Method
+from corral.api.fence import KEYED, NONE, POWERED, Agent
+from corral.api.fence_config import BUILT_IN_PROOF, Device, DeviceUse, FenceConfig, Method
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds

@@ -24,21 +24,8 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
-from corral.api.fence import (
-    FALSE,
-    KEYED,
-    KILLED,
-    NETWORK_SWITCH,
-    NONE,
-    POWERED,
-    PROGRAM_PROOF,
-    PROOF_NAMES,
-    WAITED,
-    Device,
-    is_set,
-    parameter_name,
-    program_name,
-)
+from corral.api.fence import KEYED, KILLED, NONE, POWERED, PROOF_NAMES, WAITED
+from corral.api.fence_config import FALSE, NETWORK_SWITCH, PROGRAM_PROOF, Device, is_set, parameter_name, program_name
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.text import printable

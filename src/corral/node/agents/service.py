@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from corral.api.fence import NONE, DeviceUse, FenceConfig, Method
+from corral.api.fence import NONE
+from corral.api.fence_config import DeviceUse, FenceConfig, Method
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds, Seconds, to_seconds

@@ -17,7 +17,8 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import final
 
-from corral.api.fence import BUILT_IN_PROOF, KEYED, WAITED, DeviceUse, FenceConfig
+from corral.api.fence import KEYED, WAITED
+from corral.api.fence_config import BUILT_IN_PROOF, DeviceUse, FenceConfig
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
