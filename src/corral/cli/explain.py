@@ -18,6 +18,7 @@ import msgspec
 from corral.api.dlm import MODE_NAMES, BlockerInfo, Cause, WaitInfo
 from corral.api.gfs import FileWait
 from corral.asking import connected
+from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.base.text import printable
 from corral.cli.output import json_option, print_json, print_lines, tell
@@ -169,7 +170,7 @@ class Explainer:
         """A lost quorum, a fence or a recovery stops every request."""
         cause = self._status["waits_for"]
         if cause:
-            remedy = remedy_of(cause)
+            remedy = remedy_of(unpacked(self._status.get("cause"), cause))
             text = f"{self._place(self._this)} waits for {cause}" + (f"; what to do: {remedy}" if remedy else "")
             yield {"kind": "cluster", "text": text, "waits_for": cause, "remedy": remedy}
 

@@ -10,6 +10,7 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from corral.api.cman import FENCE_GROUP
+from corral.base.causes import phrase
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.view import Round, Slotted, View
@@ -246,7 +247,8 @@ class RecoveryCoordinator:
                 unaware = self._others() - self._noted.get(key, set())
                 reason = f"nodes {sorted(unaware)} have not taken note of it"
                 if not unaware:
-                    reason = self._plan[message.group].reason_to_wait(message.member) or "its round has not finished"
+                    cause = self._plan[message.group].reason_to_wait(message.member)
+                    reason = phrase(cause) or "its round has not finished"
                 self._refuse(message, f"{reason}; see what its recovery waits for, then try again")
 
     def depart(self, message: Depart) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from corral.base.causes import EarlierRound, NoSlot
 from corral.base.ids import MemberId, NodeIncarnation
 from corral.base.view import Round, Slotted
 from corral.base.world import ProcessId
@@ -75,15 +76,14 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
         taken = {entry.slot for entry in self.members} | {entry.slot for entry in self.failed()}
         return next((slot for slot in range(self.slots) if slot not in taken), None)
 
-    def reason_to_wait(self, member: MemberId) -> str:
-        """The reason why this member must wait before it joins; empty if it need not wait."""
+    def reason_to_wait(self, member: MemberId) -> EarlierRound | NoSlot | None:
+        """The cause for which this member must wait before it joins; None if it need not wait."""
         if member in self.left:
-            return f"the round of {self.name} in which it left has not finished"  # before that, it could not fail again
+            return EarlierRound(self.name)  # before that has finished, the member could not fail again
         failed = self.failed()
         if failed and self.free_slot() is None:
-            names = ", ".join(f"{entry.slot} of {entry.member}" for entry in failed)
-            return f"no slot of {self.name} is free, and a failed member is not recovered yet (slot {names})"
-        return ""
+            return NoSlot(self.name, tuple((entry.slot, entry.member) for entry in failed))
+        return None
 
     def with_member(self, member: MemberId, address: str, ticket: bytes, process: ProcessId) -> "Group | None":
         """The group with this member in the lowest free slot; None when every slot is taken."""

@@ -40,6 +40,7 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from corral.api.cman import FENCE_GROUP
+from corral.base.causes import ParticipantCause
 from corral.base.engine import Ready, Received, Tick
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
@@ -152,9 +153,9 @@ class RecoveryEngine:
         """On the coordinator: the rounds under way, with the nodes that have not reported Done."""
         return {} if self._coordinator is None else self._coordinator.waiting_for()
 
-    def joins_waiting(self) -> dict[MemberId, str]:
+    def joins_waiting(self) -> dict[MemberId, ParticipantCause]:
         """The reasons why participants of this node cannot join yet; a round must finish first."""
-        found = {}
+        found: dict[MemberId, ParticipantCause] = {}
         for member, name in sorted(self._joins):
             group = self.groups.get(name)
             if group is not None and (reason := group.reason_to_wait(member)):

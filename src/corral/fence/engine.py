@@ -49,6 +49,7 @@ from corral.api.fence import (
     FenceStatus,
     Method,
 )
+from corral.base.causes import FenceAbandoned, FenceCause, FenceQuorum
 from corral.base.engine import Ready, Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds, from_seconds
@@ -68,7 +69,7 @@ from corral.fence.events import (
 )
 from corral.fence.ledger import Ledger, fenced_event
 from corral.fence.plan import Delays, round_victims, turn_order
-from corral.fence.status import Timings, describe
+from corral.fence.status import Timings, cause_of, describe
 from corral.fence.victim import Repeats, Victim, is_waiting
 from corral.fence.wire import (
     HISTORY_REPLY_MAX,
@@ -181,31 +182,35 @@ class FenceEngine:
         return victim in self._ledger
 
     def status(self, now: Instant) -> FenceStatus:
-        timings = Timings(now, self._me, self._order if self._running else ())
-        running = {attempt.victim: attempt for attempt in self._attempts.values() if attempt.action == "off"}
+        cause = self.cause(now)
         return FenceStatus(
             round=self._round.id if self._round is not None else 0,
             done=self._done,
             members=tuple(sorted(self._members)),
-            victims=tuple(
-                describe(victim, running.get(victim.incarnation), timings) for victim in self._waiting_victims()
-            ),
-            waits_for=self._waits_for(now, timings, running),
+            victims=tuple(describe(*progress) for progress in self._progress(now)),
+            waits_for="" if cause is None else cause.sentence(),
             history=tuple(fenced_event(fact) for fact in self._ledger.recent(HISTORY_REPLY_MAX)),
             dropped=self._dropped,
         )
 
-    def _waits_for(self, now: Instant, timings: Timings, running: dict[NodeIncarnation, Attempt]) -> str:
+    def cause(self, now: Instant) -> FenceCause | None:
+        """The cause for which the round waits."""
         if self._done:
-            return ""
+            return None
         if not self._running:
-            return "waiting for a quorate view, because without one no node may be fenced"
-        for victim in self._waiting_victims():
+            return FenceQuorum()
+        for victim, attempt, timings in self._progress(now):
             if victim.gates:
-                return describe(victim, running.get(victim.incarnation), timings).waits_for
-        for attempt in self._attempts.values():
-            return f"waiting for the abandoned fence agent against node {attempt.victim.node} to end"
-        return ""
+                return cause_of(victim, attempt, timings)
+        return next((FenceAbandoned(attempt.victim.node) for attempt in self._attempts.values()), None)
+
+    def victim_causes(self, now: Instant) -> dict[NodeIncarnation, FenceCause]:
+        return {progress[0].incarnation: cause_of(*progress) for progress in self._progress(now)}
+
+    def _progress(self, now: Instant) -> list[tuple[Victim, Attempt | None, Timings]]:
+        timings = Timings(now, self._me, self._order if self._running else ())
+        running = {attempt.victim: attempt for attempt in self._attempts.values() if attempt.action == "off"}
+        return [(victim, running.get(victim.incarnation), timings) for victim in self._waiting_victims()]
 
     # --- rounds --------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 
 T = TypeVar("T")
+PackedCause = dict[str, Any] | None  # for `base.causes.unpacked`, which also copes with the codes of later versions
 
 
 class Askable(Protocol):
@@ -100,6 +101,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     coordinator: NodeId
     lease: bool
     waits_for: str
+    cause: PackedCause = None
     fence_setup: FenceSetup | None = None
     nodes: list[ConfiguredNode]
 
@@ -115,6 +117,7 @@ class PendingVictim(msgspec.Struct, frozen=True):
     failures: int
     last_error: str
     waits_for: str
+    cause: PackedCause = None
 
 
 class FenceRecord(msgspec.Struct, frozen=True):
@@ -138,6 +141,7 @@ class FencingState(msgspec.Struct, frozen=True, kw_only=True):
     round: int
     done: bool
     waits_for: str
+    cause: PackedCause = None
     storage: str = ""
     fence_setup: FenceSetup | None = None
     victims: list[PendingVictim]
@@ -191,6 +195,7 @@ class ParticipantState(msgspec.Struct, frozen=True):
     groups: list[str]
     dying: bool
     waits_for: str
+    cause: PackedCause = None
 
 
 class ParticipantFigures(msgspec.Struct, frozen=True):

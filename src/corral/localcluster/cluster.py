@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from corral.asking import ask, is_served
+from corral.base.causes import WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
-from corral.base.words import count, without_times
+from corral.base.words import count
 from corral.base.world import ProcessId
 from corral.localcluster.layout import Layout, NodeFiles
 from corral.localcluster.mounts import Mounts
@@ -152,18 +153,18 @@ class LocalCluster:
         """Waits until all of these nodes are in one active view and their lock services answer."""
         wanted = sorted(nodes)
         deadline = time.monotonic() + seconds
-        reported = ""
+        reported: object = None
         attempts = dict.fromkeys(wanted, STARTS)
         while True:
             for node in wanted:
                 if self.corrald(node) is None:
                     attempts[node] -= 1
                     self._revive(node, attempts[node])
-            waits_for = self._not_ready(wanted)
+            waits_for, cause = self._not_ready(wanted)
             if not waits_for:
                 return
-            if without_times(waits_for) != reported:
-                reported = without_times(waits_for)
+            if (wait := cause.timeless() if cause else waits_for) != reported:
+                reported = wait
                 self.progress(f"waiting for {waits_for}")
             if time.monotonic() > deadline:
                 raise ClusterError(
@@ -186,23 +187,25 @@ class LocalCluster:
         self.progress(f"node {node} {why}; starting it again")
         self.start(node)
 
-    def _not_ready(self, wanted: list[NodeId]) -> str:
+    def _not_ready(self, wanted: list[NodeId]) -> tuple[str, WaitCause | None]:
+        """The words that continue "waiting for", and their cause if a corrald has reported them."""
         for node in wanted:
             files = self.files(node)
             if not files.socket.exists():
-                return f"node {node} to open its socket"
+                return f"node {node} to open its socket", None
             try:
                 status = asyncio.run(ask(str(files.socket), "cman.status"))
             except ClusterError:
-                return f"node {node} to answer"
+                return f"node {node} to answer", None
             if not status["members"]:
-                return "the first view"
-            if not status["active"] or not set(wanted) <= set(status["members"]):
-                missing = sorted(set(wanted) - set(status["members"]))
-                return f"node {node} to see node {missing[0]}" if missing else f"node {node}: {status['waits_for']}"
+                return "the first view", None
+            if missing := set(wanted) - set(status["members"]):
+                return f"node {node} to see node {min(missing)}", None
+            if not status["active"]:
+                return f"node {node}: {status['waits_for']}", unpacked(status.get("cause"), status["waits_for"])
             if not asyncio.run(is_served(str(files.socket.with_name("lock.sock")))):
-                return f"the lock service of node {node}"
-        return ""
+                return f"the lock service of node {node}", None
+        return "", None
 
     def mount_all(self, size: int) -> None:
         """Creates the filesystem if there is none, and mounts it on every node."""
@@ -286,7 +289,7 @@ class LocalCluster:
             return f"start it with: {start}"
         if entry["dead_mount"]:
             return f"mount it again with: {start}"
-        return remedy_of(entry.get("waits_for", ""))
+        return remedy_of(unpacked(entry.get("cause"), entry.get("waits_for", "")))
 
     def status(self) -> dict[str, Any]:
         nodes: dict[str, Any] = {}

@@ -71,7 +71,7 @@ class Mounts:
         files = self._layout.node(node)
         earlier = servers.left_behind(files.participants, self._layout.disk) if self._layout.disk.exists() else []
         server = self.server(node)
-        waits_for = cluster_waits_for(str(files.socket), suspended=True) if server or earlier else ""
+        waits_for = cluster_waits_for(str(files.socket), suspended=True)[0] if server or earlier else ""
         mounted = mounted_at(str(files.mount))
         users = users_of(mounted.path) if server is not None and mounted is not None else {}
         users.pop(os.getpid(), None)

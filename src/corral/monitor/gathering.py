@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from corral.asking import ask
+from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
@@ -24,7 +25,8 @@ def collect(socket: str) -> dict[str, Any]:
     answer: dict[str, Any] = asyncio.run(ask(socket, "cman.status"))
     pids = {participant["pid"] for participant in asyncio.run(ask(socket, "participants"))}
     mounted = mounts_of(socket, pids)
-    return {**answer, "mounts": mounted, "remedy": remedy_of(answer["waits_for"]), **asyncio.run(waits_at(socket))}
+    remedy = remedy_of(unpacked(answer.get("cause"), answer["waits_for"]))
+    return {**answer, "mounts": mounted, "remedy": remedy, **asyncio.run(waits_at(socket))}
 
 
 def mounts_of(socket: str, pids: Collection[int]) -> list[dict[str, Any]]:

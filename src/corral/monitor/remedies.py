@@ -1,23 +1,27 @@
-"""The next step for a wait that status reports, if the reported cause does not include it."""
+"""The next step for a wait that status reports, if the sentence of its cause does not include it."""
 
 from typing import Final
 
-REMEDIES: Final = (
-    ("the first view", "start corrald on the other nodes; `corral cman status` shows why links are down"),
-    (
-        "quorum: nodes that have just started",
-        "wait a moment; if it lasts, too few nodes still have their earlier state",
-    ),
-    ("quorum", "start the missing nodes, or repair the network"),
-    ("the lease", "wait; if it lasts, this node was stalled or its network is broken: see the log of corrald"),
-    ("a fence: node", "start the missing node, or confirm that it is off: corral fence ack NODE"),
-    ("killed process", "repair the disk or mount for which that process waits"),
-)
+from corral.base import causes
+
+REMEDIES: Final[dict[type[causes.WaitCause], str]] = {
+    causes.FirstView: "start corrald on the other nodes; `corral cman status` shows why links are down",
+    causes.NewVoters: "wait a moment; if it lasts, too few nodes still have their earlier state",
+    causes.NoQuorum: "start the missing nodes, or repair the network",
+    causes.NoLease: "wait; if it lasts, this node was stalled or its network is broken: see the log of corrald",
+    causes.KilledProcess: "repair the disk or mount for which that process waits",
+}
 
 
-def remedy_of(waits_for: str) -> str:
-    """The next step for the operator; empty if the operator can only wait."""
-    for beginning, remedy in REMEDIES:
-        if waits_for.startswith(beginning):
-            return remedy
-    return ""
+def remedy_of(cause: causes.WaitCause | None) -> str:
+    """The next step for the operator; empty if the operator can only wait, or if the cause is not known."""
+    match cause:
+        case None:
+            return ""
+        case causes.FenceDelay(node) | causes.FenceSuspended(node):
+            return f"start the missing node, or confirm that it is off: corral fence ack {node}"
+        case causes.RecoveryPending(here=inner) | causes.OtherVote(fence=inner):
+            return remedy_of(inner)
+        case causes.Several(several):
+            return next(filter(None, map(remedy_of, several)), "")
+    return REMEDIES.get(type(cause), "")

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from corral.asking import ask
+from corral.base.causes import Unknown, WaitCause, unpacked
 from corral.base.errors import ClusterError
-from corral.base.words import without_times
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at, namespaces_with
@@ -71,36 +71,38 @@ def _wait_mounted(
     process: ProcessId, socket: str, mountpoint: Path, dead: int | None, log: Path, progress: Progress
 ) -> None:
     now = time.monotonic()
-    deadline, look, reported = now + MOUNT_SECONDS, now + LOOK_SECONDS, ""
+    deadline, look, reported = now + MOUNT_SECONDS, now + LOOK_SECONDS, None
     looks = 0  # at a log with a warning; the last line of a mount that has ended or succeeded is seen only once
     while (mounted := mounted_at(str(mountpoint))) is None or mounted.device == dead:
         if not processes.is_alive(process):
             raise ClusterError(f"{mountpoint} is not mounted: {processes.last_line(log)}")
         now = time.monotonic()
         if now > look:
-            waits_for = cluster_waits_for(socket) if socket else ""
+            waits_for, cause = cluster_waits_for(socket) if socket else ("", None)
             look = time.monotonic() + LOOK_SECONDS
             if waits_for:
                 deadline = max(deadline, look + MOUNT_SECONDS)
             if log.stat().st_size and (looks := looks + 1) == 2:
                 deadline += WATCH_SECONDS
                 progress(processes.last_line(log))
-            if waits_for and without_times(waits_for) != reported:
-                reported = without_times(waits_for)
+            if cause is not None and cause.timeless() != reported:
+                reported = cause.timeless()
                 progress(f"the mount waits for {waits_for}")
         if now > deadline:
             raise ClusterError(f"{mountpoint} was not mounted in {MOUNT_SECONDS:g} s; see {log}")
         time.sleep(0.02)
 
 
-def cluster_waits_for(socket: str, *, suspended: bool = False) -> str:
-    """The cause for which the cluster waits, also while it recovers what a failed node held; empty when all services
-    run. `suspended`: only while mounts cannot write."""
+def cluster_waits_for(socket: str, *, suspended: bool = False) -> tuple[str, WaitCause | None]:
+    """The words and the cause for which the cluster waits, also while it recovers what a failed node held; empty when
+    all services run. `suspended`: only while mounts cannot write."""
     try:
         status = asyncio.run(ask(socket, "cman.status"))
     except ClusterError as error:
-        return str(error)
-    return "" if suspended and status["active"] else str(status["waits_for"])
+        return str(error), Unknown(str(error))
+    if suspended and status["active"]:
+        return "", None
+    return status["waits_for"], unpacked(status.get("cause"), status["waits_for"])
 
 
 def end_left_behind(participants: Path, device: Path, progress: Progress) -> None:

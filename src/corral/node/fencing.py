@@ -16,6 +16,7 @@ from corral.api.fence import (
     FenceStatus,
     NodeFenced,
 )
+from corral.base.causes import FenceCause
 from corral.base.errors import ClusterError, ConfigurationError, FenceError
 from corral.base.hostfiles import HostFiles, MountedDisk
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -238,6 +239,12 @@ class Fencing:
 
     def status(self) -> FenceStatus:
         return self.engine.status(self._world.now())
+
+    def cause(self) -> FenceCause | None:
+        return self.engine.cause(self._world.now())
+
+    def victim_causes(self) -> dict[NodeIncarnation, FenceCause]:
+        return self.engine.victim_causes(self._world.now())
 
     async def check(self) -> list[dict[str, Any]]:
         """Every method for every node, after asking the agents' programs for their requirements and Pacemaker for its

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol, final
 
 from corral.api.cman import Presence, PresenceProvider
+from corral.base.causes import NoLease
 from corral.base.engine import Received
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -62,8 +63,8 @@ class Links(Protocol):
     def trouble(self) -> str: ...
 
     @property
-    def why_no_lease(self) -> str:
-        """The usual cause for which the lease has lapsed, for operators."""
+    def no_lease(self) -> NoLease:
+        """The usual cause for which the lease has lapsed."""
 
     def why_down(self, node: NodeId) -> str:
         """The cause for which the link to that node is down, for operators; a guess if only the network can know."""
@@ -91,7 +92,7 @@ class HeartbeatLinks:
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
         self.trouble: Final = ""
-        self.why_no_lease: Final = "too few members have echoed this node's heartbeats"
+        self.no_lease: Final = NoLease()
 
     def why_down(self, node: NodeId) -> str:
         return self._comm.why_down(node) or (
@@ -138,14 +139,11 @@ class ProvidedLinks:
         self._driver: Driver[Any]
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
+        self.no_lease: Final = NoLease(provider.name)
 
     @property
     def trouble(self) -> str:
         return self._provider.trouble
-
-    @property
-    def why_no_lease(self) -> str:
-        return f"{self._provider.name} does not count this node as present in a quorate cluster"
 
     def why_down(self, node: NodeId) -> str:
         name, present = self._provider.name, node in self.engine.reported.nodes

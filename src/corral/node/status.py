@@ -12,10 +12,12 @@ import msgspec
 from corral import __version__
 from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_NAMES, LOCKSPACE_PREFIX
 from corral.api.fence import HOW_NAMES, PROOF_NAMES, NodeFenced
+from corral.base.causes import packed, phrase
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
 from corral.ipc import answers
+from corral.node.causes import cause_of_node, cause_of_participant
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
 from corral.node.names import NodeNames
@@ -24,7 +26,6 @@ from corral.node.supervisor import Local
 from corral.node.waits import waits_here
 
 Arguments = dict[str, Any]
-WAITING: Final = "waiting for "
 FENCES_SHOWN: Final = 8  # in the state of a node
 SENTENCES: Final = frozenset({"waits_for", "last_error", "storage", "why", "text"})  # keys of answers
 
@@ -93,7 +94,7 @@ class Answers:
         node = self._node
         view, links = node.core.view, node.agreement.links
         members = [] if view is None else list(view.nodes)
-        up = set(links.engine.up)
+        up, cause = set(links.engine.up), cause_of_node(node)
         return answers.MembershipState(
             cluster=node.config.name,
             provider=node.config.cman.provider,
@@ -105,7 +106,8 @@ class Answers:
             epoch=0 if view is None else view.id.epoch,
             coordinator=0 if view is None else view.id.coordinator,
             lease=node.core.lease_until() > node.world.now(),
-            waits_for=self._waits_for(),
+            waits_for=phrase(cause, node.names.label),
+            cause=packed(cause),
             fence_setup=self._fence_setup(),
             nodes=[
                 answers.ConfiguredNode(
@@ -125,54 +127,29 @@ class Answers:
 
     def summary(self) -> str:
         """The state of this node in one line, as `systemctl status` shows it."""
-        waits = self._waits_for()
-        return self._node.names.explain(f"waiting for {waits}") if waits else f"{self._node.core.view} is active"
-
-    def _waits_for(self) -> str:
-        """The cause for which this node waits, in one sentence; empty when everything runs."""
-        node = self._node
-        view = node.core.view
-        trouble = node.agreement.links.trouble
-        if trouble:
-            return trouble
-        if view is None:
-            return "the first view: other configured nodes have not answered yet"
-        if not view.quorate:
-            if node.claim is not None and node.claim.running:
-                return f"the vote of the other node: {node.fencing.status().waits_for.removeprefix(WAITING)}"
-            present = len(view.members)
-            needed = len(node.config.nodes) // 2 + 1
-            if present >= needed:
-                return "quorum: nodes that have just started, or lost their state, do not vote yet"
-            return f"quorum: {present} of {len(node.config.nodes)} nodes are here, {needed} are needed"
-        if not node.core.active:
-            fence = node.fencing.status().waits_for
-            if fence.startswith(WAITING):
-                return fence.removeprefix(WAITING)  # each caller adds this prefix itself
-            return f"a fence: {fence}" if fence else "every member to pass its lease guard"
-        if node.core.lease_until() <= node.world.now():
-            return f"the lease: {node.agreement.links.why_no_lease}"
-        waiting = node.recovery.waiting_for()
-        causes = [self._participant_waits(local) for local in node.supervisor.locals.values()]
-        here = "; ".join(filter(None, causes))
-        for group in sorted(waiting):
-            nodes = ", ".join(str(n) for n in waiting[group])
-            return f"{group} to recover on node {nodes}" + (
-                f" ({here})" if node.me.node in waiting[group] and here else ""
-            )
-        return here
+        waits = phrase(cause_of_node(self._node), self._node.names.label)
+        return f"waiting for {waits}" if waits else f"{self._node.core.view} is active"
 
     def _fence(self, _arguments: Arguments) -> answers.FencingState:
-        status = self._node.fencing.status()
+        fencing, label = self._node.fencing, self._node.names.label
+        status, cause, causes = fencing.status(), fencing.cause(), fencing.victim_causes()
         return answers.FencingState(
             round=status.round,
             done=status.done,
-            waits_for=status.waits_for,
-            storage=self._node.fencing.storage_error,
+            waits_for="" if cause is None else cause.sentence(label),
+            cause=packed(cause),
+            storage=fencing.storage_error,
             fence_setup=self._fence_setup(),
             victims=[
                 answers.PendingVictim(
-                    *each.victim, each.fencer, each.method, each.running, each.failures, each.last_error, each.waits_for
+                    *each.victim,
+                    each.fencer,
+                    each.method,
+                    each.running,
+                    each.failures,
+                    each.last_error,
+                    causes[each.victim].sentence(label),
+                    packed(causes[each.victim]),
                 )
                 for each in status.victims
             ],
@@ -259,14 +236,11 @@ class Answers:
                 each.purpose,
                 sorted(each.groups),
                 each.dying,
-                self._participant_waits(each),
+                phrase(cause := cause_of_participant(self._node, each), self._node.names.label),
+                packed(cause),
             )
             for member, each in sorted(self._node.supervisor.locals.items())
         ]
-
-    def _participant_waits(self, local: Local) -> str:
-        """The cause for which this participant waits; empty if it does not."""
-        return local.waits_for() or self._node.recovery.joins_waiting().get(local.member, "")
 
     async def _figures(self, _arguments: Arguments) -> list[answers.ParticipantFigures]:
         found = await self._node.measuring.collect()

@@ -21,7 +21,6 @@ from click.testing import CliRunner
 
 from corral import asking
 from corral.api.event import Event
-from corral.base import words
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
 from corral.cli import event, fence, local, nodes, nodestatus, output
@@ -37,7 +36,7 @@ from corral.localcluster import underlay
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.mounts import Mounts
-from corral.monitor import gathering, remedies
+from corral.monitor import gathering
 from corral.mount import control as mounts
 from corral.mount import images, processes
 from corral.mount import options as mountoptions
@@ -479,16 +478,10 @@ def test_a_command_that_unmounts_does_not_warn_about_itself(made, monkeypatch):
 
     monkeypatch.setattr(localmounts, "mounted_at", lambda path: SimpleNamespace(path=path, device=0))
     monkeypatch.setattr(localmounts, "end_mounts", lambda *_, **__: [])
-    monkeypatch.setattr(localmounts, "cluster_waits_for", lambda _socket, **_: "")
+    monkeypatch.setattr(localmounts, "cluster_waits_for", lambda _socket, **_: ("", None))
     monkeypatch.setattr(Mounts, "server", lambda *_: ProcessId(1, 1, ""))
     assert said_when_used_by(os.getpid()) == ""
     assert "is in use by program (7): these programs get I/O errors" in said_when_used_by(os.getpid(), 7)
-
-
-def test_a_long_wait_is_reported_once():
-    fence = "a fence: node 3 failed; it is fenced in {} s unless it joins clean before"
-    assert words.without_times(fence.format(5.3)) == words.without_times(fence.format(4))
-    assert words.without_times(fence.format(5.3)) != words.without_times(fence.format(5.3).replace("3 f", "2 f"))
 
 
 # --- status ----------------------------------------------------------------------------------------------------------
@@ -692,12 +685,6 @@ def test_a_node_has_a_number_and_a_name(made):
     with pytest.raises(ClusterError, match=r"no node '9' in this cluster; its nodes are 1 \(alpha\), 2"):
         nodes.find("9", [(1, "alpha"), (2, "")])
     assert "node 1 has no running process" in corral("node", "kill", "node1", "--dir", made.root).output
-
-
-def test_a_wait_for_a_missing_node_has_a_next_step():
-    waits_for = "a fence: node 3 failed; it is fenced in 105.9 s unless it joins clean before"
-    assert "corral fence ack NODE" in remedies.remedy_of(waits_for)
-    assert remedies.remedy_of("dlm:home to recover on node 2") == ""
 
 
 def test_all_times_in_json_have_the_same_form():

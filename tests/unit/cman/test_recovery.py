@@ -363,9 +363,8 @@ def test_a_slot_is_given_out_again_only_when_its_failure_is_recovered() -> None:
     cluster = active(1, 2)
     waiting = full(cluster)
     assert cluster.told() == []
-    assert cluster.engines[1].joins_waiting() == {
-        waiting: "no slot of gfs:home is free, and a failed member is not recovered yet (slot 0 of 1.1)"
-    }
+    cause = cluster.engines[1].joins_waiting()[waiting]
+    assert cause.phrase() == "no slot of gfs:home is free, and a failed member is not recovered yet (slot 0 of 1.1)"
     cluster.release("gfs:home")
     assert "1 start gfs:home {1.2@0,2.1@1} failed []" in cluster.told()
     assert cluster.engines[1].joins_waiting() == {}

@@ -162,7 +162,7 @@ def test_errors_that_all_differ_are_reported_a_few_times() -> None:
 def test_waiting_for_a_person_is_no_failure() -> None:
     b = bench(1, retry_delay=1)
     b.start(2, [ONE, TWO], [THREE])
-    text = "waiting for an operator: make sure that node 3 is off"
+    text = "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`"
     for _ in range(2):
         b.answer(False, text)
     b.receive(2, TurnFailed(2, THREE, 1, text))
@@ -659,5 +659,8 @@ def test_waiting_for_an_operator_is_no_failure_in_the_status() -> None:
     b = bench(1, post_fail_delay=0)
     b.start(2, [ONE], [THREE])
     b.answer(False, "no route")
-    b.answer(False, "waiting for an operator: make sure that node 3 is off")
-    assert b.engine.status(b.now).waits_for == "waiting for an operator: make sure that node 3 is off"
+    b.answer(False, "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`")
+    assert (
+        b.engine.status(b.now).waits_for
+        == "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`"
+    )

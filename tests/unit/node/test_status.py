@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from corral.base import causes
 from corral.base.errors import ClusterError
 from corral.cman.events import LeaseExtended, LeaseLapsed
 from corral.node.config import CmanTable
@@ -16,12 +17,11 @@ from corral.node.status import Answers
 WATCH = SimpleNamespace(checked=True, problems=[], table_of=lambda node: "same")
 
 
-def status(members, quorate=False, fence="", names=("node1", "node2", "node3")):
+def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")):
     entries = [SimpleNamespace(id=node, name=name, address="-") for node, name in enumerate(names, 1)]
     view = SimpleNamespace(nodes=members, members=members, quorate=quorate, id=SimpleNamespace(epoch=1, coordinator=1))
     node = SimpleNamespace(
-        node=1,
-        me=SimpleNamespace(incarnation=1),
+        me=SimpleNamespace(node=1, incarnation=1),
         view=view if members else None,
         active=False,
         config=SimpleNamespace(name="c", nodes=entries, cman=CmanTable()),
@@ -35,15 +35,16 @@ def status(members, quorate=False, fence="", names=("node1", "node2", "node3")):
             membership=SimpleNamespace(state_of=lambda node: "UP"),
         ),
         claim=None,
-        fencing=SimpleNamespace(status=lambda: SimpleNamespace(waits_for=fence), watch=WATCH),
+        fencing=SimpleNamespace(cause=lambda: fence, watch=WATCH),
         lease_until=lambda: 1,
         world=SimpleNamespace(now=lambda: 0),
         names=NodeNames((entry.id, entry.name) for entry in entries),
     )
+    node.core = node
     return asyncio.run(Answers(node)("cman.status", {}))
 
 
-def waits_for(members, quorate=False, fence=""):
+def waits_for(members, quorate=False, fence=None):
     return status(members, quorate, fence)["waits_for"]
 
 
@@ -56,8 +57,9 @@ def test_round_trip_times_are_in_seconds():
 
 
 def test_a_sentence_about_a_node_has_its_name():
-    answer = status([1], True, "waiting for an operator: make sure that node 3 is off", ("alpha", "beta", "gamma"))
-    assert answer["waits_for"] == "an operator: make sure that node 3 (gamma) is off"
+    answer = status([1], True, causes.FenceOperator(3), ("alpha", "beta", "gamma"))
+    assert answer["waits_for"] == "an operator: make sure that node 3 (gamma) is off, then `corral fence ack 3`"
+    assert answer["cause"] == {"code": "fence_operator", "node": 3}
     assert answer["nodes"][1]["why"] == "node 2 (beta) is not there"
 
 
@@ -88,9 +90,9 @@ def test_a_node_without_a_quorum_reports_what_is_missing():
 @pytest.mark.parametrize(
     ("fence", "logged"),
     [
-        ("", "every member to pass its lease guard"),
-        ("waiting for node 1 to fence node 3 by power", "node 1 to fence node 3 by power"),
-        ("node 3 failed; it is fenced in 6.0 s", "a fence: node 3 failed; it is fenced in 6.0 s"),
+        (None, "every member to pass its lease guard"),
+        (causes.FenceElsewhere(3, 1, "power"), "node 1 to fence node 3 by power"),
+        (causes.FenceDelay(3, True, 6), "a fence: node 3 failed; it is fenced in 6.0 s unless it joins clean before"),
     ],
 )
 def test_the_cause_for_which_a_fence_waits_appears_once(fence, logged):

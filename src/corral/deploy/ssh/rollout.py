@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from corral.api.fence import manual_fencing
+from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles, lines_of
-from corral.base.words import without_times
 from corral.deploy import archives
 from corral.deploy import units as unit
 from corral.deploy.ssh import checks, disk, steps, wheels
@@ -82,6 +82,7 @@ class Status(msgspec.Struct, frozen=True):
     active: bool
     members: list[NodeId]
     waits_for: str
+    cause: object = None
 
 
 @final
@@ -213,7 +214,8 @@ class Rollout:
     async def _wait_for_members(self) -> None:
         """Until all nodes are members and their services run."""
         first = self._machines.remotes[min(self._machines.remotes)]
-        deadline, reported = time.monotonic() + CLUSTER_SECONDS, ""
+        deadline = time.monotonic() + CLUSTER_SECONDS
+        reported: object = None
         while True:
             output = await first.run(f"{self._corral} cman status --json || true", seconds=30)
             try:
@@ -224,11 +226,12 @@ class Rollout:
             if status.active and not missing:
                 return
             reason = status.waits_for or f"{_listed(missing)} to join"
+            cause = unpacked(status.cause, status.waits_for)
             if time.monotonic() > deadline:
-                advice = remedy_of(reason) or f"`{self._corral} status` on {_listed(missing) or first.name} shows more"
+                advice = remedy_of(cause) or f"`{self._corral} status` on {_listed(missing) or first.name} shows more"
                 raise ClusterError(f"{first.name} still waits for {reason}; {advice}. Then run the same command again")
-            if without_times(reason) != reported:
-                reported = without_times(reason)
+            if (wait := cause.timeless() if cause else reason) != reported:
+                reported = wait
                 self._console.tell(f"{first.name} waits for {reason}")
             await asyncio.sleep(LOOK_SECONDS)
 

@@ -6,6 +6,7 @@ An answer may be missing, or may come from another version without some of its f
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
 
+from corral.base.causes import unpacked
 from corral.base.text import encodable
 from corral.ipc.control import MOUNT
 from corral.monitor.fencesetup import warnings_of
@@ -36,7 +37,7 @@ def cluster(answers: Answers) -> Part:
         "active": status["active"],
         "lease": status["lease"],
         "waits_for": status["waits_for"],
-        "remedy": remedy_of(status["waits_for"]),
+        "remedy": remedy_of(unpacked(status.get("cause"), status["waits_for"])),
         "storage": fence.get("storage", ""),
         "fence_warnings": warnings_of(status),
         "nodes": [

@@ -1,0 +1,46 @@
+"""Finds the cause for which a node or one of its participants waits."""
+
+from corral.base import causes
+from corral.base.causes import ParticipantCause, WaitCause
+from corral.node.parts import NodeParts
+from corral.node.supervisor import Local
+
+
+def cause_of_node(node: NodeParts) -> WaitCause | None:
+    """The cause in the lowest layer that waits; None when everything runs."""
+    links, view = node.agreement.links, node.core.view
+    if links.trouble:
+        return causes.ProviderTrouble(links.trouble)
+    if view is None:
+        return causes.FirstView()
+    if not view.quorate:
+        if node.claim is not None and node.claim.running:
+            return causes.OtherVote(node.fencing.cause())
+        present, configured = len(view.members), len(node.config.nodes)
+        needed = configured // 2 + 1
+        return causes.NewVoters() if present >= needed else causes.NoQuorum(present, configured, needed)
+    if not node.core.active:
+        return node.fencing.cause() or causes.GuardPending()
+    if node.core.lease_until() <= node.world.now():
+        return links.no_lease
+    here = causes.joined([cause for local in node.supervisor.locals.values() for cause in _causes(node, local)])
+    waiting = node.recovery.waiting_for()
+    if not waiting:
+        return here
+    group = min(waiting)
+    return causes.RecoveryPending(group, waiting[group], here if node.me.node in waiting[group] else None)
+
+
+def cause_of_participant(node: NodeParts, local: Local) -> WaitCause | None:
+    return causes.joined(_causes(node, local))
+
+
+def _causes(node: NodeParts, local: Local) -> list[ParticipantCause]:
+    if local.dying:
+        return [causes.KilledProcess(local.process.pid)]
+    if local.asks:
+        return [causes.NoStorageAccess()]
+    if blocked := sorted((group, start.waits) for group, start in local.starting.items() if start.waits):
+        return [causes.RoundBlocked(*each) for each in blocked]
+    join = node.recovery.joins_waiting().get(local.member)
+    return [] if join is None else [join]
