@@ -13,8 +13,9 @@ import logging
 import os
 from collections.abc import AsyncIterator, Generator
 from functools import partial
+from importlib import import_module
 from types import TracebackType
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 from weakref import WeakSet
 
 from corral.api.cman import ViewChanged
@@ -34,10 +35,11 @@ from corral.ipc.page import PAGE_SIZE
 from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
 from corral.locks.tracing import TracedBackend, traced
-from corral.node.events.service import EventService
-from corral.node.groups.service import GroupService, alone
 from corral.real.fork import FORKED
 from corral.real.world import RealWorld
+
+if TYPE_CHECKING:
+    from corral.node.inprocess import InProcessServices
 
 DEFAULT_SOCKET: Final = "/run/corral/corrald.sock"
 SOCKET_VARIABLE: Final = "CORRAL_SOCKET"
@@ -253,8 +255,9 @@ class LocalCluster:
         self._locks: LocalLocks
         self._spaces: dict[str, LockSpace] = {}
         self._closed = False
-        self._group_service: GroupService
-        self._event_service: EventService
+        # Loaded by name and only here, because programs that connect to corrald must not load its code.
+        self._make_services: type[InProcessServices] = import_module("corral.node.inprocess").InProcessServices
+        self._services: InProcessServices
         self._groups = Groups(self._connect_groups)
         self._channels = Channels(self._connect_events)
 
@@ -262,8 +265,7 @@ class LocalCluster:
         self._world = _guest_world()
         self._closed = False
         self._locks = LocalLocks(self._world)
-        self._group_service = service = alone(self._world)
-        self._event_service = EventService(self._world, service.engine.me, service.connect, log.warning)
+        self._services = self._make_services(self._world)
         return self
 
     async def __aexit__(
@@ -293,11 +295,11 @@ class LocalCluster:
 
     async def _connect_groups(self, handler: ConnectionHandler) -> Connection:
         self._check_open()
-        return await self._group_service.connect(handler)
+        return await self._services.groups.connect(handler)
 
     async def _connect_events(self, handler: ConnectionHandler) -> Connection:
         self._check_open()
-        return await self._event_service.connect(handler)
+        return await self._services.events.connect(handler)
 
     async def close(self) -> None:
         """As `Cluster.close`."""
@@ -307,7 +309,7 @@ class LocalCluster:
             await self._groups.close()
         finally:
             await _close_all(self._spaces)
-            self._event_service.close()
+            self._services.events.close()
             await self._world.close()
 
 

@@ -89,7 +89,7 @@ def test_the_state_for_a_new_node_is_that_of_its_place() -> None:
         async with corral.local() as cluster:
             channel = await cluster.channel("c")
             first = await channel.publish("a")
-            service = cluster._event_service
+            service = cluster._services.events
             parts = service._snapshot()
             await channel.publish("a")
             (part,) = [part async for part in parts]

@@ -16,9 +16,8 @@ from corral.api.comm import PeerDown, PeerUp
 from corral.api.group import TOO_SLOW, GroupMember
 from corral.base.engine import Received
 from corral.base.errors import PeerError
-from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
+from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import SECOND, Nanoseconds
-from corral.base.view import QuorumRecord
 from corral.base.world import Connection, ConnectionHandler, Credentials, Timer, World
 from corral.driver import BATCH, Driver
 from corral.group import events
@@ -36,7 +35,6 @@ TURN: Final = 4000  # items for programs, after which the rest waits for the nex
 STEP: Final = 1000  # items after which the next step takes fewer events
 MOVE: Final = 500  # items that a join or a departure counts for, because it is work for all nodes
 PIECE: Final = 8  # entries of the order in one event; each may be an item for every program here
-ALONE_RECOVER: Final = 10 * SECOND  # `recover` without a cluster, as by default with one
 
 Transmit = Callable[[MemberId, bytes], None]
 
@@ -346,14 +344,3 @@ ITEMS: Final[dict[type[Any], Callable[[int, Any], wire.Item]]] = {
     events.StateExpected: lambda member, event: wire.StateComing(member, event.position, event.donor),
     events.StateMissing: lambda member, event: wire.StateAbsent(member, event.position),
 }
-
-
-def alone(world: World) -> GroupService:
-    """The group service of a program that forms a cluster by itself."""
-    service = GroupService(
-        world, NodeIncarnation(1, 1), ALONE_RECOVER, transmit=lambda peer, payload: None, log=lambda sentence: None
-    )
-    view = ViewId(1, 1)
-    record = QuorumRecord(view, ((1, 1),), 1, SECOND)
-    service.feed(events.ViewInstalled(view, (service.engine.me.corrald(),), record, quorate=True))
-    return service
