@@ -67,10 +67,9 @@ def test_the_departure_of_a_large_node_is_told_in_messages_that_are_small_enough
     gone = tuple(Departure(GroupMember(1 << 40, 2, 1 << 32, number, 1 << 22), NODE_DOWN) for number in range(400))
     change = GroupChange(1 << 40, (), (), gone, True, True)
     sent: list[bytes] = []
-    connection = SimpleNamespace(send=sent.extend, pending=0)
-    caller = SimpleNamespace(
-        _items=[Changed(n, change) for n in range(400)], _closed=False, _slow={}, connection=connection
-    )
-    Caller.flush(caller)  # type: ignore[arg-type]
+    caller = Caller(None, SimpleNamespace(send=sent.extend, pending=0, credentials=None))  # type: ignore[arg-type]
+    for number in range(400):
+        caller.give(Changed(number, change))
+    caller.flush()
     assert max(map(len, sent)) < MESSAGE_LIMIT
     assert sum(len(FROM_GROUPS.decode(message).items) for message in sent) == 400  # type: ignore[union-attr]

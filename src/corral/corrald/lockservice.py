@@ -332,16 +332,17 @@ class Client:
 
     def complete(self, number: int, handle: int, cookie: int, completion: Completion) -> None:
         self._completions.setdefault(number, []).append((handle, cookie, completion))
-        self._flush_soon()
+        if not self._flushing:
+            self._flush_soon()
 
     def block(self, number: int, handle: int, mode: int) -> None:
         self._blocked.setdefault(number, []).append((handle, mode))
-        self._flush_soon()
+        if not self._flushing:
+            self._flush_soon()
 
     def _flush_soon(self) -> None:
-        if not self._flushing:
-            self._flushing = True
-            self._service.world.at_turn_end(self._flush)
+        self._flushing = True
+        self._service.world.at_turn_end(self._flush)
 
     def _flush(self) -> None:
         self._flushing = False

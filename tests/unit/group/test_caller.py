@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from corral.api.group import TOO_SLOW, GroupChange
+from corral.base.errors import NotMember
 from corral.base.world import Connection
 from corral.ipc import groups as wire
+from corral.node.groups.caller import UNREAD_MAX
 from tests.unit.group.services import Nodes
 
 
@@ -33,5 +36,23 @@ def test_a_refused_program_leaves_the_groups_that_it_has_just_joined(refused: by
         joiner = await nodes.groups[2].join("g", snapshot=lambda: b"", restore=lambda state: None)
         assert joiner.members == (joiner.me,)
         assert not nodes.services[1].members
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_a_program_that_leaves_too_much_unread_is_logged_and_removed_as_too_slow() -> None:
+    async def main() -> None:
+        nodes = Nodes(2)
+        reader, stopped = [await nodes.groups[node].join("g") for node in (1, 2)]
+        (caller,) = nodes.services[2].callers
+        caller.connection.pending = UNREAD_MAX + 1
+        await reader.send("one more")
+        async for item in reader:
+            if isinstance(item, GroupChange) and item.left:
+                assert [departure.reason for departure in item.left] == [TOO_SLOW]
+                break
+        with pytest.raises(NotMember, match="has not read"):
+            await stopped.send("late")
+        assert any("it is removed from all its groups" in line for line in nodes.log)
 
     asyncio.run(asyncio.wait_for(main(), 60))

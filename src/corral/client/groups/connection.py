@@ -125,6 +125,7 @@ class GroupConnection:
     def send(self, group: Member, data: bytes, flags: int, target: tuple[int, int] | None) -> Batch:
         """Adds the message to the group's batch of this turn of the event loop, and returns that batch."""
         batch = group.batch
+        cost = size = len(data) + 8
         if (
             batch is None
             or batch.flags != flags
@@ -134,14 +135,13 @@ class GroupConnection:
         ):
             batch = group.batch = Batch(group.next_batch(), flags, target)
             self._outbox.append((group, batch))
-            group.window.use(BATCH_COST)
+            cost += BATCH_COST
             if not self._scheduled:
                 self._scheduled = True
                 self._loop.call_soon(self.flush)
-        size = len(data) + 8
         batch.messages.append(data)
         batch.size += size
-        group.window.use(size)
+        group.window.use(cost)
         return batch
 
     def flush(self) -> None:
@@ -156,10 +156,10 @@ class GroupConnection:
             part.append((group.number, batch.number, batch.flags, batch.target, _encode(batch.messages)))
             size += batch.size
             if size > BATCH_TARGET:
-                self.end.send(wire.SendBatches(part))
+                self.end.write([wire.TO_GROUPS.encode(wire.SendBatches(part))])
                 part, size = [], 0
         if part:
-            self.end.send(wire.SendBatches(part))
+            self.end.write([wire.TO_GROUPS.encode(wire.SendBatches(part))])
 
     # --- receiving ---------------------------------------------------------------------------------------------------
 

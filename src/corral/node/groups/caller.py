@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Final, Protocol, final
 
 from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW
-from corral.base.errors import PeerError
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Connection, Timer, World
 from corral.group import events
 from corral.group.engine import GroupEngine, GroupEvent
 from corral.group.wire import StatePart, StateTaken
 from corral.ipc import groups as wire
+from corral.ipc.end import SocketEnd, peer_of
 from corral.node.groups.transfers import Transfers
 
 MEMBERS_MAX: Final = 100_000  # on this node
@@ -63,47 +63,44 @@ class Caller:
         self._behind: set[int] = set()  # members that the program itself reports as slow
         self._slow: dict[int, Instant] = {}  # slow members, with the time since which they are
         self._timer: Timer | None = None
-        self._closed = False
+        self._happened: list[GroupEvent] = []  # from the messages of one read, for one step of the engine
+        self._departure = PROCESS_DOWN  # the reason that other members get when the connection breaks
+        self.end: Final = SocketEnd(
+            peer_of(connection), wire.TO_GROUPS, wire.FROM_GROUPS, self._handle, refusal=wire.Refused
+        )
+        self.end.attach(connection, UNREAD_MAX, self._overflowed)
 
     # --- from the program --------------------------------------------------------------------------------------------
 
     def received(self, messages: list[bytes]) -> None:
-        happened: list[GroupEvent] = []
-        for payload in messages:
-            if self._closed:
-                break
-            try:
-                message = wire.TO_GROUPS.decode(payload)
-            except PeerError as error:
-                self.refuse(
-                    f"this is not a message for the group service ({error}); use the same version of both programs"
-                )
-                break
-            self._handle(message, happened)
+        self.end.received(messages)
+        happened, self._happened = self._happened, []
         self._service.feed(*happened)
-        if self._closed:
-            self._leave_all(PROCESS_DOWN)  # again, because the engine did not know the members that joined just now
 
     def broken(self, reason: str) -> None:
-        self._close(PROCESS_DOWN)
+        self.end.broken(reason)
+        self._service.callers.discard(self)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._service.feed(*[events.Leave(number, self._departure) for number in self._numbers.values()])
 
-    def _handle(self, message: wire.ToGroups, happened: list[GroupEvent]) -> None:
+    def _handle(self, message: wire.ToGroups) -> None:
         if isinstance(message, wire.SendBatches):
             for member, batch, flags, target, body in message.batches:
-                self._send(member, batch, flags, target, body, happened)
+                self._send(member, batch, flags, target, body)
         elif isinstance(message, wire.JoinGroup):
-            self._join(message, happened)
+            self._join(message)
         elif (number := self._numbers.get(message.member)) is None:
             return  # the member has left
         elif isinstance(message, wire.LeaveGroup):
-            happened.append(events.Leave(number, LEAVE))
+            self._happened.append(events.Leave(number, LEAVE))
         elif isinstance(message, wire.GiveState | wire.TakeState):
-            self._transfer(number, message, happened)
+            self._transfer(number, message)
         elif isinstance(message, wire.Behind):
             (self._behind.add if message.on else self._behind.discard)(number)
             self._watch()
 
-    def _transfer(self, number: int, message: wire.GiveState | wire.TakeState, happened: list[GroupEvent]) -> None:
+    def _transfer(self, number: int, message: wire.GiveState | wire.TakeState) -> None:
         me = self._service.engine.member(number)
         if me is None:
             return
@@ -113,41 +110,33 @@ class Caller:
         else:
             transfers.taken(StateTaken(message.donor, me, message.position, message.taken, message.whole))
             if message.whole:
-                happened.append(events.StateReceived(number, message.position))
+                self._happened.append(events.StateReceived(number, message.position))
 
-    def _join(self, message: wire.JoinGroup, happened: list[GroupEvent]) -> None:
+    def _join(self, message: wire.JoinGroup) -> None:
         if message.member in self._numbers or len(message.group.encode()) > NAME_MAX:
-            self.refuse(f"a name of 1 to {NAME_MAX} bytes and a new number are needed to join a group")
+            self.end.refuse(f"a name of 1 to {NAME_MAX} bytes and a new number are needed to join a group")
             return
         number = self._service.add_member(self, message.member)
         if number is None:
-            self.refuse(f"the programs of this node are in {MEMBERS_MAX} groups already; leave one first")
+            self.end.refuse(f"the programs of this node are in {MEMBERS_MAX} groups already; leave one first")
             return
         self._numbers[message.member] = number
         if not message.receive:
             self._send_only.add(message.member)
-        happened.append(events.Join(number, message.group, self._pid, message.state))
+        self._happened.append(events.Join(number, message.group, self._pid, message.state))
 
-    def _send(
-        self,
-        member: int,
-        batch: int,
-        flags: int,
-        target: tuple[int, int] | None,
-        body: bytes,
-        happened: list[GroupEvent],
-    ) -> None:
+    def _send(self, member: int, batch: int, flags: int, target: tuple[int, int] | None, body: bytes) -> None:
         number = self._numbers.get(member)
-        if number is None or self._closed:
+        if number is None or self.end.reason:
             return
         self._unconfirmed.setdefault(member, {})[batch] = len(body)
         self._flood += len(body)
         if self._flood > FLOOD_BYTES:
-            self.refuse(
+            self.end.refuse(
                 f"more than {FLOOD_BYTES} bytes are sent and not confirmed; wait for confirmations before sending more"
             )
             return
-        happened.append(events.Send(number, batch, body, flags, target))
+        self._happened.append(events.Send(number, batch, body, flags, target))
 
     # --- to the program ----------------------------------------------------------------------------------------------
 
@@ -165,9 +154,8 @@ class Caller:
             self._backlog.pop(number, None)
             self._flood -= sum(self._unconfirmed.pop(item.member, {}).values())  # sent while it was being removed
             item = wire.Ended(item.member, self._reasons.pop(item.member, item.reason))
-        if not self._closed:
-            self._items.append(item)
-        return not self._closed
+        self._items.append(item)
+        return True
 
     def remove(self, number: int, member: int, reason: str) -> None:
         """Ends a membership, and gives the program its own reason."""
@@ -180,38 +168,24 @@ class Caller:
 
     def flush(self) -> None:
         items, self._items = self._items, []
-        if self._closed or not items:
+        if self.end.reason or not items:
             return
         part: list[wire.Item] = []
         size = 0
         for item in items:
             length = _length(item)
             if part and size + length > ITEMS_BYTES:
-                self.connection.send([wire.FROM_GROUPS.encode(wire.Items(part))])
+                self.end.write([wire.FROM_GROUPS.encode(wire.Items(part))])
                 part, size = [], 0
             part.append(item)
             size += length
-        self.connection.send([wire.FROM_GROUPS.encode(wire.Items(part))])
-        if self.connection.pending > SLOW_BYTES:
+        self.end.write([wire.FROM_GROUPS.encode(wire.Items(part))])
+        if self.end.unread + size > SLOW_BYTES:
             self._count_backlog(items)
 
-    def refuse(self, reason: str) -> None:
-        if not self._closed:
-            self.connection.send([wire.FROM_GROUPS.encode(wire.Refused(reason))])
-            self._close(PROCESS_DOWN)
-
-    def _close(self, reason: str) -> None:
-        if self._closed:
-            return
-        self._closed = True
-        self._service.callers.discard(self)
-        if self._timer is not None:
-            self._timer.cancel()
-        self.connection.close()
-        self._leave_all(reason)
-
-    def _leave_all(self, reason: str) -> None:
-        self._service.feed(*[events.Leave(number, reason) for number in self._numbers.values()])
+    def _overflowed(self, reason: str) -> None:
+        self._departure = TOO_SLOW
+        self._service.log(f"{reason}; it is removed from all its groups")
 
     # --- slow members ------------------------------------------------------------------------------------------------
 
@@ -234,7 +208,7 @@ class Caller:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
-        if self._closed:
+        if self.end.reason:
             return
         now, service = self._service.world.now(), self._service
         if self.connection.pending <= SLOW_BYTES // 2:
@@ -258,9 +232,7 @@ class Caller:
             what = service.group_of(late[0]) + (f" and {len(late) - 1} others" if len(late) > 1 else "")
             service.log(f"process {self._pid} has not kept up with {what}: it is removed from the group")
         service.feed(*happened)
-        if self.connection.pending > UNREAD_MAX:
-            self._close(TOO_SLOW)
-        elif self._timer is None and (self._slow or self._backlog):  # `feed` may have called this method again
+        if self._timer is None and (self._slow or self._backlog):  # `feed` may have called this method again
             self._timer = service.world.call_at(now + service.recover_ns // 20, self._watch)
 
 

@@ -175,7 +175,7 @@ class GroupService:
     def accept(self, connection: Connection) -> "Caller":
         caller = Caller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
-            caller.refuse(f"the group service of a node has at most {CALLERS_MAX} connections; close one first")
+            caller.end.refuse(f"the group service of a node has at most {CALLERS_MAX} connections; close one first")
         else:
             self.callers.add(caller)
         return caller
