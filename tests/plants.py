@@ -3,14 +3,15 @@
     python -m tests.plants [--only TEXT]
 
 A plant is a bug put into the code by a patch. Each must be caught, by the invariant it is there for where it names one,
-within 50 seeds, those of the dlm within 150 (a canary of the fuzzer: 400 cases; a plant of the conformance suite: its
-one check). The exit status is 1 unless all are. The tests run the same plants; this shows them in one table.
+within 50 seeds, those of the dlm within 150. A table shows the plants of the simulations. Then pytest runs the tests
+with the marker `plant`: the plants beside unit tests, those of the conformance suite, and the canaries of the fuzzer.
+The exit status is 1 unless all are caught.
 """
 
 import argparse
 import re
+import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,11 +26,6 @@ from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
 from corral.sim.harness import Body, Failed
 from corral.sim.harness import run as run_body
-from tests.conformance import test_world_plants, world_suite
-from tests.conformance.test_world import RealLaboratory
-from tests.fuzz.target import Finding, run_case
-from tests.fuzz.targets import targets
-from tests.sim import test_comm, test_dlm, test_fence
 from tests.support.engines import (
     cman_cluster,
     fence_cluster,
@@ -44,8 +40,17 @@ from tests.support.engines import (
     recovery_cluster,
 )
 from tests.support.gfs.world import StuckError
-from tests.support.plants import cman_plants, gfs_plants, group_plants, node_plants, presence_plants, recovery_plants
-from tests.unit import test_plants
+from tests.support.plants import (
+    cman_plants,
+    comm_plants,
+    dlm_plants,
+    fence_plants,
+    gfs_plants,
+    group_plants,
+    node_plants,
+    presence_plants,
+    recovery_plants,
+)
 
 SEEDS: Final = range(50)
 GFS_ERRORS: Final = (AssertionError, JournalDamaged, BlockDamaged, MountRefused, OSError, StuckError)
@@ -118,7 +123,7 @@ def of_group() -> Iterator[Planted]:
 
 
 def of_fence() -> Iterator[Planted]:
-    for method, bug, invariant in test_fence.PLANTS:
+    for method, bug, invariant in fence_plants.PLANTS:
         yield Planted(
             f"fence: {bug.__name__}",
             (invariant,),
@@ -128,25 +133,25 @@ def of_fence() -> Iterator[Planted]:
 
 
 def of_comm() -> Iterator[Planted]:
-    for entry in test_comm.PLANTS:
+    for entry in comm_plants.PLANTS:
 
-        def plant(patch: pytest.MonkeyPatch, entry: test_comm.Plant = entry) -> None:
-            test_comm.mutate(patch, entry.method, entry.old, entry.new)
+        def plant(patch: pytest.MonkeyPatch, entry: comm_plants.Plant = entry) -> None:
+            comm_plants.mutate(patch, entry.method, entry.old, entry.new)
             if entry.also is not None:
-                test_comm.mutate(patch, *entry.also)
+                comm_plants.mutate(patch, *entry.also)
 
-        yield Planted(f"comm: {entry.name}", (entry.caught_by,), plant, test_comm.violation)
+        yield Planted(f"comm: {entry.name}", (entry.caught_by,), plant, comm_plants.violation)
 
 
 def of_dlm() -> Iterator[Planted]:
-    for bugs, run in test_dlm.FOUND_BY:
+    for bugs, run in dlm_plants.FOUND_BY:
         for bug, invariants in bugs.items():
             yield Planted(
                 f"dlm: {bug.__name__}",
                 invariants,
                 bug,
                 partial(words_of, run),
-                range(test_dlm.PLANT_SEEDS),
+                range(dlm_plants.PLANT_SEEDS),
             )
 
 
@@ -177,17 +182,6 @@ def of_gfs() -> Iterator[Planted]:
         yield Planted(f"gfs deadlocks: {name}", (invariant,), bug, partial(words_of, gfs_deadlocks.run))
 
 
-def of_units() -> Iterator[Planted]:
-    for invariant, check, bug in test_plants.PLANTS:
-
-        def verdict(_seed: int, check: test_plants.Check = check, invariant: str = invariant) -> str:
-            with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-                said = words_of(test_plants.carry_out, check, Path(directory), patch, errors=test_plants.ERRORS)
-            return f"{invariant}: {said}" if said else ""
-
-        yield Planted(f"unit: {bug.__name__}", (invariant,), bug, verdict, range(1))
-
-
 def of_nodes() -> Iterator[Planted]:
     for entry in node_plants.PLANTS:
 
@@ -199,36 +193,6 @@ def of_nodes() -> Iterator[Planted]:
         yield Planted(f"nodes: {entry.plant.__name__}", entry.caught_by, entry.plant, verdict, first(entry.seed))
 
 
-def of_fuzz() -> Iterator[Planted]:
-    for target in targets():
-        yield Planted(
-            f"fuzz: {target.name}",
-            (target.name,),
-            lambda _patch: None,  # the canary brings its own
-            lambda case, target=target: words_of(run_case, target, case, canary=True, errors=Finding),  # type: ignore[misc]
-            range(400),
-        )
-
-
-def of_world() -> Iterator[Planted]:
-    checks = {each.__name__: each for each in world_suite.CHECKS}
-    for name, bug in test_world_plants.PLANTS:
-
-        def verdict(_seed: int, name: str = name) -> str:
-            with tempfile.TemporaryDirectory() as directory:
-                laboratory = RealLaboratory(Path(directory))
-                errors = (AssertionError, OSError, pytest.fail.Exception)
-                said = words_of(laboratory.run, checks[name], errors=errors)
-                laboratory.close()
-            return f"{name}: {said}" if said else ""
-
-        def plant(patch: pytest.MonkeyPatch, bug: Callable[[pytest.MonkeyPatch], None] = bug) -> None:
-            patch.setattr(world_suite, "TIMEOUT", 1.0)
-            bug(patch)
-
-        yield Planted(f"world: {bug.__name__}", (name,), plant, verdict, range(1))
-
-
 SOURCES: Final = (
     of_cman,
     of_recovery,
@@ -237,10 +201,7 @@ SOURCES: Final = (
     of_group,
     of_dlm,
     of_gfs,
-    of_units,
     of_nodes,
-    of_fuzz,
-    of_world,
 )
 
 
@@ -282,8 +243,11 @@ def main() -> int:
             invariant = " or ".join(filter(None, planted.caught_by)) or "any"
             figures = f"{planted.name:58} {where:>10} {monotonic() - began:6.1f} s"
             print(f"{figures}  {invariant}; said: {words[:80]}", flush=True)
-    print(f"{missed} plants were not caught" if missed else "every plant was caught")
-    return 1 if missed else 0
+    words = " and ".join(re.findall(r"[\w-]+", asked.only))
+    command = [sys.executable, "-m", "pytest", "-vv", "-m", "plant", "-k", words, Path(__file__).parent]
+    failed = subprocess.run(command).returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
+    print("not every plant was caught" if missed or failed else "every plant was caught")
+    return 1 if missed or failed else 0
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from corral.base.time import SECOND
 from corral.real import local, network, page, participants, process, store, stream, world
 from corral.real.opendisks import OpenDisks
 from tests.conformance import world_suite
-from tests.conformance.test_world import RealLaboratory
+from tests.conformance.laboratories import RealLaboratory
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 PLANTS: list[tuple[str, Plant]] = []
@@ -187,6 +187,7 @@ def a_new_page_is_the_old_file(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.plant
 @pytest.mark.parametrize(("check", "plant"), PLANTS, ids=[plant.__name__ for _, plant in PLANTS])
 @pytest.mark.interpreted
 def test_a_planted_bug_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, plant: Plant) -> None:

@@ -24,6 +24,7 @@ def test_no_finding_and_both_ways_are_gone(target: Target) -> None:
     assert words >= set(target.expected)
 
 
+@pytest.mark.plant
 @pytest.mark.parametrize("target", TARGETS, ids=NAMES)
 def test_the_canary_fails(target: Target) -> None:
     for number in range(CANARY_CASES):

@@ -1,8 +1,6 @@
 """Programs on several nodes wait for each other, and `corral explain`, the log and status name the cause."""
 
 import json
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,29 +11,11 @@ import pytest
 from corral.api.dlm import BREAKDEADLK
 from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import Local, command
+from tests.integration.lock_programs import HOLDER, Programs, line
 from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 
-HOLDER = """
-import asyncio, sys, corral
-from pathlib import Path
-
-async def main(socket, first, second, flags, ready):
-    async with corral.connect(socket) as cluster:
-        space = await cluster.lockspace("orders")
-        async with space.lock(first):
-            print("has", first, flush=True)
-            while not Path(ready).exists():
-                await asyncio.sleep(0.02)
-            try:
-                async with space.lock(second, flags=int(flags)):
-                    print("has", second, flush=True)
-            except corral.Deadlock:
-                print("deadlock", flush=True)
-
-asyncio.run(main(*sys.argv[1:]))
-"""
 FILE_LOCK = """
 import fcntl, sys, time
 with open(sys.argv[1], "r+") as file:
@@ -59,30 +39,6 @@ for file, name in zip(files, names):
     print("has", name, flush=True)
 time.sleep(60)
 """
-
-
-class Programs:
-    def __init__(self) -> None:
-        self.running: list[subprocess.Popen[str]] = []
-
-    def start(self, code: str, *arguments: object) -> "subprocess.Popen[str]":
-        argv = [sys.executable, "-c", code, *map(str, arguments)]
-        self.running.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
-        return self.running[-1]
-
-
-def line(program: "subprocess.Popen[str]") -> str:
-    assert program.stdout is not None
-    return program.stdout.readline().strip()
-
-
-@pytest.fixture
-def programs() -> Iterator[Programs]:
-    found = Programs()
-    yield found
-    for program in found.running:
-        program.kill()
-        program.communicate()
 
 
 @pytest.fixture

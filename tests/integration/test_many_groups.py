@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_messages import SECONDS, Nodes, run, until_view
+from tests.integration.group_nodes import SECONDS, Nodes, run, until_view
 
 pytestmark = pytest.mark.slow
 

@@ -14,62 +14,13 @@ import pytest
 import corral
 from corral.api.group import MESSAGE_MAX, NODE_DOWN, PROCESS_DOWN, TOO_SLOW, GroupChange
 from corral.ipc import groups as group_wire
-from corral.localcluster.cluster import LocalCluster
-from corral.localcluster.layout import Layout, make
-from corral.node.config import write
+from tests.integration.group_nodes import SECONDS, Nodes, run, until_view
 
 pytestmark = pytest.mark.slow
 
-SECONDS = 60.0
-CHILD = """
-import asyncio, sys, corral
-async def main():
-    async with corral.connect(sys.argv[1]) as cluster:
-        group = await cluster.group(sys.argv[2])
-        await group.send("here", safe=True)
-        print("ready", flush=True)
-        {then}
-asyncio.run(main())
-"""
 READS = "async for _ in group: pass"
 WAITS = "await asyncio.sleep(1000)"
 BLOCKS = "import time; time.sleep(1000)"
-
-
-class Nodes:
-    def __init__(self, root: Path, detect: float) -> None:
-        self.layout = Layout(root)
-        self.config = make(self.layout, 3, detect=detect)
-        write(self.config, self.layout.config)
-        self.cluster = LocalCluster(self.layout, self.config, lambda _: None)
-        self._programs: list[subprocess.Popen[str]] = []
-
-    def start(self) -> None:
-        for node in self.config.node_ids:
-            self.cluster.start(node)
-        self.cluster.wait_ready(self.config.node_ids)
-
-    def connect(self, node: int) -> Any:
-        return corral.connect(self.layout.node(node).socket)
-
-    def program(self, node: int, group: str, then: str) -> "subprocess.Popen[str]":
-        """A member that has sent one message."""
-        process = subprocess.Popen(
-            [sys.executable, "-c", CHILD.format(then=then), str(self.layout.node(node).socket), group],
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        self._programs.append(process)
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        return process
-
-    def end(self) -> None:
-        """A test that failed leaves programs that no longer matter."""
-        for process in self._programs:
-            process.kill()
-            process.communicate()
-        self.cluster.abandon()
 
 
 @pytest.fixture
@@ -88,10 +39,6 @@ async def until_left(group: Any, reason: str) -> GroupChange:
         if isinstance(item, GroupChange) and any(departure.reason == reason for departure in item.left):
             return item
     raise AssertionError(f"no member has left with the reason {reason!r}")
-
-
-def run(main: Any, seconds: float = SECONDS) -> None:
-    asyncio.run(asyncio.wait_for(main, seconds))
 
 
 def test_a_killed_program_and_a_killed_node_leave_at_their_places(nodes: Nodes) -> None:
@@ -236,12 +183,6 @@ def test_limits_are_named_and_cost_only_the_caller(nodes: Nodes) -> None:
             await group.send(b"others go on")
 
     run(main())
-
-
-async def until_view(cluster: Any, members: int) -> None:
-    async for change in cluster.watch():
-        if len(change.view.members) == members and change.active:
-            return
 
 
 def test_a_subscriber_goes_on_at_its_place_when_its_node_starts_again(nodes: Nodes) -> None:

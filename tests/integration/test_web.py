@@ -10,10 +10,10 @@ import pytest
 from corral.localcluster.layout import free_port
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
 from tests.integration.commands import CORRAL, Local, command, local
-from tests.integration.test_explain import HOLDER, Programs, line, programs
+from tests.integration.lock_programs import HOLDER, Programs, line
 from tests.support.real.stories import until
 
-__all__ = ["local", "programs"]  # fixtures
+__all__ = ["local"]  # a fixture
 
 pytestmark = [
     pytest.mark.slow,

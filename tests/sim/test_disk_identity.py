@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,16 +11,18 @@ from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.disk.format import BLOCK, CANDIDATE_AT, OWNER_AT, SUPERBLOCK_AT
-from corral.gfs.disk.owner import LOOK_INTERVAL, Writer
-from corral.gfs.tools import tune
+from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, write_record
+from corral.gfs.tools import inuse, tune
 from corral.gfs.tools.claim import WATCH, Claim
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.inuse import refuse_mounted
 from corral.gfs.volume import VolumeOptions
+from corral.participant import diskproof as disk_proof
 from corral.participant.localmount import LocalMount, ReadingMount
 from corral.sim.disk import Flushed, Landed
 from tests.support.nodes.by_hand import MountsByHand, run
 from tests.support.nodes.files import CALLER, DEVICE, SIZE
+from tests.support.plants.beside import caught_by
 
 COPY = "copy"
 ZEROS = bytes(1 << 16)
@@ -421,3 +424,42 @@ def test_a_mount_of_a_read_only_device_ends_when_another_begins_to_write() -> No
         assert "has taken the disk" in outsider.mount.filesystem.withdrawn
 
     run(body)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-21", partial(test_a_snapshot_is_refused_beside_its_original, ()))
+def test_plant_an_old_number_is_a_proof(patch: pytest.MonkeyPatch) -> None:
+    """A snapshot has every number that was written before it was taken."""
+    patch.setattr(disk_proof, "new_ticket", lambda _world: 1)
+
+
+@caught_by("GFS-22", partial(test_the_halves_of_a_replicated_disk_do_not_both_go_on, ()))
+def test_plant_one_proof_is_enough(patch: pytest.MonkeyPatch) -> None:
+    async def finds(*_: Any) -> bool:
+        return True
+
+    patch.setattr(disk_proof.DiskProof, "_finds", finds)
+
+
+@caught_by("GFS-23", test_a_disk_in_use_is_refused_to_others_also_without_a_quorum)
+def test_plant_a_silent_cluster_is_off(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(inuse, "refuse_foreign", lambda *_: None)
+
+
+@caught_by("GFS-23", partial(test_of_two_owners_that_begin_together_at_most_one_goes_on, OWNER_AT))
+def test_plant_a_closed_record_is_taken(patch: pytest.MonkeyPatch) -> None:
+    """Each mount that finds it closed writes it, and believes its own write."""
+
+    async def take(self: Ownership, *, beside: bool) -> None:
+        await write_record(self.device, self.uuid, self.me, is_open=True)
+        self._opened = True
+
+    patch.setattr(Ownership, "open", take)
+
+
+@caught_by("GFS-24", test_a_paused_mount_ends_without_a_write_when_its_disk_was_taken)
+def test_plant_a_lease_is_enough_to_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ownership, "guard", lambda self: self._lease and self._lease())
+    patch.setattr(Ownership, "lose", lambda *_: None)

@@ -9,9 +9,18 @@ from typing import Any
 import pytest
 
 from corral.fence.engine import FenceEngine
-from tests.sim import replay, test_comm, test_dlm, test_fence
+from tests.sim import replay
 from tests.sim.bodies import BODIES
-from tests.support.plants import cman_plants, gfs_plants, group_plants, node_plants, recovery_plants
+from tests.support.plants import (
+    cman_plants,
+    comm_plants,
+    dlm_plants,
+    fence_plants,
+    gfs_plants,
+    group_plants,
+    node_plants,
+    recovery_plants,
+)
 
 SEEDS = range(30)
 ENGINE_EVENT = re.compile(r" *\d+(\.\d{3})?  \S")
@@ -19,13 +28,13 @@ NODE_EVENT = re.compile(r" *\d+\.\d{9} \S")
 
 
 def repeats_are_delivered(patch: pytest.MonkeyPatch) -> None:
-    plant = next(plant for plant in test_comm.PLANTS if plant.caught_by == "COMM-1")
+    plant = next(plant for plant in comm_plants.PLANTS if plant.caught_by == "COMM-1")
     for change in filter(None, ((plant.method, plant.old, plant.new), plant.also)):
-        test_comm.mutate(patch, *change)
+        comm_plants.mutate(patch, *change)
 
 
 def failure_is_success(patch: pytest.MonkeyPatch) -> None:
-    method, bug, _ = next(plant for plant in test_fence.PLANTS if plant[2] == "FENCE-1")
+    method, bug, _ = next(plant for plant in fence_plants.PLANTS if plant[2] == "FENCE-1")
     patch.setattr(FenceEngine, method, bug)
 
 
@@ -33,10 +42,10 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "cman": (lambda patch: cman_plants.echo_outsiders(patch.setattr), "CMAN-10"),
     "presence": (lambda patch: cman_plants.install_early(patch.setattr), "CMAN-2"),
     "recovery": (lambda patch: recovery_plants.gives_a_slot_of_the_dead_away(patch.setattr), "RECOVERY-1"),
-    "dlm": (test_dlm.overtake_conversions, "DLM-1"),
-    "dlm.values": (test_dlm.overtake_conversions, "DLM-1"),
-    "dlm.departures": (test_dlm.forget_the_floor, "DLM-2"),
-    "dlm.deadlocks": (test_dlm.search_only_once, "DLM-10"),
+    "dlm": (dlm_plants.overtake_conversions, "DLM-1"),
+    "dlm.values": (dlm_plants.overtake_conversions, "DLM-1"),
+    "dlm.departures": (dlm_plants.forget_the_floor, "DLM-2"),
+    "dlm.deadlocks": (dlm_plants.search_only_once, "DLM-10"),
     "fence": (failure_is_success, "FENCE-1"),
     "comm": (repeats_are_delivered, "COMM-1"),
     "group": (lambda patch: group_plants.skip_what_is_missing(patch.setattr), "GROUP-3"),

@@ -1,10 +1,14 @@
 """The round gate: nothing old, nothing early, FIFO per peer, bounded (COMM-7, COMM-8)."""
 
+from typing import Any
+
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from corral.base.ids import MemberId
 from corral.comm.gate import DELIVER, HELD, OLD, OVERFLOW, RoundGate
+from tests.support.plants.beside import caught_by
 
 A = MemberId(1, 1, 0)
 B = MemberId(2, 1, 0)
@@ -83,3 +87,27 @@ def test_against_a_list_that_keeps_everything(script: list[tuple[str, int, int]]
         else:
             assert gate.receive(peer, round_id, payloads) == HELD
             kept[peer].extend((round_id, payload) for payload in payloads)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("COMM-7", test_older_is_dropped_current_delivered_newer_held_until_its_round)
+def test_plant_a_newer_round_is_let_in(patch: pytest.MonkeyPatch) -> None:
+    right = RoundGate.receive
+
+    def receive(self: RoundGate, peer: Any, round_id: int, payloads: list[bytes]) -> int:
+        return DELIVER if round_id > self.round_id else right(self, peer, round_id, payloads)
+
+    patch.setattr(RoundGate, "receive", receive)
+
+
+@caught_by("COMM-8", test_too_many_frames_or_bytes_overflow_that_peer_only)
+def test_plant_bytes_are_not_counted(patch: pytest.MonkeyPatch) -> None:
+    right = RoundGate.receive
+
+    def receive(self: RoundGate, peer: Any, round_id: int, payloads: list[bytes]) -> int:
+        self._bytes_max = 1 << 62
+        return right(self, peer, round_id, payloads)
+
+    patch.setattr(RoundGate, "receive", receive)

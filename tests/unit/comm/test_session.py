@@ -10,6 +10,8 @@ from corral.comm import wire
 from corral.comm.actions import Connect, Deliver, Limits, RefusedAsStale
 from corral.wire.frame import ACK, REFUSE, USER_PORT_MIN, pack_header, parse
 from tests.support.engines.comm_rig import DETECT, Host, Rig, hello, kinds
+from tests.support.plants.beside import caught_by
+from tests.support.plants.comm_plants import mutate
 
 PORT = 64
 
@@ -457,3 +459,11 @@ def test_a_refusal_without_proof_does_not_outdate_a_node(rig: Rig, code: int, an
     one.engine.received(rig.now, 90, [refusal])
     rig.act(one)
     assert not [event for event in one.log if isinstance(event, RefusedAsStale)]
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("COMM-6", test_a_newer_connection_replaces_the_one_the_caller_gave_up)
+def test_plant_the_older_connection_stays(patch: pytest.MonkeyPatch) -> None:
+    mutate(patch, "accept", "self._shared.out.append(Shut(self.connection))", "pass")

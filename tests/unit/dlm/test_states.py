@@ -2,8 +2,10 @@
 
 import asyncio
 import threading
+from functools import partial
 
 import pytest
+from tests.support.plants.beside import caught_by
 from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 from corral.api.dlm import EX, NL, PR, LockWaits, Request, SpaceState
@@ -11,6 +13,7 @@ from corral.base.errors import Busy, LockLost, TimedOut, WouldBlock
 from corral.base.time import FOREVER, SECOND
 from corral.dlm.events import Stop
 from corral.locks import watching
+from corral.locks.watching import Watching
 
 
 async def watched(space, events):
@@ -444,3 +447,14 @@ def test_a_grant_whose_lease_stays_lapsed_is_given_back(op, left, cancelled):
         assert not entered
 
     simulated(body)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("DLM-11", partial(test_no_body_begins_with_a_grant_whose_lease_has_lapsed, "lock"))
+def test_plant_a_grant_is_good_whenever_it_arrives(patch: pytest.MonkeyPatch) -> None:
+    async def wait_lease(_self: Watching, _until: int, _what: str) -> None:
+        return
+
+    patch.setattr(Watching, "wait_lease", wait_lease)

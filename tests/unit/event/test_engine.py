@@ -2,19 +2,23 @@
 
 from fnmatch import fnmatch
 from random import Random
+from typing import Any
 from unittest import mock
 
 import msgspec
+import pytest
 
 from corral.api.event import Lost
 from corral.base.time import MILLISECOND, SECOND
 from corral.event import engine as event_engine
 from corral.event import subscriber
-from corral.event.channel import RECENT, Frozen
+from corral.event.channel import RECENT, Channel, Frozen
 from corral.event.engine import EventEngine
 from corral.event.retained import RetainedEvent
+from corral.event.subscriber import Subscriber
 from corral.event.takeover import Takeover
 from corral.event.wire import SNAPSHOT, Clear, Publish
+from tests.support.plants.beside import caught_by
 
 
 def publish(
@@ -521,3 +525,30 @@ def test_a_channel_of_any_size_is_taken_over_in_parts() -> None:
     assert ids(resumed) == list(range(31, 51))
     take_over(here, 0, [])
     assert not here.channels
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("EVENT-1", test_one_side_takes_over_the_events_of_the_other)
+def test_plant_ids_go_on_where_this_side_was(patch: pytest.MonkeyPatch) -> None:
+    right = Channel.restore
+
+    def restore(self: Channel, now: int, snapshot: Any) -> Any:
+        last = self.last
+        found = right(self, now, snapshot)
+        self.last = last
+        return found
+
+    patch.setattr(Channel, "restore", restore)
+
+
+@caught_by("EVENT-2", test_every_event_is_delivered_or_counted_as_lost)
+def test_plant_events_are_dropped_in_silence(patch: pytest.MonkeyPatch) -> None:
+    right = Subscriber._drop_one
+
+    def drop_one(self: Subscriber) -> None:
+        right(self)
+        self._lost -= 1
+
+    patch.setattr(Subscriber, "_drop_one", drop_one)

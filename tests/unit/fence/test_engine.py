@@ -21,7 +21,7 @@ from corral.api.fence import (
 )
 from corral.base.ids import NodeIncarnation
 from corral.base.time import FOREVER, SECOND
-from corral.fence.engine import HELD_MAX
+from corral.fence.engine import HELD_MAX, FenceEngine
 from corral.fence.events import (
     AttemptDone,
     CancelAttempt,
@@ -38,6 +38,7 @@ from corral.fence.events import (
 from corral.fence.victim import KINDS_MAX
 from corral.fence.wire import Attempting, FencePlease, HistoryQuery, HistoryReply, TurnFailed, VictimDone
 from tests.support.engines.fence_bench import Bench, life, make_round, only, two_methods
+from tests.support.plants.beside import caught_by
 
 ONE, TWO, THREE = life(1), life(2), life(3)
 AGAIN = life(3, 2)
@@ -664,3 +665,19 @@ def test_waiting_for_an_operator_is_no_failure_in_the_status() -> None:
         b.engine.status(b.now).waits_for
         == "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`"
     )
+
+    b.answer(False, "waiting for an operator: make sure that node 3 is off")
+    assert b.engine.status(b.now).waits_for == "waiting for an operator: make sure that node 3 is off"
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FENCE-5", test_no_fencing_without_quorum)
+def test_plant_any_view_will_do(patch: pytest.MonkeyPatch) -> None:
+    right = FenceEngine._start
+
+    def start(self: FenceEngine, now: int, event: Start) -> None:
+        right(self, now, event._replace(quorate=True))
+
+    patch.setattr(FenceEngine, "_start", start)

@@ -6,6 +6,8 @@ import pytest
 
 from corral.base.hostfiles import MountedDisk
 from corral.base.world import Completed
+from corral.node.agents.guarded import GuardedDisks
+from tests.support.plants.beside import caught_by
 from tests.unit.fence.pacemaker import Pacemaker, device, level
 from tests.unit.fence.rig import ME, Rig, table
 
@@ -97,3 +99,14 @@ def test_a_program_of_an_earlier_version_mounts_and_is_logged():
     rig = Rig(table(keys("/dev/a")))
     assert mount(rig, None) == "mounted"
     assert any("not known whether keys guard its disk" in line for line in rig.log)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FENCE-11", test_another_disk_is_refused_with_the_next_step)
+def test_plant_keys_guard_every_disk(patch: pytest.MonkeyPatch) -> None:
+    async def compare(*_arguments: object) -> None:
+        """Accepts the disk."""
+
+    patch.setattr(GuardedDisks, "_compare", compare)

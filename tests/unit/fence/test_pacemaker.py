@@ -7,6 +7,8 @@ import pytest
 
 from corral.base.errors import ConfigurationError
 from corral.base.world import Completed
+from corral.node.agents.pacemaker import PacemakerAgent
+from tests.support.plants.beside import caught_by
 from tests.unit.fence.pacemaker import Pacemaker, device, level, pairs
 from tests.unit.fence.rig import VICTIM, Rig, table
 
@@ -198,3 +200,16 @@ def test_a_node_may_not_join_while_pacemaker_works_on_it():
         assert not rig.held
 
     rig.run(body)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FENCE-10", test_keys_of_pacemaker_do_not_count_as_power)
+def test_plant_any_success_of_pacemaker_is_power(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PacemakerAgent, "_accepted", lambda self, _verdict, _name: self.proof)
+
+
+@caught_by("FENCE-12", test_a_node_may_not_join_while_pacemaker_works_on_it)
+def test_plant_a_request_ends_with_its_attempt(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PacemakerAgent, "works_on", lambda _self, _node: False)

@@ -12,8 +12,10 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import Completed
 from corral.fence.events import AttemptDone, RunAttempt
+from corral.node.agents.runner import ProgramAgent
 from corral.node.agents.service import FenceAgents
 from corral.node.agents.storage import StorageAccess
+from tests.support.plants.beside import caught_by
 from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
 
 METADATA = Path(__file__).parent / "metadata"
@@ -312,3 +314,19 @@ def test_a_node_without_a_watchdog_may_not_mount() -> None:
     assert "start sbd on this node" in Slots(2, slots).admit()
     assert 'node "node3" not found' in Slots(3, slots).admit()
     assert Slots(1, slots).config.proofs_of(1) == {WAITED}
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FENCE-8", test_a_fenced_node_gets_its_key_again_only_when_all_its_processes_have_ended)
+def test_plant_a_key_in_use_is_registered_again(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StorageAccess, "_still_there", StorageAccess._register)
+
+
+@caught_by("FENCE-9", test_storage_that_lost_its_reservation_proves_nothing)
+def test_plant_already_off_is_off(patch: pytest.MonkeyPatch) -> None:
+    async def confirm(*_arguments: object) -> None:
+        """As the agent's own answer."""
+
+    patch.setattr(ProgramAgent, "_confirm_barred", confirm)

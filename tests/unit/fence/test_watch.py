@@ -7,7 +7,8 @@ import pytest
 
 from corral.api.fence import Device, FenceConfig
 from corral.monitor.fencesetup import warnings_of
-from corral.node.fencewatch import CHECK_SECONDS, digest_of
+from corral.node.fencewatch import CHECK_SECONDS, FenceWatch, digest_of
+from tests.support.plants.beside import caught_by
 from tests.unit.fence.pacemaker import Pacemaker, device
 from tests.unit.fence.rig import UUID, Rig, table
 
@@ -122,3 +123,11 @@ def test_status_shows_what_is_wrong_or_not_known(setup, line):
     assert warnings_of({"fence_setup": fine}) == warnings_of({}) == []
     (shown,) = warnings_of({"fence_setup": {**fine, **setup}})
     assert line in shown
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FENCE-13", test_an_agent_that_is_removed_later_is_noticed_and_so_is_its_return)
+def test_plant_an_agent_is_checked_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FenceWatch, "_check_again_and_again", FenceWatch.check)

@@ -13,14 +13,17 @@ from unittest import mock
 import pytest
 
 from corral.base.time import SECOND
+from corral.fuse import protocol, replies, session, window
 from corral.fuse import protocol as p
-from corral.fuse import replies, session, window
-from corral.fuse.heldreplies import POLL_S
+from corral.fuse.device import FuseDevice
+from corral.fuse.heldreplies import POLL_S, HeldReplies
 from corral.fuse.interrupts import LOOKS, Signalled
 from corral.fuse.negotiation import Limits, UnsupportedKernel
-from corral.fuse.notify import KernelNotifier
-from corral.fuse.session import FORGETS_A_TURN, Withdrawn
+from corral.fuse.notify import KernelNotifier, _Writers
+from corral.fuse.operations import Operations
+from corral.fuse.session import FORGETS_A_TURN, Session, Withdrawn
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
+from tests.support.plants.beside import caught_by
 from tests.unit.fuse.kernel import EVERY_FLAG, OUT, Kernel, init_body, request
 
 GETATTR = struct.pack("=IIQ", 0, 0, 0)
@@ -652,3 +655,50 @@ async def notify(kernel: Kernel) -> None:
     await kernel.notifier.invalidate_entry(1, b"name")
     assert await kernel.answer() == (0, p.NOTIFY_INVAL_ENTRY, struct.pack("=QII", 1, 4, 0) + b"name\0")
     assert kernel.session.statistics().notifications == 2
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("FUSE-1", test_an_interrupted_lock_wait_ends_with_eintr_and_leaves_nothing)
+def test_plant_an_interrupt_is_answered(patch: pytest.MonkeyPatch) -> None:
+    right = Session._control
+
+    def control(self: Session, opcode: int, unique: int, node: int, body: Any) -> None:
+        right(self, opcode, unique, node, body)
+        if opcode == protocol.INTERRUPT:
+            self._answer(unique, opcode, node, 0, b"")
+
+    patch.setattr(Session, "_control", control)
+
+
+@caught_by("FUSE-2", test_waiting_writes_keep_their_data_and_others_overtake)
+def test_plant_a_buffer_in_use_is_read_into(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FuseDevice, "detach", lambda self: self._map)
+    patch.setattr(FuseDevice, "attach", lambda self, mapping: None)
+
+
+@caught_by("FUSE-3", test_replies_are_held_while_frozen_and_sent_in_order)
+def test_plant_held_answers_leave_at_the_next_look(patch: pytest.MonkeyPatch) -> None:
+    right = HeldReplies._poll
+
+    def poll(self: HeldReplies) -> None:
+        may_reply, self.may_reply = self.may_reply, lambda: True
+        right(self)
+        self.may_reply = may_reply
+
+    patch.setattr(HeldReplies, "_poll", poll)
+
+
+@caught_by("FUSE-4", test_the_references_of_a_reply_that_the_kernel_refused_are_returned)
+def test_plant_what_was_not_taken_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Operations, "undo", lambda self, opcode, node, payload: [])
+
+
+@caught_by("FUSE-5", test_notifications_are_written_by_another_thread_and_complete)
+def test_plant_notifications_are_written_at_once(patch: pytest.MonkeyPatch) -> None:
+    async def write(self: _Writers, message: bytes) -> None:
+        os.write(self._fd, message)
+        self.sent += 1
+
+    patch.setattr(_Writers, "write", write)

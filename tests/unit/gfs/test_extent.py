@@ -1,10 +1,12 @@
 """The extent tree against a dictionary of blocks, through its bytes and back."""
 
+from functools import partial
 from random import Random
 from typing import Any
 
 import pytest
 from tests.support.gfs.world import World
+from tests.support.plants.beside import caught_by
 
 from corral.gfs.disk import extent as module
 from corral.gfs.disk import format as fmt
@@ -199,3 +201,19 @@ def test_impossible_extents_are_refused(extents: list[Any]) -> None:
     tree = ExtentTree(7, Glock(INODE, 7))
     with pytest.raises(BlockDamaged):
         tree.take(payload, 0, len(extents), BLOCKS)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-10", partial(test_random_growth_and_shrinking, (160, 168)))
+def test_plant_extents_lie_as_they_came(patch: pytest.MonkeyPatch) -> None:
+    right = ExtentTree.insert
+
+    def insert(self: ExtentTree, blocks: Any, logical: int, physical: int, count: int) -> None:
+        if self.height:
+            right(self, blocks, logical, physical, count)
+        else:
+            self.root.append((logical, physical, count))
+
+    patch.setattr(ExtentTree, "insert", insert)

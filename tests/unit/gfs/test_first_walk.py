@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 from tests.support.engines.gfs_nodes import ME
-from tests.unit.gfs.test_placement import FILES, make_files, two_nodes
+from tests.unit.gfs.small_files import FILES, make_files, two_nodes
 
 from corral.api.gfs import ROOT, Dirent
 from corral.gfs.disk.format import name_hash

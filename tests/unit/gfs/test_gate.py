@@ -8,11 +8,14 @@ from random import Random
 import pytest
 from tests.support.engines.gfs_nodes import Cluster
 from tests.support.gfs.world import World
+from tests.support.plants.beside import caught_by
+from tests.support.plants.gfs_plants import no_gate
 
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal
-from corral.gfs.locking.glock import SH
+from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, Holder
+from corral.gfs.locking.glocks import Locks
 
 CALLER = Caller(0, 0, 1)
 
@@ -166,3 +169,28 @@ def test_a_removed_file_that_another_node_freed_meanwhile_is_no_damage() -> None
     world.run(first.volume.device.write(number, [b"d" * fmt.BLOCK]))
     world.run(second.references.reclaim_quietly(number, 0))
     assert second.volume.damaged == {}
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-3", test_a_survivor_sees_what_the_dead_node_left)
+def test_plant_no_gate_is_closed(patch: pytest.MonkeyPatch) -> None:
+    no_gate(patch)
+
+
+@caught_by("GFS-13", test_looking_for_unlinked_files_waits_for_the_replay_of_another_death)
+def test_plant_bitmaps_pass_the_gate(patch: pytest.MonkeyPatch) -> None:
+    """As if looking for unlinked files were part of the recovery, and nothing asserted that it is not."""
+    right = Locks.hold
+
+    async def hold(self: Locks, glock: Glock, state: int, flags: int = 0) -> bool:
+        if glock.kind != RGRP:
+            return await right(self, glock, state, flags)
+        holder = Holder(state, flags | NOEXP, self.world.future())
+        self.table.enqueue(self.world.now(), glock, holder)
+        self.pump()
+        await holder.future
+        return True
+
+    patch.setattr(Locks, "hold", hold)

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from tests.support.plants.beside import caught_by
 
 from corral.api.dlm import CW, EUNLOCK, EXPEDITE, NL, NOQUEUE, NOQUEUEBAST, PR, Completion
 from corral.api.dlm import EX as DLM_EX
@@ -478,3 +479,16 @@ def test_an_open_file_may_be_wanted_for_freeing_while_others_are_let_open_it() -
     assert (stepped.glock.state, stepped.syncs()) == (SH, [])
     stepped.release(SH)
     assert stepped.syncs() == [UN]
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-1", test_shared_holders_go_together_and_an_exclusive_one_alone)
+def test_plant_readers_go_beside_a_writer(patch: pytest.MonkeyPatch) -> None:
+    right = GlockTable.try_hold
+
+    def try_hold(self: GlockTable, glock: Glock, state: int) -> bool:
+        return (state == SH and glock.holders < 0 and not glock.queue) or right(self, glock, state)
+
+    patch.setattr(GlockTable, "try_hold", try_hold)

@@ -9,9 +9,11 @@ from tests.support.engines.gfs_crash import Log, before_flush, crash_image, surv
 from tests.support.engines.gfs_nodes import ME, Cluster, Node
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
+from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
+from corral.gfs.disk import system
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.tools.fsck import check as fsck
@@ -229,3 +231,14 @@ def test_a_node_that_dies_while_it_adds_a_journal_leaves_a_whole_one_or_none() -
         world.run(cluster.check())
         assert journals(cluster.disk) == expected
     assert counts == {2, 3}
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-15", test_a_torn_master_directory_hides_no_journal)
+def test_plant_the_copy_is_not_looked_at(patch: pytest.MonkeyPatch) -> None:
+    async def saved_master(*_: Any) -> None:
+        return None
+
+    patch.setattr(system, "saved_master", saved_master)

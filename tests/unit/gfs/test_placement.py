@@ -1,11 +1,11 @@
 """Where new dinodes and blocks go: nodes that work side by side stay out of each other's resource groups."""
 
 from random import Random
-from typing import Any
 
 import pytest
-from tests.support.engines.gfs_nodes import ME, Cluster
-from tests.support.gfs.world import BLOCK, World
+from tests.support.engines.gfs_nodes import ME
+from tests.support.gfs.world import BLOCK
+from tests.unit.gfs.small_files import O_WRONLY, make_files, two_nodes
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
@@ -14,31 +14,6 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.glock import EX, RGRP
 from corral.gfs.ops import reserve
 from corral.gfs.placement import GroupOrder
-
-O_WRONLY = 1
-FILES = 100
-
-
-def make_files(filesystem: GfsFilesystem, directory: int, prefix: bytes, run: Any, count: int = FILES) -> list[int]:
-    """Numbers of their dinodes."""
-    numbers = []
-    for each in range(count):
-        entry, opened = run(filesystem.create(directory, b"%s%d" % (prefix, each), 0o644, O_WRONLY, ME))
-        write = filesystem.write(
-            entry.ino, opened.handle, 0, b"x" * 5000, append=False, from_cache=False, kill_suidgid=False
-        )
-        run(write)
-        run(filesystem.release(entry.ino, opened.handle, None))
-        numbers.append(entry.ino)
-    return numbers
-
-
-def two_nodes() -> tuple[World, Cluster, list[GfsFilesystem]]:
-    world = World()
-    cluster = Cluster(world, Random(1))
-    cluster.min_hold_ns = 0
-    world.run(cluster.begin(2))
-    return world, cluster, [node.filesystem for node in cluster.nodes]
 
 
 def groups_of(filesystem: GfsFilesystem, numbers: list[int]) -> set[int]:

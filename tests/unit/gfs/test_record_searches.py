@@ -1,7 +1,11 @@
 """The engine that finds deadlocks among record locks, stepped by hand on member 1."""
 
+import pytest
+from tests.support.plants.beside import caught_by
+
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
+from corral.gfs.locking.posix import deadlocks
 from corral.gfs.locking.posix.deadlocks import AGAIN, SEARCH_NS, VISITED_MAX, Deadlocked, Deadlocks, Explain, Explained
 from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
 
@@ -122,3 +126,11 @@ def test_an_explanation_ends_with_what_is_known() -> None:
     assert isinstance(explained, Explained)
     assert rig.now == AGAIN * SEARCH_NS
     assert [(cause.wait.number, cause.holders) for cause in explained.causes.values()] == [(7, [])]
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("GFS-18", test_a_circle_with_a_lock_that_was_released_meanwhile_is_none)
+def test_plant_believe_old_answers_about_record_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(deadlocks.Check, "confirms", lambda *_: True)

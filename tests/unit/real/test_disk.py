@@ -19,6 +19,7 @@ from corral.base.world import Write
 from corral.real import aio
 from corral.real import disk as disks
 from corral.real.disk import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
+from tests.support.plants.beside import caught_by
 from tests.unit.real.support import Bench, eventually, on_loop
 
 SIZE = 8 << 20
@@ -550,3 +551,19 @@ def test_the_loop_asks_neither_for_the_size_nor_for_the_filesystem(
         assert threading.current_thread() not in threads
 
     with_disk(tmp_path, body)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("WORLD-6", test_after_a_failed_flush_no_flush_succeeds)
+def test_plant_a_disk_tries_its_luck_again(patch: pytest.MonkeyPatch) -> None:
+    right = RealDisk._flush
+
+    def flush(self: RealDisk) -> None:
+        try:
+            right(self)
+        finally:
+            self._failed = None
+
+    patch.setattr(RealDisk, "_flush", flush)

@@ -14,6 +14,7 @@ import pytest
 from corral.base.world import StoreDamaged
 from corral.real import store as stores
 from corral.real.store import FRAME, HEADER_SIZE, RealStore, pack_frame, parse
+from tests.support.plants.beside import caught_by
 from tests.unit.real.support import Bench, on_loop
 
 HEADER = stores.MAGIC + bytes(8)
@@ -294,3 +295,17 @@ def test_concurrent_appends_keep_the_order_of_their_calls(tmp_path: Path) -> Non
         assert await store.read() == [str(number).encode() for number in range(50)]
 
     on_loop(tmp_path, body)
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+@caught_by("WORLD-6", test_after_a_failed_sync_no_append_succeeds)
+def test_plant_a_store_tries_its_luck_again(patch: pytest.MonkeyPatch) -> None:
+    right = RealStore._replace
+
+    def replace(self: RealStore, records: list[bytes]) -> None:
+        self._failed = None
+        right(self, records)
+
+    patch.setattr(RealStore, "_replace", replace)

@@ -9,7 +9,7 @@ import pytest
 import corral
 from corral import recipes
 from corral.locks.space import LockSpace
-from tests.unit.recipes.test_recipes import over
+from tests.unit.recipes.local import over
 
 Call = Callable[[LockSpace], object]
 

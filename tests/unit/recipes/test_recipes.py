@@ -1,8 +1,7 @@
 """Every recipe over a local lockspace, where tasks are the members: its guarantees and its errors."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from functools import wraps
+from collections.abc import Awaitable
 from typing import Any
 
 import pytest
@@ -10,38 +9,9 @@ import pytest
 import corral
 from corral import recipes
 from corral.api.dlm import Lock
-from corral.base.world import World
-from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
 from corral.recipes.waiting import Deadline
-from tests.unit.dlm.spaces import simulated
-
-Story = Callable[[LockSpace], Coroutine[Any, Any, None]]
-
-
-def over(value_size: int = 256) -> Callable[[Story], Callable[[], None]]:
-    """Runs a test in a local lockspace, at most ten virtual seconds long; no lock may be held at its end.
-
-    Time is virtual, so a busy machine changes no result: it passes only while every task waits.
-    """
-
-    def decorate(story: Story) -> Callable[[], None]:
-        async def body(world: World) -> None:
-            async with asyncio.timeout(10):
-                space = await LocalLocks(world).lockspace("s", value_size=value_size)
-                await story(space)
-                for _ in range(10):
-                    await asyncio.sleep(0)
-                await space.release()  # raises Busy if a lock was left
-
-        @wraps(story)
-        def test() -> None:
-            simulated(body)
-
-        del test.__wrapped__  # pytest would look for a fixture `space`
-        return test
-
-    return decorate
+from tests.unit.recipes.local import over
 
 
 async def refused(awaitable: Awaitable[Any], waits_for: str) -> None:
