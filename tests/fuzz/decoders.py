@@ -29,7 +29,7 @@ from corral.group import wire as group_messages
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire
 from corral.ipc import groups as group_wire
-from corral.node import config
+from corral.node import config, relaywire
 from corral.node.agents.metadata import parse_metadata
 from corral.real import address, identity, store
 from corral.wire import frame
@@ -328,6 +328,7 @@ def targets() -> list[Target]:
         messages("event-snapshots", event_messages.SNAPSHOT, SMALL),
         messages("event-to-corrald", event_wire.TO_EVENTS),
         messages("event-from-corrald", event_wire.FROM_EVENTS),
+        messages("relay", relaywire.CODEC),
         decoder("fence-metadata", metadata_document, read_metadata, operator),
         decoder("configuration", configuration_text, lambda text: config.parse(text, "cluster.toml"), operator),
         decoder("fence-table", fence_table, lambda table: parse_fencing(table, [1, 2]), operator),

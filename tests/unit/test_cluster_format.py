@@ -11,6 +11,7 @@ from corral.base.view import QuorumRecord, Round, Slotted, View
 from corral.base.world import ProcessId
 from corral.cman import group_table, groups, recovery_wire, wire
 from corral.fence import wire as fence
+from corral.node import relaywire
 from corral.wire.codec import Codec
 from tests.unit.tables import Page
 
@@ -29,6 +30,7 @@ MESSAGES = [
     *wire.RECORDS.types,
     *recovery_wire.CODEC.types,
     *fence.CODEC.types,
+    *relaywire.CODEC.types,
 ]
 PARTS = [
     View,

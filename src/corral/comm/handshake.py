@@ -18,13 +18,14 @@ from corral.wire.frame import VERSION
 
 class Identity(NamedTuple):
     """The identity of this process and its cluster.
-    `process` identifies it on its machine (pid, start time, boot id)."""
+    `process` identifies it on its machine (pid, start time, boot id). `features` is its compatible feature mask."""
 
     cluster: str
     uuid: bytes
     me: MemberId
     ticket: bytes
     process: ProcessId | None = None
+    features: int = 0
 
 
 def hello_from(identity: Identity, target: MemberId, attempt: int, resume: int, received: int, half: bytes) -> Hello:
@@ -39,7 +40,7 @@ def hello_from(identity: Identity, target: MemberId, attempt: int, resume: int, 
         received,
         VERSION,
         VERSION,
-        wire.COMPATIBLE,
+        identity.features,
         wire.READ_ONLY_COMPATIBLE,
         wire.INCOMPATIBLE,
         half,
@@ -57,7 +58,7 @@ def welcome_from(identity: Identity, attempt: int, session: int, received: int, 
         session,
         received,
         VERSION,
-        wire.COMPATIBLE,
+        identity.features,
         wire.READ_ONLY_COMPATIBLE,
         wire.INCOMPATIBLE,
         half,

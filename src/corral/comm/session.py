@@ -115,6 +115,7 @@ class SessionEngine:
         "caller",
         "connection",
         "deadline",
+        "features",
         "life",
         "peer",
         "session",
@@ -132,6 +133,7 @@ class SessionEngine:
         self.announced = 0  # the session whose PeerUp was reported: only then may messages be sent in it
         self.connection = 0
         self.life: tuple[Incarnation, ProcessId] | None = None  # newest known incarnation, and its process
+        self.features = 0  # the compatible feature mask of the peer
         self.deadline: Instant = FOREVER
         # Connecting.
         self._attempt = 0  # outstanding Connect
@@ -563,6 +565,7 @@ class SessionEngine:
                 self.session = 0
 
     def _met(self, body: Hello | Welcome) -> None:
+        self.features = body.compatible
         if body.process is not None:
             self.life = body.me.incarnation, body.process
 

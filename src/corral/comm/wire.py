@@ -32,7 +32,7 @@ KeyHalf = Annotated[bytes, msgspec.Meta(min_length=KEY_HALF, max_length=KEY_HALF
 
 # Feature masks: unknown *compatible* bits of a peer are ignored; with unknown *incompatible* bits there is no session.
 # The middle mask (read-only compatible) has no meaning on the wire yet. It is sent for symmetry with the disk format.
-COMPATIBLE: Final = 0
+FEATURE_RELAY: Final = 1  # compatible: this corrald answers questions on PORT_RELAY
 READ_ONLY_COMPATIBLE: Final = 0
 INCOMPATIBLE: Final = 0
 

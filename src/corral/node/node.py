@@ -3,6 +3,7 @@
     world.network -- NativeComm --+-- Agreement        heartbeats, lease, views
                                   +-- RecoveryEngine       rounds of the service groups
                                   +-- Fencing          victims, agents
+                                  +-- Relay            questions of and to other nodes
     Unix socket  -- ControlSocket -- Supervisor        participants, callers
     shared page  <- lease, round
 
@@ -13,7 +14,7 @@ import asyncio
 import errno
 import json
 from collections.abc import Callable
-from typing import Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
@@ -58,6 +59,7 @@ from corral.cman.recovery_events import (
 from corral.cman.recovery_wire import ATTACHMENT_CODEC, CODEC, GROUP_SERVICE, STATE_CODEC, Attachment, RecoveryState
 from corral.cman.state import State
 from corral.cman.timing import Timing
+from corral.comm.wire import FEATURE_RELAY
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.group.events import ViewInstalled
@@ -74,6 +76,7 @@ from corral.node.groups.service import GroupService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.parts import NodeParts, Paths
+from corral.node.relay import Relay
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
@@ -147,6 +150,7 @@ class Node:
         self.events: EventService
         self.supervisor: Supervisor
         self.control: ControlSocket
+        self.relay: Relay
         self.answers: Answers
         self.view: View | None = None
         self.publisher: NodeId | None = None  # the lowest member with an event service, which older versions lack
@@ -248,6 +252,7 @@ class Node:
             cluster=self.config.name,
             cluster_uuid=_uuid_bytes(self.config.uuid),
             limits=Limits.for_detect(self.config.detect_ns, self.config.recover_ns),
+            features=FEATURE_RELAY,
             rejected=self._rejected,
             outdated=lambda known: self.agreement.outdated(known),
         )
@@ -324,10 +329,11 @@ class Node:
             self._uid,
             self.supervisor,
             self,
-            lambda what, arguments: self.answers(what, arguments),
+            self._answer,
             self.event_log.note,
             guests=self._guests,
         )
+        self.relay = Relay(self.world, self.comm, self.config.node_ids, self._answer)
         self.measuring = Measuring(self.world, self.supervisor, self.control.inquiries)
 
     def _make_group_services(self) -> None:
@@ -367,6 +373,7 @@ class Node:
             events=self.events,
             supervisor=self.supervisor,
             control=self.control,
+            relay=self.relay,
             measuring=self.measuring,
             loop_statistics=self.loop_statistics,
         )
@@ -440,6 +447,7 @@ class Node:
             listener.close()
         if hasattr(self, "control"):
             self.control.close()
+            self.relay.close()
             self.events.close()
             self.groups.close()
             self.agreement.stop()
@@ -474,6 +482,9 @@ class Node:
         self.events.note(CLUSTER_CHANNEL, kind, data, EVENTS_KEPT_MS)
 
     # -- questions of the control socket
+
+    async def _answer(self, what: str, arguments: dict[str, Any]) -> Any:
+        return await self.answers(what, arguments)
 
     def attached(self, member: MemberId | None, page_slot: int) -> Attached:
         entry = self.config.node(self.node)

@@ -18,6 +18,7 @@ from corral.node.fencing import Fencing
 from corral.node.groups.service import GroupService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
+from corral.node.relay import Relay
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
 from corral.participant.comm import NativeComm
@@ -69,5 +70,6 @@ class NodeParts(NamedTuple):
     events: EventService
     supervisor: Supervisor
     control: ControlSocket
+    relay: Relay
     measuring: Measuring
     loop_statistics: Callable[[], dict[str, int]]

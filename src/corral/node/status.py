@@ -55,6 +55,7 @@ class Answers:
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
             "node.state": self._state,
+            "nodes.ask": lambda arguments: node.relay.ask(arguments),
             "timing": self._timing,
             "participants": self._participants,
             "paths": self._paths,
@@ -321,6 +322,7 @@ class Answers:
                 "lift": node.recovery.dropped,  # the released name of the same number
                 "fence": node.fencing.dropped,
                 "group": node.groups.engine.dropped,
+                "relay": node.relay.dropped,
             },
         }
 

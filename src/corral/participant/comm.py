@@ -80,7 +80,8 @@ class _Wire:
 class NativeComm:
     """`cluster` and `cluster_uuid` are compared in every hello. `ticket` is the one announced for this participant
     (empty for a corrald). `rejected` is called for mistakes of peers, once per kind and node. `outdated` is called when
-    a node of the cluster knows a higher incarnation of this corrald and therefore refuses its connection."""
+    a node of the cluster knows a higher incarnation of this corrald and therefore refuses its connection.
+    `features` is the compatible feature mask that every hello announces."""
 
     def __init__(
         self,
@@ -91,12 +92,13 @@ class NativeComm:
         cluster_uuid: bytes,
         limits: Limits,
         ticket: bytes = b"",
+        features: int = 0,
         rejected: Callable[[Rejected], None] | None = None,
         outdated: Callable[[Incarnation], None] | None = None,
     ) -> None:
         self.me: Final = me
         self._world = world
-        self._engine = CommEngine(Identity(cluster, cluster_uuid, me, ticket, world.process.me), limits)
+        self._engine = CommEngine(Identity(cluster, cluster_uuid, me, ticket, world.process.me, features), limits)
         self._rejected = rejected
         self._outdated = outdated
         self._ports: dict[int, DeliverTo] = {}
@@ -227,6 +229,11 @@ class NativeComm:
     def life_of(self, node: NodeId) -> tuple[Incarnation, ProcessId] | None:
         """The newest known incarnation of that node's corrald, and the process in which it runs or ran."""
         return self._engine.life_of(node)
+
+    def features_of(self, peer: MemberId) -> int:
+        """The compatible feature mask that this peer has announced; 0 without a session."""
+        session = self._up.get(peer)
+        return 0 if session is None else session.features
 
     def why_down(self, node: NodeId) -> str:
         """The cause for which there is no connection to that node, for operators; empty if there is one."""
