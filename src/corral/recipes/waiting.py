@@ -17,6 +17,7 @@ SUFFIX_MAX: Final = 19  # bytes that a recipe appends to its name: "/p/" and 16 
 LOOK_AGAIN_SECONDS: Final = 0.02  # between two queries
 LOOKS: Final = 50  # for one second: longer than any holder needs that runs
 NOT_FOUND: Final = -2  # ENOENT: there is no lock of that name
+INVALID: Final = -22  # EINVAL: for a valid query, the lock manager has no queries
 LOST: Final = -107  # ENOTCONN: the lockspace is lost
 REPORT_SECONDS: Final = 0.5  # after its deadline, in which a request reports that it has timed out
 
@@ -168,6 +169,8 @@ async def query(space: Lockspace, resource: str) -> ResourceInfo | None:
         return None
     if completion.status == LOST:
         raise LockLost(f"query {resource}: the lockspace is lost")
+    if completion.status == INVALID:
+        raise ClusterError(f"query {resource}: this call needs a lock manager with queries (docs/guide/providers.md)")
     if completion.status != 0:
         raise ClusterError(f"query {resource}: failed with status {completion.status}")
     return completion.report
