@@ -49,6 +49,7 @@ validation:
   anchors: warn
 nav:
   - Overview: README.md
+  - Limits: docs/status.md
   - First steps: docs/guide/getting-started.md
   - The filesystem: docs/guide/filesystem.md
   - Programs:
@@ -103,9 +104,9 @@ nav:
           - Locks: docs/design/dlm.md
           - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
           - Process groups: docs/design/groups.md
-          - Mounts: docs/design/fuse.md
+          - The filesystem: docs/design/gfs.md
+          - The kernel's side of a mount: docs/design/fuse.md
           - The identity of a disk: docs/design/disk.md
-          - The classes behind a node: docs/design/providers.md
       - Formats:
           - Wire: docs/format/wire.md
           - Cluster: docs/format/cluster.md
@@ -119,5 +120,4 @@ nav:
       - Benchmarks: bench/README.md
   - Project:
       - Changes: CHANGELOG.md
-      - Status: docs/status.md
       - Contributing: CONTRIBUTING.md

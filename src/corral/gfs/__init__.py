@@ -1,5 +1,7 @@
 """The shared-disk filesystem. It begins with `mount.py`, `filesystem.py` and `volume.py`.
 
+docs/design/gfs.md describes its locks and their order, commit, allocation and recovery.
+
     disk/       the structures on the disk, and the device
     journal/    transactions, commits and their replay
     locking/    glocks, which protect the caches; posix/ has the locks that programs take
