@@ -14,6 +14,7 @@ from bench.common import HEADING, LESS_IS_BETTER, RESULTS, line
 
 NOTABLE = 1.1  # times better or worse; less is noise on a shared machine
 BENCHES = ("dlm", "locks", "recovery", "files", "peers", "lockpeers")
+SINGLE = ("dlm", "group", "recovery")  # bench/README.md has every row of these
 COLUMNS = {  # by bench: the peers, with their headings
     "peers": {"corral": "corral", "passthrough": "C passthrough", "MooseFS": "MooseFS"},
     "lockpeers": {name: name for name in ("corral", "Redis", "etcd", "corosync")},
@@ -71,7 +72,7 @@ def peers_table(bench: str = "peers") -> str:
     for row in json.loads((RESULTS / f"{bench}.json").read_text())["rows"]:
         title, name = row["name"].rsplit(": ", 1)
         found.setdefault(title, {})[name] = row
-    lines = [f"| | {' | '.join(columns.values())} | mark |", "|---" * (len(columns) + 2) + "|"]
+    lines = [f"| | {' | '.join(columns.values())} | target |", "|---" * (len(columns) + 2) + "|"]
     for title, beside in found.items():
         cells = [_cell(beside[peer]) if peer in beside else "" for peer in columns]
         own = beside["corral"]
@@ -95,6 +96,34 @@ def growth_table() -> str:
     return "\n".join(lines)
 
 
+def rows_table(bench: str) -> str:
+    """Every row of a result: its median, and the comparison and the target if it has them."""
+    lines = ["| | median | beside | target |", "|---|---|---|---|"]
+    for row in json.loads((RESULTS / f"{bench}.json").read_text())["rows"]:
+        beside = f"{_number(row['beside'])} ({row['of']})" if "beside" in row else ""
+        target = _number(row["mark"]) + (" of that" if row["marked"] == "ratio" else "") if "mark" in row else ""
+        lines.append(f"| {row['name']}, {row['unit']} | {_number(row['median'])} | {beside} | {target} |")
+    return "\n".join(lines)
+
+
+def runs_table() -> str:
+    """When and on what each table was measured."""
+    lines = ["| result | date | commit | Python | Linux | load before |", "|---" * 6 + "|"]
+    for bench in (*COLUMNS, *SINGLE, "growth"):
+        about = json.loads((RESULTS / f"{bench}.json").read_text())["about"]
+        cells = (about["date"][:10], f"`{about['commit']}`", about["python"], about["kernel"].split("-")[0])
+        lines.append(f"| `{bench}.json` | {' | '.join(cells)} | {about['load_before']:.1f} |")
+    return "\n".join(lines)
+
+
+def readme_tables() -> list[str]:
+    return [runs_table(), *map(peers_table, COLUMNS), *map(rows_table, SINGLE), growth_table()]
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 1000 else f"{value:g}"
+
+
 def _ratio(row: dict[str, Any]) -> str:
     return f"{row['ratio']:.2f}" if row["met"] else f"**{row['ratio']:.2f}**"
 
@@ -109,7 +138,7 @@ def main() -> None:
     parser.add_argument("--peers", action="store_true")
     options = parser.parse_args()
     if options.peers:
-        print(*map(peers_table, COLUMNS), growth_table(), sep="\n\n")
+        print(*readme_tables(), sep="\n\n")
         return
     for bench in BENCHES:
         path = RESULTS / f"{bench}.json"

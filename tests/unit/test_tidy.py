@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bench.report import COLUMNS, growth_table, peers_table
+from bench.report import readme_tables
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
@@ -248,7 +248,7 @@ def test_no_leftovers() -> None:
 
 
 def test_the_speeds_in_the_readmes_are_the_measured_ones() -> None:
-    for table in (*map(peers_table, COLUMNS), growth_table()):
+    for table in readme_tables():
         assert table in (ROOT / "bench/README.md").read_text(), "print it with: python -m bench.report --peers"
     measured = json.loads((ROOT / "bench/results/peers.json").read_text())["rows"]
     medians = {row["name"]: f"{row['median']:,.0f}" for row in measured}
