@@ -25,7 +25,7 @@ ROWS: Final = 20  # of --once and --json
 class Top:
     """The interactive screen. Keys and signals only leave a note for `run`, so that each error ends it in order."""
 
-    def __init__(self, socket: str, view: screen.View, interval: float) -> None:
+    def __init__(self, socket: str, view: screen.Choices, interval: float) -> None:
         self._reader = Reader(socket)
         self._view = view
         self._interval = interval
@@ -120,7 +120,7 @@ async def _activities(socket: str, interval: float, *, once: bool) -> AsyncGener
         await reader.close()
 
 
-async def _print(socket: str, view: screen.View, interval: float, *, once: bool, as_json: bool) -> None:
+async def _print(socket: str, view: screen.Choices, interval: float, *, once: bool, as_json: bool) -> None:
     async with aclosing(_activities(socket, interval, once=once)) as activities:
         async for activity in activities:
             if as_json:
@@ -129,7 +129,7 @@ async def _print(socket: str, view: screen.View, interval: float, *, once: bool,
                 _print_table(activity, view)
 
 
-def _document(activity: Activity, view: screen.View) -> dict[str, Any]:
+def _document(activity: Activity, view: screen.Choices) -> dict[str, Any]:
     """All three tables, each in its order."""
     found: dict[str, Any] = msgspec.to_builtins(activity)
     for table in TABLES.values():
@@ -143,7 +143,7 @@ def _rounded(value: Any) -> Any:
     return round(value, 6) if isinstance(value, float) else value
 
 
-def _print_table(activity: Activity, view: screen.View) -> None:
+def _print_table(activity: Activity, view: screen.Choices) -> None:
     print_styled(screen.plain(activity, view, terminal_width(screen.USUAL), view.limit or ROWS))
 
 
@@ -182,7 +182,7 @@ def top(
     waits (requests that wait).
 
     The key ? shows the other keys."""
-    view = screen.View(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)
+    view = screen.Choices(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)
     interactive = not once and not as_json and has_screen()
     if interactive:
         context.exit(asyncio.run(_run(context.obj, view, interval)))
@@ -192,7 +192,7 @@ def top(
         context.exit(130)
 
 
-async def _run(socket: str, view: screen.View, interval: float) -> int:
+async def _run(socket: str, view: screen.Choices, interval: float) -> int:
     return await Top(socket, view, interval).run()
 
 

@@ -16,7 +16,7 @@ BUDGET: Final = 3_000  # expansions; matrices of real faults need fewer than a h
 
 
 @final
-class Search:
+class ViewSearch:
     """One search in one matrix. Node number i of the sorted list is bit i."""
 
     __slots__ = ("_adjacent", "_best", "_best_score", "_budget", "_kept", "_quorum", "_votes")
@@ -101,6 +101,6 @@ def best_set(
                 mask |= 1 << index[other]
         adjacent.append(mask)
     kept_mask = sum(1 << index[node] for node in nodes if node in kept)
-    search = Search(adjacent, [votes.get(node, 0) for node in nodes], quorum, kept_mask)
+    search = ViewSearch(adjacent, [votes.get(node, 0) for node in nodes], quorum, kept_mask)
     best = search.run((1 << len(nodes)) - 1) if nodes else 0
     return tuple(node for i, node in enumerate(nodes) if best >> i & 1)

@@ -54,7 +54,7 @@ UP_MAX: Final = 64  # nodes in one heartbeat's list
 
 
 @final
-class Link:
+class HeartbeatLink:
     """The state of one peer in its present incarnation."""
 
     __slots__ = (
@@ -116,7 +116,7 @@ class HeartbeatEngine:
         self.dropped = 0  # invalid messages
         self._hanging = 0  # HANGING while the state disk does not answer
         self._lapsed = True
-        self._links: dict[NodeId, Link] = {}
+        self._links: dict[NodeId, HeartbeatLink] = {}
         self._accepted_id: ViewId = NO_VIEW
         self._echoed: frozenset[NodeIncarnation] = frozenset()
         self._extra_voters: frozenset[NodeId] = frozenset()  # absent nodes with whose votes the view is quorate
@@ -226,7 +226,7 @@ class HeartbeatEngine:
                 return
             # The newest session is valid, even if a lost state directory has made the incarnation fall.
             self._link_down(link, "it has restarted")
-        self._links[peer.node] = Link(peer, session)
+        self._links[peer.node] = HeartbeatLink(peer, session)
         self._beat_soon(now)
 
     def _peer_down(self, event: PeerDown) -> None:
@@ -237,7 +237,7 @@ class HeartbeatEngine:
         if event.refused:
             self._link_down(link, "its corrald refuses connections")
 
-    def _expires(self, link: Link) -> Instant:
+    def _expires(self, link: HeartbeatLink) -> Instant:
         """`detect` after the newest message of the peer. The peer cannot acknowledge a heartbeat before it was sent, so
         a missing acknowledgement counts from the sending."""
         answered_at = link.ack_at
@@ -254,7 +254,7 @@ class HeartbeatEngine:
             link.received_at += late
             link.ack_at += late
 
-    def _link_down(self, link: Link, reason: str) -> None:
+    def _link_down(self, link: HeartbeatLink, reason: str) -> None:
         if link.up:
             link.up = False
             self._changed = True
@@ -290,7 +290,7 @@ class HeartbeatEngine:
             if beat.echo > self._leased:
                 self._extend_lease(now)
 
-    def _measure(self, now: Instant, link: Link, beat: Heartbeat) -> None:
+    def _measure(self, now: Instant, link: HeartbeatLink, beat: Heartbeat) -> None:
         """For operators: the time to the peer and back, without the time for which the peer held the counter."""
         if beat.held_us > 0 and self._counter - beat.ack < HISTORY:
             found = now - self._sent_at[beat.ack % HISTORY] - beat.held_us * MICROSECOND
@@ -427,7 +427,7 @@ class HeartbeatEngine:
             self._out.send.append((link.peer, beat))
         self._extend_lease(now)
 
-    def _echo(self, now: Instant, link: Link) -> int:
+    def _echo(self, now: Instant, link: HeartbeatLink) -> int:
         """CMAN-6: the counter that this heartbeat echoes to that peer. Records when a counter was echoed first."""
         member = NodeIncarnation(link.node, link.incarnation)
         if not link.counter or self._silent() or member not in self._echoed:

@@ -84,7 +84,7 @@ PresenceEvent = (
 
 
 @final
-class Link:
+class PresenceLink:
     """The connection to one corrald in its present incarnation, and the last state that it has sent."""
 
     __slots__ = (
@@ -143,7 +143,7 @@ class PresenceEngine:
         self._hanging = 0
         self._lapsed = True
         self._leaving = False
-        self._links: dict[NodeId, Link] = {}
+        self._links: dict[NodeId, PresenceLink] = {}
         self._view: View | None = None  # the newest accepted one
         self._guard: Final = LeaseGuard(timing, record, now, quiet=quiet)
         self._sent: NodeState | None = None
@@ -247,7 +247,7 @@ class PresenceEngine:
         if link is None or link.incarnation != peer.incarnation:
             if link is not None:
                 self._link_down(peer.node, link, "it has restarted")
-            link = self._links[peer.node] = Link(peer, session)
+            link = self._links[peer.node] = PresenceLink(peer, session)
         link.session = session
         link.silent_since = FOREVER
         # A probe may have been lost with the old session. The state, with which each session begins, is its answer.
@@ -272,11 +272,11 @@ class PresenceEngine:
             if link.probed_at != FOREVER:
                 link.probed_at += late
 
-    def _disconnected(self, node: NodeId, link: Link, reason: str) -> None:
+    def _disconnected(self, node: NodeId, link: PresenceLink, reason: str) -> None:
         link.state = None
         self._link_down(node, link, reason)
 
-    def _link_down(self, node: NodeId, link: Link, reason: str) -> None:
+    def _link_down(self, node: NodeId, link: PresenceLink, reason: str) -> None:
         if link.up:
             link.up = False
             self._changed = True
@@ -299,7 +299,7 @@ class PresenceEngine:
             link.probed_at = FOREVER
             self._changed = True
 
-    def _probe(self, now: Instant, link: Link) -> None:
+    def _probe(self, now: Instant, link: PresenceLink) -> None:
         """Needs no deadline of its own, because the engine is called for each renewal of the lease."""
         if link.answers and link.session is not None and link.probed_at == FOREVER and link.next_probe <= now:
             link.probed_at = now

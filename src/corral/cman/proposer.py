@@ -18,7 +18,7 @@ from corral.cman.agreement import ViewAttempt
 from corral.cman.events import Row
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
-from corral.cman.target import Target, target_of
+from corral.cman.target import WantedView, target_of
 from corral.cman.timing import Timing
 from corral.cman.wire import (
     DISPLACING,
@@ -97,7 +97,7 @@ class Proposer:
             and not local.would_suspend(NodeIncarnation(node, row.incarnation))
         )
 
-    def _target(self, now: Instant, *, agents: bool = True) -> Target | None:
+    def _target(self, now: Instant, *, agents: bool = True) -> WantedView | None:
         """`agents`: leave out the newcomers on which a fence agent works."""
         peers, local = self._peers, self._local
         mine = peers.rows.get(self._me.node)
@@ -115,13 +115,13 @@ class Proposer:
         kept = frozenset() if newest is None else frozenset(m.node for m in newest.members if peers.linked(m))
         return target_of(rows, local.record, kept, peers.extra_voters())
 
-    def _needed(self, target: Target) -> bool:
+    def _needed(self, target: WantedView) -> bool:
         view = self._local.view
         if view is None or self._local.stopped or self._local.broken or view.members != target.members:
             return True
         return target.quorate and not view.quorate
 
-    def _starts(self, target: Target) -> Instant:
+    def _starts(self, target: WantedView) -> Instant:
         """When an attempt for this target may begin: at once after a loss; after a gain, more nodes may follow."""
         local, timing = self._local, self._timing
         view = local.view
@@ -137,7 +137,7 @@ class Proposer:
             return max(self._wanted_at, local.installed_at + timing.settle_ns)
         return max(self._wanted_at + timing.lull_ns, self._expected_at + timing.settle_ns)
 
-    def _note_expected(self, now: Instant, target: Target | None) -> None:
+    def _note_expected(self, now: Instant, target: WantedView | None) -> None:
         if self._peers.fencing:
             target = self._target(now, agents=False)
         members = target.members if target is not None and self._needed(target) else ()
@@ -191,7 +191,7 @@ class Proposer:
             self._local.keep(member, f"node {coordinator}, which proposes the next view, did not leave it out")
         return True
 
-    def _prepare_when_due(self, now: Instant, target: Target) -> None:
+    def _prepare_when_due(self, now: Instant, target: WantedView) -> None:
         if any(member != self._me and member.node not in self._peers.introduced for member in target.members):
             return  # either its session returns soon, or its link goes down
         due = max(self._starts(target), self._retry_at)

@@ -13,7 +13,7 @@ from corral.cman.wire import FORGOTTEN, HANGING, WILLING
 NO_QUORUM: Final = 1 << 30  # a quorum that no set of votes reaches, for a node without a quorum record
 
 
-class Target(NamedTuple):
+class WantedView(NamedTuple):
     """`coordinator` is the lowest id with a memory."""
 
     members: tuple[NodeIncarnation, ...]
@@ -32,7 +32,7 @@ def target_of(
     record: QuorumRecord | None,
     kept: frozenset[NodeId],
     extra_voters: frozenset[NodeId] = frozenset(),
-) -> Target | None:
+) -> WantedView | None:
     """Chooses from `rows`, the candidates with their links. `kept`: the members of the newest quorate view that have a
     link to this node. `extra_voters`: see `secondvote.py`. None if no node of the best set has a memory."""
     answering = {node: row for node, row in rows.items() if not row.flags & HANGING}
@@ -45,7 +45,7 @@ def target_of(
 
 def _best(
     rows: Mapping[NodeId, Row], record: QuorumRecord | None, kept: frozenset[NodeId], extra_voters: frozenset[NodeId]
-) -> Target | None:
+) -> WantedView | None:
     can_vote = voters({node: row.flags for node, row in rows.items()}) | (extra_voters & rows.keys())
     votes = {} if record is None else {node: count for node, count in record.voters if node in can_vote}
     quorum = NO_QUORUM if record is None else record.quorum - record.votes_of(extra_voters - rows.keys())
@@ -54,4 +54,4 @@ def _best(
     if not remembering:
         return None
     members = tuple(NodeIncarnation(node, rows[node].incarnation) for node in nodes)
-    return Target(members, remembering[0], sum(votes.get(node, 0) for node in nodes) >= quorum)
+    return WantedView(members, remembering[0], sum(votes.get(node, 0) for node in nodes) >= quorum)

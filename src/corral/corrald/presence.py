@@ -50,7 +50,7 @@ class Line(msgspec.Struct, forbid_unknown_fields=True):
 _DECODER: Final = msgspec.json.Decoder(Line)
 
 
-class Reader:
+class ReportReader:
     """Reads the lines of one run of a program. `unknown`: members that the configuration does not have. `repeated`:
     the program has used the number of a view again for other members."""
 
@@ -176,7 +176,7 @@ class ProgramProvider:
 
     async def _read(self, output: asyncio.StreamReader) -> str:
         """Passes on what the program reports, until it ends (""), or writes a line that is not valid."""
-        reader = Reader(self._config)
+        reader = ReportReader(self._config)
         rest = b""
         while piece := await output.read(LINE_MAX):
             *lines, rest = (rest + piece).split(b"\n")
@@ -194,7 +194,7 @@ class ProgramProvider:
             await asyncio.sleep(CALM_SECONDS)
         return ""
 
-    def _note_ignored(self, reader: Reader) -> None:
+    def _note_ignored(self, reader: ReportReader) -> None:
         if reader.unknown:
             names = ", ".join(reader.unknown)
             self._note(f"{self.name} reports nodes that are not in cluster.toml, and corral ignores them: {names}")

@@ -106,7 +106,7 @@ class Replayed(NamedTuple):
     parting: Parting | None
 
 
-class Locks(Protocol):
+class ReplayedLocks(Protocol):
     """The lockspace that plays a run, or all members of one. Locks are identified by their handles."""
 
     value_size: int
@@ -209,7 +209,7 @@ class _Held:
 
 @final
 class _Run:
-    def __init__(self, locks: Locks) -> None:
+    def __init__(self, locks: ReplayedLocks) -> None:
         self.locks = locks
         self.numbers: dict[int, int] = {}  # the kernel's numbers, by the program's names; kept when a lock has ended
         self.texts: dict[int, str] = {}  # the program's blocks
@@ -345,7 +345,7 @@ def _key(event: Sequence[Any]) -> str:
     return repr(list(event[:4]))
 
 
-def replay(run: object, locks: Locks | None = None) -> Replayed:
+def replay(run: object, locks: ReplayedLocks | None = None) -> Replayed:
     """Play one run of a recording on a new lockspace, or on `locks`. Continues after a mismatch, ends where it parts.
 
     Raises Malformed.

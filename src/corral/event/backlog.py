@@ -2,7 +2,7 @@
 
 from typing import Final, final
 
-from corral.event.retained import RetainedEvent, Row
+from corral.event.retained import RetainedEvent, RetainedRow
 
 
 @final
@@ -11,7 +11,7 @@ class Backlog:
 
     __slots__ = ("_before", "_read", "_row", "_until")
 
-    def __init__(self, row: Row, read: int, until: int) -> None:
+    def __init__(self, row: RetainedRow, read: int, until: int) -> None:
         self._row: Final = row
         self._read = read
         self._until = until

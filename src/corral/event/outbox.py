@@ -16,7 +16,7 @@ WAITING_BYTES: Final = 16 << 20  # their data
 Answer = Callable[[int | None, str], None]  # the id of a published event, and the error
 
 
-class Request(NamedTuple):
+class Outgoing(NamedTuple):
     """`ordered` gets its serial when it leaves the outbox."""
 
     ordered: Ordered
@@ -30,7 +30,7 @@ class Request(NamedTuple):
 @final
 class RequestQueue:
     def __init__(self) -> None:
-        self.requests: Final[deque[Request]] = deque()
+        self.requests: Final[deque[Outgoing]] = deque()
         self.bytes = 0
 
 
@@ -43,12 +43,12 @@ class Outbox:
     def __bool__(self) -> bool:
         return bool(self._turns)
 
-    def add(self, queue: RequestQueue, request: Request) -> None:
+    def add(self, queue: RequestQueue, request: Outgoing) -> None:
         queue.requests.append(request)
         queue.bytes += request.size
         self._turns.setdefault(queue)
 
-    def take(self) -> Request:
+    def take(self) -> Outgoing:
         queue = next(iter(self._turns))
         del self._turns[queue]
         request = queue.requests.popleft()

@@ -41,7 +41,7 @@ class RetainedEvent:
 
 
 @final
-class Row:
+class RetainedRow:
     """`entries`: by place. `ids`: the ids of all events from the oldest entry to the newest, whose place is `last`."""
 
     __slots__ = ("entries", "ids", "last")
@@ -89,7 +89,7 @@ class Retained:
 
     def __init__(self) -> None:
         self.entries: Final[dict[int, RetainedEvent]] = {}  # by id, oldest first
-        self.rows: Final = tuple(Row() for _ in range(PRIORITIES))
+        self.rows: Final = tuple(RetainedRow() for _ in range(PRIORITIES))
         self.topics: Final[Counter[str]] = Counter()  # of the entries
         self.bytes = 0
         # A heap of ends and ids, including events whose retention was ended early.

@@ -13,7 +13,7 @@ from typing import Final, final
 from corral.api.event import PRIORITIES, Lost
 from corral.base.time import Instant
 from corral.event.backlog import Backlog
-from corral.event.retained import Retained, RetainedEvent, Row
+from corral.event.retained import Retained, RetainedEvent, RetainedRow
 from corral.event.topics import Topics
 
 WAITING: Final = 4096  # events that may wait
@@ -50,7 +50,7 @@ class Subscriber:
         self._count = 0
         self._bytes = 0
         self._lost = 0
-        self._backlogs = tuple(Backlog(Row(), 0, 0) for _ in range(PRIORITIES))
+        self._backlogs = tuple(Backlog(RetainedRow(), 0, 0) for _ in range(PRIORITIES))
         self._begun: Instant = 0  # the backlogs leave out events whose time was over before this
 
     def begin(self, retained: Retained, now: Instant) -> None:

@@ -37,7 +37,7 @@ class Limits(NamedTuple):
     minor_max: int = p.MINOR
 
 
-class Agreement(NamedTuple):
+class Negotiated(NamedTuple):
     """`minor`: the protocol version that both sides use from now on. 0: there is none yet, because the kernel sends
     INIT again with the major version in `payload`."""
 
@@ -45,10 +45,10 @@ class Agreement(NamedTuple):
     payload: bytes
 
 
-def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: Limits) -> Agreement:
+def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: Limits) -> Negotiated:
     """The first four arguments are those of the kernel's INIT. Raises UnsupportedKernel."""
     if major > p.MAJOR:
-        return Agreement(0, replies.init_out(p.MINOR, flags=0, max_readahead=0, max_background=0, max_write=0))
+        return Negotiated(0, replies.init_out(p.MINOR, flags=0, max_readahead=0, max_background=0, max_write=0))
     if major < p.MAJOR or minor < p.MINOR_OLDEST:
         raise unsupported(major, minor)
     minor = min(minor, limits.minor_max)
@@ -64,7 +64,7 @@ def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: 
         max_background=limits.max_background,
         max_write=limits.max_write,
     )
-    return Agreement(minor, payload)
+    return Negotiated(minor, payload)
 
 
 def linux_version() -> tuple[int, int]:

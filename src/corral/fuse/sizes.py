@@ -37,7 +37,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 Place: TypeAlias = tuple[str, int]  # where the filesystem is mounted, and the minor number of its device
 
 
-class Found(NamedTuple):
+class FoundSize(NamedTuple):
     ino: int
     size: int
     device: int
@@ -104,11 +104,11 @@ def _open(mountpoint: str, ino: int, generation: int, path: bytes) -> int:
         os.close(directory)
 
 
-def _statx(file: int, sync: int) -> Found:
+def _statx(file: int, sync: int) -> FoundSize:
     found = ctypes.create_string_buffer(_STATX_LENGTH)
     if _libc.statx(file, b"", _AT_EMPTY_PATH | sync, _STATX_SIZE, found) != 0:
         raise _failure(ctypes.get_errno())
-    return Found(*_STATX.unpack_from(found))
+    return FoundSize(*_STATX.unpack_from(found))
 
 
 def _failure(number: int) -> OSError:

@@ -100,7 +100,7 @@ class Allocation:
             return False
         return True
 
-    async def space(self, need: int, goal: int, inode: Inode | None) -> "Space":
+    async def space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that they are
         for. Raises ENOSPC if there is none."""
         volume = self.volume
@@ -114,7 +114,7 @@ class Allocation:
                 if not await self.hold_sound(rgrp):
                     continue
                 if rgrp.available >= need:
-                    return Space(volume, self, [rgrp], inode)
+                    return HeldGroups(volume, self, [rgrp], inode)
                 volume.locks.drop(rgrp.glock, EX)
             if attempt == 0:
                 await volume.wait_freed(FREEING_WAIT)
@@ -127,7 +127,7 @@ class Allocation:
             raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")
         raise OSError(ENOSPC, "no space left in the filesystem")
 
-    async def space_of(self, numbers: Sequence[int], inode: Inode | None) -> "Space":
+    async def space_of(self, numbers: Sequence[int], inode: Inode | None) -> "HeldGroups":
         """Holds the groups of these blocks, to free them or to change their state."""
         volume = self.volume
         rgrps: list[Rgrp] = []
@@ -141,7 +141,7 @@ class Allocation:
         except BaseException:
             self._drop(rgrps)
             raise
-        return Space(volume, self, rgrps, inode)
+        return HeldGroups(volume, self, rgrps, inode)
 
     def _drop(self, rgrps: list[Rgrp]) -> None:
         for rgrp in rgrps:
@@ -180,7 +180,7 @@ class Allocation:
 
 
 @final
-class Space:
+class HeldGroups:
     """Resource groups held in EX for one step of an operation, which takes blocks from the first group and can free
     blocks of all of them. Ends with `done`."""
 

@@ -347,7 +347,7 @@ class Volume:
         self.kept.append(inode)
         return inode
 
-    def record(self, inode: Inode, layout: fmt.Layout) -> tuple[Any, ...]:
+    def record(self, inode: Inode, layout: fmt.StructLayout) -> tuple[Any, ...]:
         try:
             return inode.record(layout)
         except BlockDamaged as error:

@@ -31,7 +31,7 @@ from corral.group.decisions import Decisions, is_decision
 from corral.group.delivery import Delivery
 from corral.group.events import Confirm, Join, Leave, Send, Slow, StateReceived, ViewInstalled
 from corral.group.order import Order
-from corral.group.senders import LocalMember, Senders
+from corral.group.senders import LocalSender, Senders
 from corral.group.sequencer import Sequencer
 from corral.group.wire import (
     JOINED,
@@ -97,7 +97,7 @@ class GroupEngine:
             self.senders.queue(event.number, MESSAGES, event.body, flags=flags, target=event.target, batch=event.batch)
         elif isinstance(event, Join):
             assert event.number not in self.senders.members
-            self.senders.members[event.number] = LocalMember(event.number, event.group)
+            self.senders.members[event.number] = LocalSender(event.number, event.group)
             self.senders.queue(event.number, JOINED, str(event.pid).encode(), flags=STATE if event.state else 0)
         elif isinstance(event, Leave):
             self._leave(event)

@@ -18,7 +18,7 @@ Refused = list[tuple[int, int]]  # member and its batch
 
 
 @final
-class LocalMember:
+class LocalSender:
     """A member at this node. `queue`: entries without a sequence, each with the member's own number for the batch.
     `undecided`: submitted decisions without a confirmation; the member leaves only after these."""
 
@@ -40,10 +40,10 @@ class Senders:
 
     def __init__(self, node: NodeId) -> None:
         self.node: Final = node
-        self.members: Final[dict[int, LocalMember]] = {}
+        self.members: Final[dict[int, LocalSender]] = {}
         self.congested: Final[dict[str, set[NodeId]]] = {}  # groups, with the nodes that have a slow member
         self.submitted: Final[deque[Entry]] = deque()
-        self._turns: deque[LocalMember] = deque()  # members with entries in their queue
+        self._turns: deque[LocalSender] = deque()  # members with entries in their queue
         self._unstable: deque[tuple[int, int]] = deque()  # own numbered entries: number, cost
         self._window = 0  # cost of `submitted` and `_unstable`
         self._batches: dict[int, tuple[int, int]] = {}  # sequence of an undelivered entry: member, batch
@@ -81,7 +81,7 @@ class Senders:
         quorum."""
         entries: list[Entry] = []
         refused: Refused = []
-        parked: list[LocalMember] = []
+        parked: list[LocalSender] = []
         while self._turns and self._window < WINDOW:
             member = self._turns.popleft()
             entry, batch = member.queue[0]

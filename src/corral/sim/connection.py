@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from corral.base.ids import NodeId
 from corral.base.world import Buffer, ConnectionHandler, Credentials
-from corral.sim.links import DROP, Link
+from corral.sim.links import DROP, SimLink
 
 if TYPE_CHECKING:
     from corral.sim.network import Fabric
@@ -44,7 +44,7 @@ class SimConnection:
         self,
         fabric: "Fabric",
         process: "Process",
-        link: Link,
+        link: SimLink,
         name: str,
         node: NodeId | None,
         credentials: Credentials | None,

@@ -59,7 +59,7 @@ class Unflushed:
         self.new = new
 
 
-class Device:
+class SimDevice:
     """Made by `Simulation.disk`. `image` is the content that readers see now."""
 
     def __init__(self, simulation: "Simulation", name: str, size: int) -> None:
@@ -159,7 +159,7 @@ async def each_in_order(disk: Any, writes: Sequence[Write], may_go_on: Callable[
 class SimDisk:
     """The device as one process has opened it."""
 
-    def __init__(self, device: Device, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: "Process") -> None:
         self._device = device
         self._process = process
         self._open = True
@@ -219,7 +219,7 @@ class SimDisk:
 class DiskOperation:
     """A submitted operation. The kernel carries it out even if its process dies."""
 
-    def __init__(self, device: Device, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: "Process") -> None:
         self.device = device
         self.process = process
         self.submitted = device.simulation.scheduler.now
@@ -275,7 +275,7 @@ class DiskOperation:
 
 
 class DiskRead(DiskOperation):
-    def __init__(self, device: Device, process: "Process", offset: int, length: int) -> None:
+    def __init__(self, device: SimDevice, process: "Process", offset: int, length: int) -> None:
         super().__init__(device, process)
         self.offset = offset
         self.length = length
@@ -287,7 +287,7 @@ class DiskRead(DiskOperation):
 
 class DiskWrite(DiskOperation):
     def __init__(
-        self, device: Device, process: "Process", offset: int, data: bytes, lent: Sequence[Buffer] = ()
+        self, device: SimDevice, process: "Process", offset: int, data: bytes, lent: Sequence[Buffer] = ()
     ) -> None:
         super().__init__(device, process)
         self.offset = offset
@@ -334,7 +334,7 @@ class DiskWrite(DiskOperation):
 
 
 class DiskFlush(DiskOperation):
-    def __init__(self, device: Device, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: "Process") -> None:
         super().__init__(device, process)
         self.mark = device.writes
 

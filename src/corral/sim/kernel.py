@@ -76,7 +76,7 @@ def fail(number: int) -> OSError:
     return OSError(number, strerror(number))
 
 
-class Lock:
+class KernelLock:
     """Shared or exclusive, granted in the order of requests. Only kernel code holds it, which is never cancelled."""
 
     def __init__(self) -> None:
@@ -169,9 +169,9 @@ class KernelInode:
         self.partial: set[int] = set()  # pages of which the kernel only has the part that a WRITE has filled
         self.children: dict[bytes, Dentry] = {}
         self.dentry = Dentry(entry.ino, 0) if stat.S_ISDIR(entry.attributes.mode) else None
-        self.names = Lock()  # the directory's lock
+        self.names = KernelLock()  # the directory's lock
         self.asked: dict[bytes, asyncio.Future[None]] = {}  # names that are being looked up: one process at a time
-        self.writing = Lock()  # the file's lock, for one writer at a time
+        self.writing = KernelLock()  # the file's lock, for one writer at a time
         self.resized = False  # a SETATTR or LINK was answered, and the server does not know whether its caller has run
         self.asked_locked = 0  # requests at the server whose callers hold the file's lock
         self.confirming: list[asyncio.Future[None]] = []  # calls of `setattr_applied`
@@ -278,7 +278,7 @@ class SimKernel:
             raise fail(errno.ENOTCONN)
         self.requests[name] = self.requests.get(name, 0) + 1
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        request = Request(self, start(self._filesystem), answer, written, locked)
+        request = KernelRequest(self, start(self._filesystem), answer, written, locked)
         self.process.resources[request] = None
         self.process.loop.deliver(self._scheduler.now + self._trip(), request.begin)
         return await answer
@@ -286,7 +286,7 @@ class SimKernel:
     def _trip(self) -> int:
         return skewed(self._rng, REQUEST_LOW, REQUEST_HIGH)
 
-    def reply(self, request: "Request", finish: Callable[[], None]) -> None:
+    def reply(self, request: "KernelRequest", finish: Callable[[], None]) -> None:
         """Runs in the server's loop: sends the answer as soon as `may_reply` allows it."""
         if self.withdrawn:
             request.close()
@@ -668,7 +668,7 @@ class SimKernel:
             inode.size = end
 
 
-class Request:
+class KernelRequest:
     """One request in the server. It is a resource of the server's process, so the death of the server answers it."""
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The links between hosts: one `Link` for each direction of each pair, and the rules that disturb them.
+"""The links between hosts: one `SimLink` for each direction of each pair, and the rules that disturb them.
 
 A rule decides about one packet: pass, drop, or pass later. The rules of a link apply in the order in which they were
 added. The first one that drops decides; delays are added. A partition is a `Cut` on some links; a one-way partition is
@@ -72,7 +72,7 @@ class Repeat:
         return 1 if rng.random() < self.probability else 0
 
 
-class Link:
+class SimLink:
     """One direction between two hosts, or within one machine."""
 
     __slots__ = ("_rng", "high", "loss", "low", "repeat", "rules", "source", "target")

@@ -16,7 +16,7 @@ from corral.base.ids import NodeId
 from corral.base.world import Connection, ConnectionHandler, DatagramSocket, Listener
 from corral.sim.connection import SimConnection, join
 from corral.sim.knobs import Knobs
-from corral.sim.links import Cut, LaidRule, Link, Rule
+from corral.sim.links import Cut, LaidRule, Rule, SimLink
 from corral.sim.loop import DEAD, RUNNING, Scheduler
 from corral.sim.trace import Trace
 
@@ -45,16 +45,16 @@ class Fabric:
         self.sockets: dict[tuple[str, int], SimDatagramSocket] = {}
         self.laid: list[LaidRule] = []
         self.refused = 0  # connections whose certificate was not the expected one
-        self._links: dict[tuple[str, str], Link] = {}
+        self._links: dict[tuple[str, str], SimLink] = {}
         self._orphans: dict[Machine, list[SimConnection]] = {}
 
     # --- links and rules ---
 
-    def link(self, source: str, target: str) -> Link:
+    def link(self, source: str, target: str) -> SimLink:
         link = self._links.get((source, target))
         if link is None:
             inside = self.hosts[source] is self.hosts[target]
-            link = Link(self._rng, self.knobs, source, target, inside=inside)
+            link = SimLink(self._rng, self.knobs, source, target, inside=inside)
             self._links[source, target] = link
             self._lay(link)
         return link
@@ -63,7 +63,7 @@ class Fabric:
         for link in self._links.values():
             self._lay(link)
 
-    def _lay(self, link: Link) -> None:
+    def _lay(self, link: SimLink) -> None:
         if self.hosts[link.source] is self.hosts[link.target]:
             return  # no rule reaches into a machine
         link.rules = tuple(
@@ -126,7 +126,7 @@ class Fabric:
             raise OSError(errno.EADDRINUSE, f"{address} is in use")
         return hosts, port
 
-    def route(self, machine: "Machine", target: str) -> Link:
+    def route(self, machine: "Machine", target: str) -> SimLink:
         """The link from this machine to a host, over the network that both are on. Raises OSError if there is none."""
         owner = self.hosts.get(target)
         if owner is None:
@@ -185,7 +185,7 @@ class SimDatagramSocket:
         self.address = address
         self._deliver = deliver
         self._open = True
-        self._routes: dict[str, tuple[Link, tuple[str, int], str]] = {}
+        self._routes: dict[str, tuple[SimLink, tuple[str, int], str]] = {}
         self._unread = 0
         for key in keys:
             fabric.sockets[key] = self
@@ -226,7 +226,7 @@ class SimDatagramSocket:
             self._trace.wire(self._scheduler.now, f"{source}>{self.address}", "", (payload,), len(payload))
             self._deliver(source, payload)
 
-    def _route(self, address: str) -> tuple[Link, tuple[str, int], str] | None:
+    def _route(self, address: str) -> tuple[SimLink, tuple[str, int], str] | None:
         machine = self.process.machine
         try:
             key = self._fabric.resolve(machine, address)
@@ -279,7 +279,7 @@ class ConnectionAttempt:
     def start(self) -> None:
         self._travel(self._link, self._at_listener)
 
-    def _travel(self, link: Link, then: Callable[[], None]) -> None:
+    def _travel(self, link: SimLink, then: Callable[[], None]) -> None:
         """Sends a packet over the link; if it is dropped, sends it again later."""
         if self._over:
             return

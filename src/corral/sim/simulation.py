@@ -18,7 +18,7 @@ from typing import Any, TextIO, TypeVar
 
 from corral.base.ids import NodeId
 from corral.base.time import Instant
-from corral.sim.disk import Device, SimDisk
+from corral.sim.disk import SimDevice, SimDisk
 from corral.sim.knobs import Knobs
 from corral.sim.loop import Escaped, Scheduler, SimLoop
 from corral.sim.machine import Machine
@@ -41,7 +41,7 @@ class Simulation:
         self.workload_rng = self._stream()
         self.loop = SimLoop(self.scheduler, "body")
         self.machines: dict[str, Machine] = {}
-        self.disks: dict[str, Device] = {}
+        self.disks: dict[str, SimDevice] = {}
         self.programs: dict[str, Program] = {}
         self._processes: list[Process] = []
         self._closed = False
@@ -63,9 +63,9 @@ class Simulation:
             self.network.hosts[host] = machine
         return machine
 
-    def disk(self, name: str, size: int) -> Device:
+    def disk(self, name: str, size: int) -> SimDevice:
         """Adds a device that every machine finds under this name."""
-        device = self.disks[name] = Device(self, name, size)
+        device = self.disks[name] = SimDevice(self, name, size)
         return device
 
     def program(self, path: str, program: Program) -> None:

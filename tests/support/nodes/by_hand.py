@@ -22,7 +22,7 @@ from corral.participant.identitylock import hold_identity
 from corral.participant.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim import harness
-from corral.sim.disk import Device as SharedDisk
+from corral.sim.disk import SimDevice as SharedDisk
 from corral.sim.process import Process
 from corral.sim.simulation import Simulation
 from tests.support.nodes.files import CALLER, DEVICE, SIZE

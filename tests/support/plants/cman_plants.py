@@ -10,7 +10,7 @@ import msgspec
 
 from corral.base.ids import NO_VIEW
 from corral.cman import agreement, wire
-from corral.cman.heartbeat import HeartbeatEngine, Link
+from corral.cman.heartbeat import HeartbeatEngine, HeartbeatLink
 from corral.cman.member import LocalMember
 from corral.cman.proposer import Proposer
 from corral.cman.state import State
@@ -22,7 +22,7 @@ def echo_outsiders(patch: Patch) -> None:
     """Echoes every node from which it receives heartbeats, not only the members of the newest accepted view; the guard
     stays short."""
 
-    def echo(self: HeartbeatEngine, now: int, link: Link) -> int:
+    def echo(self: HeartbeatEngine, now: int, link: HeartbeatLink) -> int:
         return link.counter if not self._silent() else 0
 
     patch(HeartbeatEngine, "_echo", echo)

@@ -10,7 +10,7 @@ import pytest
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Write
-from corral.gfs.allocation import Space
+from corral.gfs.allocation import HeldGroups
 from corral.gfs.data import DataCache, FileData
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk.device import Device
@@ -96,14 +96,14 @@ def no_revokes(patch: pytest.MonkeyPatch) -> None:
 
 def reuse_at_once(patch: pytest.MonkeyPatch) -> None:
     """A freed block is given out before the commit that freed it is durable."""
-    real = Space.free_run
+    real = HeldGroups.free_run
 
-    def hasty(self: Space, number: int, count: int) -> None:
+    def hasty(self: HeldGroups, number: int, count: int) -> None:
         real(self, number, count)
         rgrp = next(rgrp for rgrp in self.rgrps if rgrp.contains(number))
         rgrp.make_available(number, count)
 
-    patch.setattr(Space, "free_run", hasty)
+    patch.setattr(HeldGroups, "free_run", hasty)
     make_available = Rgrp.make_available
 
     def once(self: Rgrp, number: int, count: int) -> None:

@@ -1,6 +1,6 @@
 """Bugs planted into the PresenceEngine, each with the invariant that must catch it within 50 seeds."""
 
-from corral.cman.presence import Link, PresenceEngine
+from corral.cman.presence import PresenceEngine, PresenceLink
 from tests.support.plants.cman_plants import Patch, Plant
 
 
@@ -31,7 +31,7 @@ def probe_every_version(patch: Patch) -> None:
     """A corrald that does not know probes is probed too, and would be taken for hung."""
     right = PresenceEngine._probe
 
-    def probe(self: PresenceEngine, now: int, link: Link) -> None:
+    def probe(self: PresenceEngine, now: int, link: PresenceLink) -> None:
         link.answers = True
         right(self, now, link)
 
@@ -42,7 +42,7 @@ def give_up_early(patch: Patch) -> None:
     """A corrald counts twice the age of its probes, so a hang below the limit costs a node its membership."""
     right = PresenceEngine._probe
 
-    def probe(self: PresenceEngine, now: int, link: Link) -> None:
+    def probe(self: PresenceEngine, now: int, link: PresenceLink) -> None:
         right(self, now, link)
         link.unanswered_ns *= 2
 

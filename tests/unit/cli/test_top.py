@@ -12,7 +12,7 @@ from corral.base.time import SECOND
 from corral.monitor.activity import Activity, compare
 from corral.monitor.sampling import Sample
 from corral.monitor.top import text
-from corral.monitor.top.screen import View, columns_for, draw, plain
+from corral.monitor.top.screen import Choices, columns_for, draw, plain
 from corral.monitor.top.tables import FILES, LOCKS, TABLES, WAITS, chosen
 
 STATUS = {
@@ -100,7 +100,7 @@ def test_rows_are_sorted_and_filtered(activity: Activity) -> None:
     assert [row.name for row in chosen(FILES, activity, "requests", "")] == ["/data/orders.db", "file 8"]
 
 
-def lines_of(activity: Activity | None, view: View, width: int, height: int, trouble: str = "") -> list[str]:
+def lines_of(activity: Activity | None, view: Choices, width: int, height: int, trouble: str = "") -> list[str]:
     """The screen, checked for everything that could disturb the terminal."""
     lines = [line.plain for line in draw(activity, trouble, view, width, height)]
     assert len(lines) == height
@@ -114,7 +114,7 @@ def lines_of(activity: Activity | None, view: View, width: int, height: int, tro
 @pytest.mark.parametrize("table", TABLES)
 def test_every_screen_fits(activity: Activity, size: tuple[int, int], table: str) -> None:
     for keys in ("", "/", "/x\r", "?", "ssss"):
-        view = View(table=TABLES[table])
+        view = Choices(table=TABLES[table])
         for key in keys:
             view.press(key)
         lines_of(activity, view, *size)
@@ -125,13 +125,13 @@ def test_every_screen_fits(activity: Activity, size: tuple[int, int], table: str
 @given(st.integers(1, 250), st.integers(1, 60), st.sampled_from(sorted(TABLES)))
 def test_no_size_of_a_window_is_too_odd(width: int, height: int, table: str) -> None:
     empty = compare(None, Sample(0, STATUS))
-    lines = draw(empty, "", View(table=TABLES[table]), width, height)
+    lines = draw(empty, "", Choices(table=TABLES[table]), width, height)
     assert len(lines) == height
     assert all(cell_len(line.plain) <= width for line in lines)
 
 
 def test_the_usual_screen(activity: Activity) -> None:
-    lines = lines_of(activity, View(), 80, 24)
+    lines = lines_of(activity, Choices(), 80, 24)
     assert lines[0].startswith("shop: 2 of 3 nodes, quorate, active ")
     assert lines[1] == "no link to node 3"
     assert lines[2] == " locks  files  waits: 3   by req/s"
@@ -143,11 +143,11 @@ def test_the_usual_screen(activity: Activity) -> None:
 
 def test_a_narrow_screen_keeps_the_name_and_the_rate(activity: Activity) -> None:
     assert [column.title for column, _ in columns_for(LOCKS, 40)] == ["lock", "req/s", "wait/s"]
-    assert lines_of(activity, View(), 40, 10)[4].split() == ["invoice-42", "20", "500", "ms"]
+    assert lines_of(activity, Choices(), 40, 10)[4].split() == ["invoice-42", "20", "500", "ms"]
 
 
 def test_the_plain_table_has_no_more_than_its_rows(activity: Activity) -> None:
-    lines = [line.plain for line in plain(activity, View(), 80, 3)]
+    lines = [line.plain for line in plain(activity, Choices(), 80, 3)]
     assert [line.split()[0] for line in lines] == [
         "shop:",
         "no",
@@ -161,7 +161,7 @@ def test_the_plain_table_has_no_more_than_its_rows(activity: Activity) -> None:
 
 
 def test_keys_choose_what_is_shown() -> None:
-    view = View()
+    view = Choices()
     for key in "fs":
         view.press(key)
     assert (view.table, view.sort) == (FILES, "read")

@@ -14,7 +14,7 @@ from corral.api.fence import manual_fencing
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.cli.providercheck import check
-from corral.corrald.presence import NOTHING, ProgramProvider, Reader
+from corral.corrald.presence import NOTHING, ProgramProvider, ReportReader
 from corral.node.config import ClusterConfig, CmanTable, NodeConfig
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "membership.md").read_text()
@@ -30,14 +30,14 @@ def configured(*program: str) -> ClusterConfig:
 
 
 def test_members_are_numbers_or_names() -> None:
-    reader = Reader(configured("x"))
+    reader = ReportReader(configured("x"))
     line = b'{"view": 7, "members": [1, "2", "gamma", "delta", 9], "quorate": true, "states": {"3": "COMINGUP"}}'
     assert reader.read(line) == Presence(frozenset((1, 2, 3)), True, ((3, "COMINGUP"),))
     assert reader.unknown == ("9", "delta")
 
 
 def test_a_view_that_is_not_newer_is_ignored() -> None:
-    reader = Reader(configured("x"))
+    reader = ReportReader(configured("x"))
     assert reader.read(b'{"view": 2, "members": [1], "quorate": true}')
     assert reader.read(b'{"view": 1, "members": [], "quorate": false}') is None
     assert reader.read(b'{"view": 2, "members": [1], "quorate": true}') is None
@@ -62,7 +62,7 @@ def test_a_view_that_is_not_newer_is_ignored() -> None:
 )
 def test_a_wrong_line_is_refused_with_a_sentence(line: bytes) -> None:
     with pytest.raises(ClusterError, match=r"not valid|at most"):
-        Reader(configured("x")).read(line)
+        ReportReader(configured("x")).read(line)
 
 
 def reports(count: int, *program: str) -> tuple[list[Presence], ProgramProvider, list[str]]:

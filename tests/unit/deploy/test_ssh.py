@@ -16,7 +16,7 @@ from corral.cli.init import _destination
 from corral.cli.main import main
 from corral.deploy.ssh import checks, disk, rollout, steps
 from corral.deploy.ssh.checks import Facts, Login, Met
-from corral.deploy.ssh.disk import Disk
+from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.probe import Meeting
 from corral.deploy.ssh.wheels import Platform, Wheel
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
@@ -37,7 +37,7 @@ corral venv yes
 corral apt 3.11.2-1+b1
 """
 LOGIN = checks.parse_login("alpha", ANSWER)
-BLANK = Disk(size=1 << 30, blank=True, head=base64.b64encode(bytes(17 * BLOCK)).decode())
+BLANK = DiskReport(size=1 << 30, blank=True, head=base64.b64encode(bytes(17 * BLOCK)).decode())
 BARE = Facts(
     python=(3, 11), machine="x86_64", libc="2.36", systemd=True, fuse=True, installed="", cluster="", state=False,
     running=False, mounted="", fstab="", hides="", disk=BLANK,
@@ -141,13 +141,13 @@ def test_a_node_that_is_not_there_is_missed() -> None:
 # --- disk ------------------------------------------------------------------------------------------------------------
 
 
-def holding(block: int, written: bytes, **changes: object) -> Disk:
+def holding(block: int, written: bytes, **changes: object) -> DiskReport:
     head = bytearray(17 * BLOCK)
     head[block * BLOCK : block * BLOCK + len(written)] = written
     return msgspec.structs.replace(BLANK, blank=False, head=base64.b64encode(head).decode(), **changes)
 
 
-def made(table: str, uuid: bytes = bytes(16)) -> Disk:
+def made(table: str, uuid: bytes = bytes(16)) -> DiskReport:
     """A disk with a filesystem of corral."""
     blocks = (1 << 30) // BLOCK
     superblock = Superblock(
@@ -156,7 +156,7 @@ def made(table: str, uuid: bytes = bytes(16)) -> Disk:
     return holding(SUPERBLOCK_AT, superblock.image(SUPERBLOCK_AT))
 
 
-def problems(one: Disk, other: Disk, override: str = "corral init --yes") -> str:
+def problems(one: DiskReport, other: DiskReport, override: str = "corral init --yes") -> str:
     return "\n".join(disk.problems(NAMES, {1: one, 2: other}, "/dev/sdb", "home:shared", CLUSTER, override))
 
 
@@ -183,7 +183,7 @@ def test_the_filesystem_of_this_cluster_is_kept() -> None:
 
 def test_disks_that_differ_are_found() -> None:
     assert "not the same disk" in problems(BLANK, msgspec.structs.replace(BLANK, size=1 << 20))
-    assert "beta: /dev/sdb cannot be read" in problems(BLANK, Disk(error="cannot be read: no such file"))
+    assert "beta: /dev/sdb cannot be read" in problems(BLANK, DiskReport(error="cannot be read: no such file"))
     wanted = disk.mark(CLUSTER, b"12345678")
     answers = {1: f'{{"content": "{disk.encoded(wanted)}"}}', 2: f'{{"content": "{disk.encoded(bytes(BLOCK))}"}}'}
     (trouble,) = disk.not_shared(NAMES, answers, wanted, "/dev/sdb")

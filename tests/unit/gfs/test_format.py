@@ -23,7 +23,7 @@ def tables() -> dict[str, list[tuple[int, int, str]]]:
 
 
 @pytest.mark.parametrize("layout", fmt.LAYOUTS, ids=lambda layout: layout.name)
-def test_document_describes_every_structure(layout: fmt.Layout) -> None:
+def test_document_describes_every_structure(layout: fmt.StructLayout) -> None:
     assert tables()[layout.name] == list(layout.fields)
 
 

@@ -67,7 +67,7 @@ def test_bitmaps_in_memory_do_not_grow_with_the_disk() -> None:
     assert disk.bitmaps < 20, "mkfs"
     report = world.run(fsck.check(world, disk))
     assert report.clean
-    assert report.blocks_free + report.blocks_used == mkfs.Groups(GROUPS * 257, 256).blocks
+    assert report.blocks_free + report.blocks_used == mkfs.NewGroups(GROUPS * 257, 256).blocks
     assert disk.bitmaps < 20, "fsck"
 
 
@@ -124,7 +124,7 @@ def test_a_bitmap_stays_until_the_blocks_freed_in_it_may_be_used(monkeypatch: py
 
 def test_a_short_last_group_is_counted_as_it_was_made() -> None:
     for blocks in (100_000, 100_001, 100_063, 100_070):
-        groups = mkfs.Groups(blocks, 1024)
+        groups = mkfs.NewGroups(blocks, 1024)
         last = groups.empty(len(groups) - 1)
         assert groups.blocks == sum(groups.empty(index).blocks for index in range(len(groups)))
         assert last.blocks % 4 == 0

@@ -15,7 +15,7 @@ from tests.support.gfs.world import World
 from corral.api.gfs import LockRange
 from corral.gfs.locking.glock import PLOCK
 from corral.gfs.locking.glocks import Locks
-from corral.gfs.locking.posix.locktable import Table
+from corral.gfs.locking.posix.locktable import RecordTable
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 
@@ -208,7 +208,7 @@ def test_an_unlock_examines_each_waiting_request_only_a_few_times():
     """The mount serves no other request during that time."""
     ours, count = Ours(), 60
     assert [ours.set(owner, 0, 0, F_WRLCK, True) for owner in range(1, count + 1)] == [0] + [WAITS] * (count - 1)
-    with mock.patch.object(Table, "blocker", autospec=True, side_effect=Table.blocker) as blocker:
+    with mock.patch.object(RecordTable, "blocker", autospec=True, side_effect=RecordTable.blocker) as blocker:
         ours.close(1)
     assert list(ours.ended.values()) == [0]
     assert blocker.call_count < 4 * count

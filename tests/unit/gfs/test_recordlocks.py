@@ -8,7 +8,7 @@ import pytest
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.gfs.disk import format as fmt
-from corral.gfs.locking.posix.locktable import Table, decode
+from corral.gfs.locking.posix.locktable import RecordTable, decode
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges, Span
 
 ME = MemberId(1, 1750000000, 3)
@@ -16,8 +16,8 @@ OTHER = MemberId(2, 1750000001, 4)
 LAST = 60  # of the bytes that the random story locks
 
 
-def table_of(*locks: tuple[int, int, int, int]) -> Table:
-    table = Table()
+def table_of(*locks: tuple[int, int, int, int]) -> RecordTable:
+    table = RecordTable()
     for owner, start, end, kind in locks:
         table.own.put(owner, start, end, kind)
     return table
@@ -43,7 +43,7 @@ def test_an_invalid_value_is_not_taken_for_an_unlocked_file() -> None:
 
 
 def test_locks_of_other_nodes_are_in_the_way_by_their_kind() -> None:
-    table = Table()
+    table = RecordTable()
     table.others = {OTHER: ([(0, 9)], [(20, 29)])}
     blockers = {
         (start, kind): table.blocker(1, LockRange(start, start, kind)) is not None

@@ -22,11 +22,11 @@ PAUSE_SECONDS: Final = 0.2
 WAIT_SECONDS: Final = 10.0
 
 
-class Node(ctypes.Structure):
+class CcmNode(ctypes.Structure):
     _fields_ = (("name", c_char_p), ("number", c_uint), ("born", c_uint))
 
 
-class Membership(ctypes.Structure):
+class CcmMembership(ctypes.Structure):
     """The nodes follow this head; `members` of them begin at `members_at`."""
 
     _fields_ = (
@@ -41,13 +41,13 @@ class Membership(ctypes.Structure):
 
 
 class WithNodes(ctypes.Structure):
-    _fields_ = (("head", Membership), ("nodes", Node * 1))
+    _fields_ = (("head", CcmMembership), ("nodes", CcmNode * 1))
 
 
 Callback = CFUNCTYPE(None, c_uint32, c_void_p, c_size_t, c_void_p)
 
 
-class Heartbeat:
+class CcmClient:
     """`members`: the names of the present nodes. `me`: the name of this one, once it is a member."""
 
     def __init__(self) -> None:
@@ -83,13 +83,13 @@ class Heartbeat:
         if kind == EVICTED:
             self.members = {}
         elif data:
-            head = ctypes.cast(data, POINTER(Membership)).contents
-            first = data + WithNodes.nodes.offset + head.members_at * ctypes.sizeof(Node)
-            nodes = ctypes.cast(first, POINTER(Node))
+            head = ctypes.cast(data, POINTER(CcmMembership)).contents
+            first = data + WithNodes.nodes.offset + head.members_at * ctypes.sizeof(CcmNode)
+            nodes = ctypes.cast(first, POINTER(CcmNode))
             self.members = {self._named(nodes[index]): nodes[index].number for index in range(head.members)}
         self._library.oc_ev_callback_done(c_void_p(cookie))
 
-    def _named(self, node: Node) -> str:
+    def _named(self, node: CcmNode) -> str:
         name = str(node.name.decode(errors="replace"))
         if self._library.oc_ev_is_my_nodeid(self._token, byref(node)) == 1:
             self.me = name
@@ -98,7 +98,7 @@ class Heartbeat:
 
 def main() -> None:
     reporter = Reporter()
-    cluster = Heartbeat()
+    cluster = CcmClient()
     checked = False
 
     def changed() -> None:

@@ -11,7 +11,7 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.deploy import units as unit
-from corral.deploy.ssh.disk import Disk
+from corral.deploy.ssh.disk import DiskReport
 
 CLOCKS_APART: Final = 60  # seconds
 PYTHON: Final = (3, 11)
@@ -134,7 +134,7 @@ class Facts(msgspec.Struct, frozen=True):
     mounted: Short  # the type of the filesystem at the mountpoint
     fstab: Short  # the device for the mountpoint
     hides: Short  # a name in the directory of the mountpoint, where nothing is mounted yet
-    disk: Disk | None
+    disk: DiskReport | None
     dead: bool = False  # the process of the mount has ended, so programs get errors there
 
     def belongs_to(self, cluster: str) -> bool:
@@ -209,7 +209,7 @@ def network_problems(
                 yield f"{names[node]} gets no datagrams from {sender}; let its firewall admit UDP port {port}"
 
 
-def common_device(device: str, disks: Mapping[NodeId, Disk]) -> str:
+def common_device(device: str, disks: Mapping[NodeId, DiskReport]) -> str:
     """A name of the disk that does not change when a machine starts again, and is the same on all machines."""
     if device.startswith("/dev/disk/"):
         return device

@@ -23,7 +23,7 @@ _MARK: Final = b"corral init "
 Text = Annotated[str, msgspec.Meta(max_length=4096)]
 
 
-class Disk(msgspec.Struct, frozen=True):
+class DiskReport(msgspec.Struct, frozen=True):
     """The report of one machine on it."""
 
     error: Text = ""
@@ -63,7 +63,7 @@ def mark(cluster: str, chance: bytes) -> bytes:
 
 def problems(
     names: Mapping[NodeId, str],
-    disks: Mapping[NodeId, Disk],
+    disks: Mapping[NodeId, DiskReport],
     device: str,
     table: str,
     cluster: str,

@@ -14,7 +14,7 @@ from corral.base.ids import NodeId
 from corral.base.troubles import Troubles
 from corral.deploy.ssh import checks, disk, probe
 from corral.deploy.ssh.checks import Facts, Login, Met
-from corral.deploy.ssh.disk import Disk
+from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.remote import Machines, Remote
 from corral.node.config import ClusterConfig, load
 
@@ -145,7 +145,7 @@ class Survey:
         refuse(checks.network_problems(self._asked.names, addresses, met))
 
     @property
-    def disks(self) -> dict[NodeId, Disk]:
+    def disks(self) -> dict[NodeId, DiskReport]:
         return {node: fact.disk for node, fact in self.facts.items() if fact.disk is not None}
 
     async def probe(self, node: NodeId, *arguments: str, **variables: str) -> str:

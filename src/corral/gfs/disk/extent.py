@@ -3,8 +3,8 @@
 A node is read when a range of the file needs it, and stays in memory while this node has the file. So after a
 hand-over, a block costs one read for each level of the tree. Only loading awaits. Lookups and changes are plain
 functions, which need their range loaded. Only the nodes changed are journaled. Items of a level-0 node are (logical,
-physical, count), above it (logical, Node). The flags of an extent on the disk are always 0, because this version knows
-none.
+physical, count), above it (logical, ExtentNode). The flags of an extent on the disk are always 0, because this version
+knows none.
 
 Invariant GFS-10: extents are in order and do not overlap; no extent is empty.
 """
@@ -25,7 +25,7 @@ Extent = tuple[int, int, int]  # logical, physical, count
 
 
 @final
-class Node(Meta):
+class ExtentNode(Meta):
     """`content` None: the block has not been read."""
 
     __slots__ = ("content", "inode", "level")
@@ -146,7 +146,7 @@ class ExtentTree:
             sound.append((first, node))
         return sound
 
-    async def _load_node(self, node: Node, parent: int, read: Read) -> None:
+    async def _load_node(self, node: ExtentNode, parent: int, read: Read) -> None:
         if node.content is not None:
             return
         if not fmt.SUPERBLOCK_AT < node.number < self._blocks:
@@ -161,7 +161,7 @@ class ExtentTree:
     def _parse(self, block: bytes | bytearray, at: int, level: int, count: int, number: int) -> list[Any]:
         if level:
             entries = [INDEX.unpack_from(block, at + index * INDEX.size) for index in range(count)]
-            return [(logical, Node(child, self.glock, self.inode, level - 1, None)) for logical, child in entries]
+            return [(logical, ExtentNode(child, self.glock, self.inode, level - 1, None)) for logical, child in entries]
         extents = parse_extents(block, at, count, number)
         for _, physical, length in extents:
             if physical <= fmt.SUPERBLOCK_AT or physical + length > self._blocks:
@@ -211,9 +211,9 @@ class ExtentTree:
     def extents(self) -> list[Extent]:
         return _overlapping(self.root, self.height, 0, END)
 
-    def nodes(self) -> list[Node]:
+    def nodes(self) -> list[ExtentNode]:
         """All nodes below the dinode."""
-        out: list[Node] = []
+        out: list[ExtentNode] = []
         level = [child for _, child in self.root] if self.height else []
         while level:
             out.extend(level)
@@ -249,7 +249,7 @@ class ExtentTree:
     def insert(self, blocks: BlockSource, logical: int, physical: int, count: int) -> None:
         """Maps a range that was a hole. The range is loaded. The caller journals the dinode."""
         last = self.last
-        path: list[tuple[Node | None, list[Any]]] = [(None, self.root)]
+        path: list[tuple[ExtentNode | None, list[Any]]] = [(None, self.root)]
         items, level = self.root, self.height
         while level:
             node = items[_index(items, logical)][1]
@@ -274,7 +274,7 @@ class ExtentTree:
         items.insert(index, (logical, physical, count))
         self._split(blocks, path, grows=last is not None and logical > last[0])
 
-    def _split(self, blocks: BlockSource, path: list[tuple[Node | None, list[Any]]], *, grows: bool) -> None:
+    def _split(self, blocks: BlockSource, path: list[tuple[ExtentNode | None, list[Any]]], *, grows: bool) -> None:
         """Restores the item limits from the leaf upwards. `grows`: the new extent is the last one of the file."""
         for depth in range(len(path) - 1, 0, -1):
             node, items = path[depth]
@@ -284,7 +284,7 @@ class ExtentTree:
             # A file that grows at its end leaves full nodes behind. Anywhere else, more extents may follow beside the
             # new one, and the tree would soon be too high if each of them cost a node.
             half = len(items) - 1 if grows else len(items) // 2
-            other = Node(blocks.allocate_block(), self.glock, self.inode, node.level, items[half:])
+            other = ExtentNode(blocks.allocate_block(), self.glock, self.inode, node.level, items[half:])
             del items[half:]
             blocks.add(node)
             blocks.add(other)
@@ -294,7 +294,7 @@ class ExtentTree:
             if parent_node is not None:
                 blocks.add(parent_node)
         if len(self.root) > ROOT_ITEMS:
-            child = Node(blocks.allocate_block(), self.glock, self.inode, self.height, self.root)
+            child = ExtentNode(blocks.allocate_block(), self.glock, self.inode, self.height, self.root)
             blocks.add(child)
             self.root = [(child.items[0][0], child)]
             self.height += 1
@@ -304,7 +304,7 @@ class ExtentTree:
     def trim(self, blocks: BlockSource, end: int) -> tuple[int, int]:
         """Takes the part of the last extent at or after block `end` away: (physical, count), or (0, 0). The last
         extent is loaded. The one before it may not be."""
-        path: list[tuple[Node | None, list[Any]]] = [(None, self.root)]
+        path: list[tuple[ExtentNode | None, list[Any]]] = [(None, self.root)]
         items, level = self.root, self.height
         while level:
             node = items[-1][1]
@@ -324,7 +324,7 @@ class ExtentTree:
         self._shrink(blocks, path)
         return physical, count
 
-    def _shrink(self, blocks: BlockSource, path: list[tuple[Node | None, list[Any]]]) -> None:
+    def _shrink(self, blocks: BlockSource, path: list[tuple[ExtentNode | None, list[Any]]]) -> None:
         for depth in range(len(path) - 1, 0, -1):
             node, items = path[depth]
             assert node is not None
@@ -337,7 +337,7 @@ class ExtentTree:
             self.height = 0
 
 
-def _end_of(node: Node) -> int:
+def _end_of(node: ExtentNode) -> int:
     """The block behind the last extent below this node."""
     last = node.items[-1]
     return _end_of(last[1]) if node.level else int(last[0] + last[2])
@@ -348,7 +348,7 @@ def _index(items: list[Any], block: int) -> int:
     return bisect_right(items, block, 1, key=_logical) - 1
 
 
-def _children(items: list[Any], first: int, end: int) -> list[Node]:
+def _children(items: list[Any], first: int, end: int) -> list[ExtentNode]:
     """Of these index entries, the nodes that are responsible for the blocks [first, end)."""
     begin = _index(items, first)
     upto = begin + 1

@@ -1,6 +1,6 @@
 """Bytes on the shared disk: the constants and layouts of docs/format/disk.md (normative), and the seal on every block.
 
-A `Layout` names the fields of one structure in order; a unit test compares each with its table in the document.
+A `StructLayout` names the fields of one structure in order; a unit test compares each with its table in the document.
 Everything that is journaled starts with the 32-byte block header: magic, type, checksum, own address, generation.
 `seal` fills it, `check` verifies it and raises `BlockDamaged` with a reason that can be counted and shown.
 """
@@ -98,7 +98,7 @@ class BlockDamaged(Exception):
 
 
 @final
-class Layout:
+class StructLayout:
     """One fixed structure: fields (name, struct code) in order, little-endian, no implicit padding.
 
     A field named `reserved` has a pad code ("8x"): zero on write, ignored on read.
@@ -128,7 +128,7 @@ class Layout:
         return dict(zip(self.names(), self.unpack_from(block, offset), strict=True))
 
 
-HEADER: Final = Layout(
+HEADER: Final = StructLayout(
     "block header",
     ("magic", "I"),
     ("type", "H"),
@@ -142,7 +142,7 @@ HEADER_SIZE: Final = 32
 _CHECKSUM: Final = Struct("<I")
 _CHECKSUM_AT: Final = 8
 
-SUPER: Final = Layout(
+SUPER: Final = StructLayout(
     "superblock",
     ("version", "I"),
     ("block_size", "I"),
@@ -164,7 +164,7 @@ SUPER: Final = Layout(
     ("reserved", "64x"),
 )
 
-RGRP_HEAD: Final = Layout(
+RGRP_HEAD: Final = StructLayout(
     "resource group",
     ("flags", "I"),
     ("free", "I"),
@@ -182,12 +182,12 @@ RGRP_BLOCKS_MAX: Final = BITMAP_SIZE * 4  # 15872
 CLUSTER: Final = 64  # blocks in an inode cluster: 16 bytes of bitmap
 CLUSTER_BYTES: Final = CLUSTER // 4
 
-RINDEX_ENTRY: Final = Layout("rindex entry", ("address", "Q"), ("data0", "Q"), ("blocks", "I"), ("flags", "I"))
+RINDEX_ENTRY: Final = StructLayout("rindex entry", ("address", "Q"), ("data0", "Q"), ("blocks", "I"), ("flags", "I"))
 RINDEX_AT: Final = 64
 RINDEX_MAX: Final = (BLOCK - RINDEX_AT) // RINDEX_ENTRY.size  # 168
-RINDEX_HEAD: Final = Layout("rindex block", ("count", "I"), ("index", "I"), ("reserved", "24x"))
+RINDEX_HEAD: Final = StructLayout("rindex block", ("count", "I"), ("index", "I"), ("reserved", "24x"))
 
-DINODE_HEAD: Final = Layout(
+DINODE_HEAD: Final = StructLayout(
     "dinode",
     ("formal", "Q"),
     ("mode", "I"),
@@ -218,9 +218,9 @@ DINODE_HEAD: Final = Layout(
 PAYLOAD_AT: Final = 256
 PAYLOAD: Final = BLOCK - PAYLOAD_AT  # 3840
 
-EXTENT: Final = Layout("extent", ("logical", "Q"), ("physical", "Q"), ("count", "I"), ("flags", "I"))
-INDEX: Final = Layout("index entry", ("logical", "Q"), ("child", "Q"), ("reserved", "8x"))
-NODE_HEAD: Final = Layout(
+EXTENT: Final = StructLayout("extent", ("logical", "Q"), ("physical", "Q"), ("count", "I"), ("flags", "I"))
+INDEX: Final = StructLayout("index entry", ("logical", "Q"), ("child", "Q"), ("reserved", "8x"))
+NODE_HEAD: Final = StructLayout(
     "extent node", ("level", "H"), ("items", "H"), ("reserved", "4x"), ("inode", "Q"), ("reserved", "16x")
 )
 NODE_AT: Final = 64
@@ -228,7 +228,7 @@ ROOT_ITEMS: Final = PAYLOAD // EXTENT.size  # 160
 NODE_ITEMS: Final = (BLOCK - NODE_AT) // EXTENT.size  # 168
 HEIGHT_MAX: Final = 3
 
-DIRENT: Final = Layout(
+DIRENT: Final = StructLayout(
     "dirent",
     ("formal", "Q"),
     ("number", "Q"),
@@ -238,7 +238,7 @@ DIRENT: Final = Layout(
     ("type", "B"),
 )
 NAME_MAX: Final = 255
-LEAF_HEAD: Final = Layout(
+LEAF_HEAD: Final = StructLayout(
     "directory leaf",
     ("depth", "H"),
     ("used", "H"),
@@ -250,7 +250,7 @@ LEAF_HEAD: Final = Layout(
 )
 LEAF_AT: Final = 64
 LEAF_SIZE: Final = BLOCK - LEAF_AT  # 4032
-TABLE_HEAD: Final = Layout(
+TABLE_HEAD: Final = StructLayout(
     "directory table", ("index", "I"), ("reserved", "4x"), ("directory", "Q"), ("reserved", "16x")
 )
 TABLE_AT: Final = 64
@@ -258,7 +258,7 @@ TABLE_POINTERS: Final = 256  # in one table block
 INLINE_DEPTH: Final = 8  # up to 2^8 pointers lie in the dinode
 DEPTH_MAX: Final = 16  # 2^8 table blocks; beyond it leaves are chained
 
-LOG_HEAD: Final = Layout(
+LOG_HEAD: Final = StructLayout(
     "log header",
     ("sequence", "Q"),
     ("flags", "I"),
@@ -275,29 +275,29 @@ LOG_HEAD: Final = Layout(
     ("wall_ns", "Q"),
     ("uuid", "16s"),
 )
-LOG_LIST: Final = Layout("log list", ("sequence", "Q"), ("count", "I"), ("reserved", "20x"))
-LOG_TAG: Final = Layout("log tag", ("number", "Q"), ("checksum", "I"), ("flags", "I"))
-LOG_REVOKE: Final = Layout("log revoke", ("number", "Q"))
+LOG_LIST: Final = StructLayout("log list", ("sequence", "Q"), ("count", "I"), ("reserved", "20x"))
+LOG_TAG: Final = StructLayout("log tag", ("number", "Q"), ("checksum", "I"), ("flags", "I"))
+LOG_REVOKE: Final = StructLayout("log revoke", ("number", "Q"))
 LOG_AT: Final = 64
 LOG_TAGS_MAX: Final = (BLOCK - LOG_AT) // LOG_TAG.size  # 252
 LOG_REVOKES_MAX: Final = (BLOCK - LOG_AT) // LOG_REVOKE.size  # 504
 
 # The mount that has written a log header or the owner record.
-WRITER: Final = Layout(
+WRITER: Final = StructLayout(
     "writer", ("cluster", "16s"), ("incarnation", "Q"), ("node", "I"), ("reserved", "4x"), ("host", "64s")
 )
 WRITER_AT: Final = 128
-OWNER_HEAD: Final = Layout("owner record", ("uuid", "16s"), ("flags", "I"), ("reserved", "12x"))
+OWNER_HEAD: Final = StructLayout("owner record", ("uuid", "16s"), ("flags", "I"), ("reserved", "12x"))
 
-STATFS: Final = Layout("statfs", ("total", "q"), ("free", "q"), ("dinodes", "q"))
-INUM: Final = Layout("inum", ("next", "Q"))
-INUM_RANGE: Final = Layout("inum range", ("next", "Q"), ("end", "Q"))
+STATFS: Final = StructLayout("statfs", ("total", "q"), ("free", "q"), ("dinodes", "q"))
+INUM: Final = StructLayout("inum", ("next", "Q"))
+INUM_RANGE: Final = StructLayout("inum range", ("next", "Q"), ("end", "Q"))
 INUM_RANGE_LENGTH: Final = 1 << 20
-QUOTA: Final = Layout("quota", ("limit", "Q"), ("warn", "Q"), ("value", "q"), ("reserved", "8x"))
-QUOTA_CHANGE: Final = Layout("quota change", ("change", "q"), ("flags", "I"), ("id", "I"))
+QUOTA: Final = StructLayout("quota", ("limit", "Q"), ("warn", "Q"), ("value", "q"), ("reserved", "8x"))
+QUOTA_CHANGE: Final = StructLayout("quota change", ("change", "q"), ("flags", "I"), ("id", "I"))
 
 # The value block of a file's record locks: holders with their spans, up to a node of 0 or the end.
-LOCK_HOLDER: Final = Layout(
+LOCK_HOLDER: Final = StructLayout(
     "record lock holder",
     ("node", "H"),
     ("reads", "H"),
@@ -306,7 +306,7 @@ LOCK_HOLDER: Final = Layout(
     ("serial", "Q"),
     ("incarnation", "Q"),
 )
-LOCK_SPAN: Final = Layout("record lock span", ("first", "Q"), ("last", "Q"))
+LOCK_SPAN: Final = StructLayout("record lock span", ("first", "Q"), ("last", "Q"))
 LOCKS_MAX: Final = 4096  # bytes of a value block
 
 LAYOUTS: Final = (

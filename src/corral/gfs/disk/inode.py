@@ -206,7 +206,7 @@ class Inode(ExtentOwner):
         self.content_version += 1
         self.version_at_grant = self.content_version
 
-    def record(self, layout: fmt.Layout) -> tuple[Any, ...]:
+    def record(self, layout: fmt.StructLayout) -> tuple[Any, ...]:
         """The structure that a system file contains. Raises BlockDamaged if the file is too short."""
         if len(self.payload) < layout.size:
             raise BlockDamaged(self.number, f"holds no {layout.name}")

@@ -68,7 +68,7 @@ class Commit:
 
 
 @final
-class Pending:
+class PendingImage:
     """The newest committed image of a block that is not in place yet."""
 
     __slots__ = ("commit", "image", "pinned")
@@ -87,7 +87,7 @@ class Pending:
 
 
 @final
-class Log:
+class CommitBlocks:
     """The blocks of a commit that is not entered yet. Its header moves the tail past the oldest `passed` commits."""
 
     __slots__ = ("blocks", "passed")
@@ -180,7 +180,7 @@ class Journal:
         self.used = 0  # ring blocks at or after the durable tail
         self._passed = 0  # of these, released by the newest header, which may not be durable yet
         self.logged: dict[int, tuple[int, Glock]] = {}  # block -> (newest sequence with its image, its glock)
-        self.pending: dict[int, Pending] = {}
+        self.pending: dict[int, PendingImage] = {}
         self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "handovers": 0, "revokes": 0}
         self.broken: OSError | None = None
         self.in_flight: dict[int, bytes] = {}  # images of the commit being written
@@ -433,7 +433,7 @@ class Journal:
         passed = self._enter(log, images, durable=flush)
         writes.then(lambda: _release(passed))
 
-    def _log(self, images: list[tuple[Meta, bytes]], revokes: list[int], flags: int) -> Log:
+    def _log(self, images: list[tuple[Meta, bytes]], revokes: list[int], flags: int) -> CommitBlocks:
         assert logblocks.length(len(images), len(revokes)) <= self.ring.blocks - self.used, "GFS-7"
         passed = 0
         while passed < len(self.commits) and self.commits[passed].pins == 0:
@@ -446,9 +446,9 @@ class Journal:
             self.ring, place, tail, head, [(meta.number, image) for meta, image in images], revokes
         )
         self.counts["revokes"] += len(revokes)
-        return Log(blocks, passed)
+        return CommitBlocks(blocks, passed)
 
-    def _enter(self, log: Log, images: list[tuple[Meta, bytes]], *, durable: bool) -> list[tuple[int, Glock]]:
+    def _enter(self, log: CommitBlocks, images: list[tuple[Meta, bytes]], *, durable: bool) -> list[tuple[int, Glock]]:
         """The journal goes on behind this commit. Returns what `_move_tail` does."""
         length = len(log.blocks)
         commit = Commit(self.sequence, self.position, length, [meta.number for meta, _ in images])
@@ -458,7 +458,7 @@ class Journal:
             older = self.pending.get(meta.number)
             if older is not None:
                 older.unpin()
-            self.pending[meta.number] = Pending(image, commit)
+            self.pending[meta.number] = PendingImage(image, commit)
         self.sequence += 1
         self.position = (self.position + length) % self.ring.blocks
         passed = self._move_tail(log.passed, durable=durable)

@@ -42,7 +42,7 @@ Name: TypeAlias = tuple[bytes, int]  # and the formal number of the directory th
 
 
 @final
-class Lease:
+class NameLease:
     """Of one directory. The kernel has one name for a directory, and the validity moves with it to a new name."""
 
     __slots__ = ("ending", "threads", "until")
@@ -62,7 +62,7 @@ class Reply:
 
     __slots__ = ("lease", "made", "used")
 
-    def __init__(self, lease: Lease, made: Instant) -> None:
+    def __init__(self, lease: NameLease, made: Instant) -> None:
         self.lease = lease
         self.made = made
         self.used = 0  # the processor time of the thread when it was first known
@@ -75,7 +75,7 @@ class Parent:
     __slots__ = ("names", "paused_until")
 
     def __init__(self) -> None:
-        self.names: dict[Name, Lease] = {}
+        self.names: dict[Name, NameLease] = {}
         self.paused_until: Instant = 0
 
     def drop_ended(self, now: Instant) -> None:
@@ -89,7 +89,7 @@ class KeptNames:
     def __init__(self, world: World, runnable: Callable[[Sequence[int]], Awaitable[dict[int, int]]]) -> None:
         self._world: Final = world
         self._runnable: Final = runnable
-        self._leases: Final[dict[int, Lease]] = {}  # by formal number
+        self._leases: Final[dict[int, NameLease]] = {}  # by formal number
         self._parents: Final[dict[int, Parent]] = {}  # by block
         self._replies: Final[dict[int, Reply]] = {}  # by thread
         self._watching = False
@@ -111,7 +111,7 @@ class KeptNames:
         if len(self._replies) >= LEASES_MAX or (lease.ending if lease is not None else len(self._leases) >= LEASES_MAX):
             return 0
         if lease is None:
-            lease = self._leases[formal] = Lease()
+            lease = self._leases[formal] = NameLease()
         self._replies[thread] = Reply(lease, now)
         lease.threads += 1
         self._enter(directory, (name, formal), lease)
@@ -163,7 +163,7 @@ class KeptNames:
         if lease is not None:
             self._enter(directory, (name, formal), lease)
 
-    def _enter(self, directory: Directory, name: Name, lease: Lease) -> None:
+    def _enter(self, directory: Directory, name: Name, lease: NameLease) -> None:
         parent = self._parents.get(directory.number)
         if parent is None:
             parent = self._parents[directory.number] = Parent()

@@ -2,7 +2,7 @@
 
 from typing import Final, final
 
-from corral.gfs.allocation import Allocation, Space
+from corral.gfs.allocation import Allocation, HeldGroups
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BlockDamaged
@@ -48,7 +48,7 @@ class Freeing:
                 inode.payload = bytearray()
             self.volume.touch(inode)
 
-    def _free_step(self, inode: Inode, extents: ExtentTree, space: Space, end_block: int) -> None:
+    def _free_step(self, inode: Inode, extents: ExtentTree, space: HeldGroups, end_block: int) -> None:
         for _ in range(STEP_EXTENTS):
             last = extents.last
             if last is None or last[0] + last[2] <= end_block:

@@ -9,7 +9,7 @@ from corral.gfs.inodetable import InodeTable
 
 
 @final
-class Handle:
+class OpenHandle:
     """`direct`: reads and writes bypass the kernel's page cache. `mappable`: a program may change the file through a
     mapping, which also needs the right to read. `sync`: each write must be durable when it returns. The server syncs
     only direct writes. After other writes, the kernel sends an FSYNC."""
@@ -28,7 +28,7 @@ class Handle:
 @final
 class Handles:
     def __init__(self, inodes: InodeTable) -> None:
-        self.by_number: Final[dict[int, Handle]] = {}
+        self.by_number: Final[dict[int, OpenHandle]] = {}
         self._inodes: Final = inodes
         self._next = 1
 
@@ -39,14 +39,14 @@ class Handles:
             inode.write_opens += 1
         # Only this node knows the end of the file. The kernel would append at its own, possibly old, size.
         direct = bool(flags & O_DIRECT) or (writable and bool(flags & O_APPEND))
-        handle = Handle(inode, flags, writable, direct)
+        handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
         return Opened(self._number(handle), direct=direct, keep=not direct)
 
     def add_directory(self, inode: Inode, flags: int) -> Opened:
-        return Opened(self._number(Handle(inode, flags, False)))
+        return Opened(self._number(OpenHandle(inode, flags, False)))
 
-    def _number(self, handle: Handle) -> int:
+    def _number(self, handle: OpenHandle) -> int:
         number = self._next
         self._next += 1
         self.by_number[number] = handle
@@ -64,7 +64,7 @@ class Handles:
                 handle.inode.view.writers_closed()
         return handle.inode
 
-    def get(self, number: int) -> Handle:
+    def get(self, number: int) -> OpenHandle:
         found = self.by_number.get(number)
         if found is None:
             raise OSError(EBADF, "not an open handle")

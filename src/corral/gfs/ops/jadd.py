@@ -18,7 +18,7 @@ import msgspec
 
 from corral.api.gfs import Caller
 from corral.base.time import MILLISECOND
-from corral.gfs.allocation import Space
+from corral.gfs.allocation import HeldGroups
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.dirents import dirent_length
 from corral.gfs.disk.format import BLOCK, name_hash
@@ -189,7 +189,7 @@ class Journals:
                 space.done()
             await volume.world.sleep_until(volume.world.now() + BUSY_PAUSE)
 
-    def _enter(self, master: Inode, content: bytes, formal: int, number: int, space: Space) -> Inode:
+    def _enter(self, master: Inode, content: bytes, formal: int, number: int, space: HeldGroups) -> Inode:
         """Creates the inode in block `number`. Nothing waits here: one step, one transaction."""
         volume, creation = self.volume, self.names.creation
         creation.save_range()

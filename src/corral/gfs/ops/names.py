@@ -16,7 +16,7 @@ from typing import Any, Final, final
 
 from corral.api.gfs import ROOT, Caller, Entry
 from corral.base.time import MILLISECOND
-from corral.gfs.allocation import Allocation, Space
+from corral.gfs.allocation import Allocation, HeldGroups
 from corral.gfs.creation import Creation
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
@@ -406,7 +406,7 @@ class Names:
         finally:
             space.done()
 
-    def _enter(self, parent: Inode, directory: Directory, new: NewFile, number: int, space: Space) -> Inode:
+    def _enter(self, parent: Inode, directory: Directory, new: NewFile, number: int, space: HeldGroups) -> Inode:
         """Creates the inode in block `number`, and its name. Nothing waits here: one step, one transaction."""
         volume, creation = self.volume, self.creation
         creation.save_range()
@@ -549,7 +549,7 @@ class Names:
         finally:
             space.done()
 
-    def count_removed_name(self, child: Inode, space: Space) -> None:
+    def count_removed_name(self, child: Inode, space: HeldGroups) -> None:
         """An inode has lost a name. `space` holds the resource group of its dinode."""
         volume = self.volume
         child.ctime_ns = volume.world.wall_ns()

@@ -11,7 +11,7 @@ from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
 from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, Caller
-from corral.gfs.allocation import Space
+from corral.gfs.allocation import HeldGroups
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
 from corral.gfs.disk.inode import S_IFDIR, Inode
@@ -239,7 +239,7 @@ def _refuse_impossible(
         raise OSError(EINVAL if move.flags & RENAME_EXCHANGE else ENOTEMPTY, "the target contains the source")
 
 
-def _replace(parent: Inode, space: Space, name: bytes, child: Inode) -> None:
+def _replace(parent: Inode, space: HeldGroups, name: bytes, child: Inode) -> None:
     """From now on, `name` is the name of `child`."""
     assert parent.directory is not None
     parent.directory.replace(space, name, name_hash(name), child.formal, child.number, child.mode >> 12)

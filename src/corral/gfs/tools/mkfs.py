@@ -52,7 +52,7 @@ def has_partitions(head: bytes | bytearray) -> bool:
 
 
 @final
-class Groups:
+class NewGroups:
     """The resource groups of a new filesystem: all blocks between the superblock and the last block, which contains a
     copy of it. Only groups from which blocks were taken stay in memory, because a large device has very many."""
 
@@ -91,7 +91,7 @@ class _Builder:
     """Allocates blocks of the new groups in ascending order, and collects the blocks to write. Directories and
     extent trees take their blocks from it (`BlockSource`)."""
 
-    def __init__(self, rgrps: Groups, now_ns: int) -> None:
+    def __init__(self, rgrps: NewGroups, now_ns: int) -> None:
         self.rgrps = rgrps
         self.now_ns = now_ns
         self.metas: list[Meta] = []
@@ -221,7 +221,7 @@ def fixed(superblock: Superblock, journal_blocks: int) -> Fixed:
 
 def _system(total: int, size: int, journals: int, log: int, now_ns: int) -> tuple[_Builder, int, "_Rings"]:
     """The groups with everything that has a fixed place in them, and the place of the superblock's second copy."""
-    builder = _Builder(Groups(total, size), now_ns)
+    builder = _Builder(NewGroups(total, size), now_ns)
     middle = builder.rgrps[len(builder.rgrps) // 2]
     copy_2 = middle.data0
     middle.allocate(1, copy_2)
@@ -330,7 +330,7 @@ async def _write(device: Device, builder: _Builder, superblock: Superblock, ring
     await device.flush()
 
 
-def _empty_groups(rgrps: Groups, first: int, end: int) -> Iterator[tuple[int, bytes]]:
+def _empty_groups(rgrps: NewGroups, first: int, end: int) -> Iterator[tuple[int, bytes]]:
     for index in range(first, end):
         if index not in rgrps.used:
             rgrp = rgrps.empty(index)

@@ -26,7 +26,7 @@ READER_S: Final = 5.0  # for a client that does not send or read
 
 
 @final
-class Node(Collector):
+class Scraper(Collector):
     """Asks corrald at each scrape. Scrapes at the same time wait for each other, so that corrald has one caller."""
 
     def __init__(self, corrald: str) -> None:
@@ -46,7 +46,7 @@ class Node(Collector):
 
 def registry(corrald: str) -> CollectorRegistry:
     found = CollectorRegistry()
-    found.register(Node(corrald))
+    found.register(Scraper(corrald))
     return found
 
 

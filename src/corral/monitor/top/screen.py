@@ -39,7 +39,7 @@ held by   the highest mode, and the nodes that hold the lock
 `corral explain NAME` shows why a program waits for a lock."""
 
 
-class View(msgspec.Struct):
+class Choices(msgspec.Struct):
     """The choices of the user. `typing`: the keys change the filter."""
 
     table: Table = LOCKS
@@ -114,7 +114,7 @@ def row_line(columns: Iterable[tuple[Column, int]], row: Any) -> Text:
     return line
 
 
-def draw(activity: Activity | None, trouble: str, view: View, width: int, height: int) -> list[Text]:
+def draw(activity: Activity | None, trouble: str, view: Choices, width: int, height: int) -> list[Text]:
     """`height` lines of at most `width` cells. `trouble`: why there is no present activity."""
     footer = [_filter_line(view, width)] if view.typing else [_keys(width)]
     if view.help:
@@ -133,7 +133,7 @@ def draw(activity: Activity | None, trouble: str, view: View, width: int, height
     return [*lines[:room], *[Text()] * (room - len(lines)), *footer][:height]
 
 
-def _rows(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
+def _rows(activity: Activity, view: Choices, width: int, limit: int) -> list[Text]:
     columns = columns_for(view.table, width)
     rows = chosen(view.table, activity, view.sort, view.filter)
     if not rows:
@@ -143,7 +143,7 @@ def _rows(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
     return [headings(columns, view.sort), *(row_line(columns, row) for row in rows[: max(0, limit)])]
 
 
-def plain(activity: Activity, view: View, width: int, limit: int) -> list[Text]:
+def plain(activity: Activity, view: Choices, width: int, limit: int) -> list[Text]:
     """The state of the cluster and one table, without a frame around them."""
     lines = [*_header(activity, width), *_rows(activity, view, width, limit)]
     lines += [Text(measurable(note)) for note in activity.notes]
@@ -198,7 +198,7 @@ def _both(left: str, right: str, width: int, style: str) -> Text:
     return line
 
 
-def _tabs(activity: Activity, view: View, width: int) -> Text:
+def _tabs(activity: Activity, view: Choices, width: int) -> Text:
     line = Text()
     for table in TABLES.values():
         waits = len(activity.waits) if table is WAITS else 0
@@ -211,7 +211,7 @@ def _tabs(activity: Activity, view: View, width: int) -> Text:
     return line
 
 
-def _filter_line(view: View, width: int) -> Text:
+def _filter_line(view: Choices, width: int) -> Text:
     return Text(cut(f"only rows with: {measurable(view.filter)}_", width), "yellow")
 
 

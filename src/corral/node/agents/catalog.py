@@ -30,7 +30,7 @@ UNCONFIRMED: Final = frozenset(("fence_dummy", "fence_ovh", "fence_rcd_serial"))
 SWITCHING: Final = frozenset(("off", "reboot"))
 
 
-class Verdict(NamedTuple):
+class DeviceProof(NamedTuple):
     """`proof`: None if it is not known. `why` names the device and the cause."""
 
     proof: int | None
@@ -51,23 +51,23 @@ def reboots_unseen(device: CibDevice) -> bool:
     return unseen and _agent_proof(device, None) in (POWERED, None)
 
 
-def verdict_of(device: CibDevice, action: str, metadata: Metadata | None) -> Verdict:
+def verdict_of(device: CibDevice, action: str, metadata: Metadata | None) -> DeviceProof:
     """The proof of a success of `action`, which is "off" or "reboot"."""
     named = f"device {device.name} ({device.agent})"
     # The agents test whether such a switch is present, so even the value "false" turns it on.
     if device.values(NETWORK_SWITCH):
-        return Verdict(NONE, f"{named} has {NETWORK_SWITCH}, with which it only cuts the network")
+        return DeviceProof(NONE, f"{named} has {NETWORK_SWITCH}, with which it only cuts the network")
     actions = device.values(f"pcmk_{action}_action") or device.values("action") or {action}
     if not actions <= SWITCHING:
-        return Verdict(NONE, f"{named} runs another action in place of {action}")
+        return DeviceProof(NONE, f"{named} runs another action in place of {action}")
     proof = _agent_proof(device, metadata)
     if proof == POWERED and device.values(MISSING_AS_OFF):
-        return Verdict(None, f"{named} has {MISSING_AS_OFF}, with which a wrong name of a machine counts as off")
+        return DeviceProof(None, f"{named} has {MISSING_AS_OFF}, with which a wrong name of a machine counts as off")
     if proof == POWERED and "reboot" in actions and reboots_unseen(device):
-        return Verdict(None, f"{named} does not wait until the machine is off")
+        return DeviceProof(None, f"{named} does not wait until the machine is off")
     if proof is None:
-        return Verdict(None, f"{named} is not known to switch machines off")
-    return Verdict(proof, named if proof == POWERED else f"{named} does not switch the machine off")
+        return DeviceProof(None, f"{named} is not known to switch machines off")
+    return DeviceProof(proof, named if proof == POWERED else f"{named} does not switch the machine off")
 
 
 def _agent_proof(device: CibDevice, metadata: Metadata | None) -> int | None:

@@ -27,7 +27,7 @@ from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import World
-from corral.node.agents.catalog import Verdict, needs_metadata, reboots_unseen, verdict_of
+from corral.node.agents.catalog import DeviceProof, needs_metadata, reboots_unseen, verdict_of
 from corral.node.agents.cib import Cib, CibDevice, Level
 from corral.node.agents.metadata import Metadata, plain
 
@@ -41,7 +41,7 @@ TOLERANCE_SECONDS: Final = 5
 REASON_MAX: Final = 200
 
 
-class Plan(NamedTuple):
+class FencePlan(NamedTuple):
     """How a node is fenced, and the proof of the success."""
 
     action: str
@@ -110,7 +110,7 @@ class PacemakerAgent:
         """Raises FenceError when the program that makes requests cannot run."""
         await self._run([PROGRAM, "--version"], "report its version", QUERY_NS)
 
-    async def plan(self, node: NodeId, cib: Cib) -> Plan:
+    async def plan(self, node: NodeId, cib: Cib) -> FencePlan:
         """Raises FenceError when a success of Pacemaker would not prove enough."""
         name = self._name(node)
         levels = cib.levels(name)
@@ -118,8 +118,8 @@ class PacemakerAgent:
         action = "off" if any(reboots_unseen(device) for level in levels for device in level) else cib.action
         verdicts = [await self._verdict(level, action) for level in levels]
         if not verdicts:
-            verdicts = [Verdict(None, "its configuration has no fence device for that name")]
-        return Plan(action, max(self._accepted(verdict, name) for verdict in verdicts))
+            verdicts = [DeviceProof(None, "its configuration has no fence device for that name")]
+        return FencePlan(action, max(self._accepted(verdict, name) for verdict in verdicts))
 
     async def guarded_disks(self, node: NodeId) -> list[list[str] | None]:
         """For each level that bars the node only by keys, the parameters `devices` of its agents. An empty one means
@@ -137,17 +137,17 @@ class PacemakerAgent:
     def _timeout_ns(self) -> Nanoseconds:
         return from_seconds(self._device.timeout)
 
-    async def _verdict(self, level: Level, action: str) -> Verdict:
+    async def _verdict(self, level: Level, action: str) -> DeviceProof:
         return _strongest([await self._device_verdict(device, action) for device in level])
 
-    async def _device_verdict(self, device: CibDevice, action: str) -> Verdict:
+    async def _device_verdict(self, device: CibDevice, action: str) -> DeviceProof:
         metadata = None
         if needs_metadata(device):
             with suppress(ConfigurationError, FenceError, TimeoutError):
                 metadata = await self._metadata(device.agent)
         return verdict_of(device, action, metadata)
 
-    def _accepted(self, verdict: Verdict, name: str) -> int:
+    def _accepted(self, verdict: DeviceProof, name: str) -> int:
         """The proof of one level. A declaration replaces what is not known, and never what is known."""
         cause = f"Pacemaker's success for {name} would"
         if verdict.proof is None:
@@ -210,13 +210,13 @@ def _still_counts(request: "asyncio.Task[int | FenceError]", victim: NodeIncarna
     return victim.incarnation != ANY_INCARNATION and not request.cancelled() and isinstance(request.result(), int)
 
 
-def _strongest(verdicts: list[Verdict]) -> Verdict:
+def _strongest(verdicts: list[DeviceProof]) -> DeviceProof:
     """The verdict of a level. All its devices have succeeded, so the strongest proof holds."""
     proven = [verdict for verdict in verdicts if verdict.proof]
     if proven:
         return min(proven, key=lambda verdict: (verdict.proof == KEYED, verdict.proof or POWERED))
     unknown = (verdict for verdict in verdicts if verdict.proof is None)
-    return next(unknown, verdicts[0] if verdicts else Verdict(NONE, "a level has no device"))
+    return next(unknown, verdicts[0] if verdicts else DeviceProof(NONE, "a level has no device"))
 
 
 def _disks_of(devices: list[CibDevice]) -> list[str] | None:

@@ -1,7 +1,7 @@
 """The event service of one corrald. All corralds are members of one group, which gives the published events their
 order.
 
-program --event socket--> Caller --Publish--> group --> EventEngine of every corrald --> Caller --> subscribers
+program --event socket--> EventCaller --Publish--> group --> EventEngine of every corrald --> subscribers
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from corral.base.world import Connection, ConnectionHandler, Credentials, World
 from corral.client.groups.group import Connect, Group, Groups
 from corral.event.channel import Frozen
 from corral.event.engine import CHANNELS_MAX, EventEngine
-from corral.event.outbox import WAITING_BYTES, WAITING_MAX, Answer, Outbox, Request, RequestQueue, unanswered
+from corral.event.outbox import WAITING_BYTES, WAITING_MAX, Answer, Outbox, Outgoing, RequestQueue, unanswered
 from corral.event.takeover import Takeover
 from corral.event.wire import CODEC, SNAPSHOT, Clear, Publish, Snapshot
 from corral.ipc import events as wire
 from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.pipe import join
-from corral.node.events.subscribers import AHEAD_BYTES, Subscribers, Subscription
+from corral.node.events.subscribers import AHEAD_BYTES, ServedSubscription, Subscribers
 
 GROUP: Final = "corral:events"
 CALLERS_MAX: Final = 512
@@ -44,7 +44,7 @@ class EventService:
     def __init__(self, world: World, me: NodeIncarnation, connect: Connect, log: Callable[[str], None]) -> None:
         self.engine: Final = EventEngine()
         self.world: Final = world
-        self.callers: Final[set[Caller]] = set()
+        self.callers: Final[set[EventCaller]] = set()
         self.subscribers: Final = Subscribers(world, self.engine)
         self._me = me
         self._groups = Groups(connect)
@@ -56,7 +56,7 @@ class EventService:
         self._own = RequestQueue()  # the requests of the service itself
         self._posted = asyncio.Event()
         self._has_state = False
-        self._ahead: list[Subscription] = []  # they name an event that this node does not know yet
+        self._ahead: list[ServedSubscription] = []  # they name an event that this node does not know yet
         self._tasks = [
             world.spawn(self._run(), "event service"),
             world.spawn(self._post(), "publish events"),
@@ -118,7 +118,7 @@ class EventService:
         return CODEC.encode(msgspec.structs.replace(ordered, serial=self._serial))
 
     def _order(self, queue: RequestQueue, ordered: Publish | Clear, answer: Answer) -> None:
-        self._outbox.add(queue, Request(ordered, answer))
+        self._outbox.add(queue, Outgoing(ordered, answer))
         self._posted.set()
 
     def _apply(self, data: bytes, *, alone: bool) -> None:
@@ -226,7 +226,7 @@ class EventService:
 
     # --- programs ----------------------------------------------------------------------------------------------------
 
-    def begin_later(self, subscription: Subscription) -> None:
+    def begin_later(self, subscription: ServedSubscription) -> None:
         """When this node has applied all that was ordered before now. One item of the order serves all subscriptions
         that come while it is on its way, and another one those that came after it was sent."""
         self._ahead.append(subscription)
@@ -249,8 +249,8 @@ class EventService:
         """Connects a caller in this process."""
         return join(handler, self.accept, Credentials(self.world.process.me.pid, 0, 0))
 
-    def accept(self, connection: Connection) -> "Caller":
-        caller = Caller(self, connection)
+    def accept(self, connection: Connection) -> "EventCaller":
+        caller = EventCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
             caller.end.refuse(f"the event service of a node has at most {CALLERS_MAX} connections; close one first")
         else:
@@ -267,13 +267,13 @@ async def _written(channels: list[Frozen]) -> AsyncIterator[bytes]:
 
 
 @final
-class Caller:
+class EventCaller:
     """One connection of a program. Implements `ConnectionHandler`."""
 
     def __init__(self, service: EventService, connection: Connection) -> None:
         self.connection: Final = connection
         self._service = service
-        self._subscriptions: dict[int, Subscription] = {}
+        self._subscriptions: dict[int, ServedSubscription] = {}
         self._queue = RequestQueue()
         self._waiting = 0  # requests without an answer
         self._waiting_bytes = 0

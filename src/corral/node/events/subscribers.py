@@ -23,7 +23,7 @@ Tell = Callable[[wire.EventBatch], None]
 
 
 @final
-class Subscription:
+class ServedSubscription:
     """`tell` reaches the program."""
 
     def __init__(
@@ -73,20 +73,20 @@ class Subscribers:
     def __init__(self, world: World, engine: EventEngine) -> None:
         self._world = world
         self._engine = engine
-        self._subscriptions: dict[Subscriber, Subscription] = {}
+        self._subscriptions: dict[Subscriber, ServedSubscription] = {}
         self._come = asyncio.Event()
         self._served = asyncio.Event()  # a round has ended
         self._offered = 0  # in this turn
         self._events = 0  # since the last round began
 
-    def subscribe(self, message: wire.Subscribe, tell: Tell) -> Subscription:
+    def subscribe(self, message: wire.Subscribe, tell: Tell) -> ServedSubscription:
         subscriber = self._engine.subscribe(self._world.now(), message.channel, tuple(message.patterns), message.after)
-        subscription = Subscription(message.subscription, message.channel, subscriber, tell)
+        subscription = ServedSubscription(message.subscription, message.channel, subscriber, tell)
         self._subscriptions[subscriber] = subscription
         self._come.set()
         return subscription
 
-    def begin(self, subscription: Subscription) -> None:
+    def begin(self, subscription: ServedSubscription) -> None:
         """A subscription that was ahead gets what there is. Does nothing if it has ended."""
         self._engine.begin(self._world.now(), subscription.channel, subscription.subscriber)
         self.wake()
@@ -94,11 +94,11 @@ class Subscribers:
     def wake(self) -> None:
         self._come.set()
 
-    def unsubscribe(self, subscription: Subscription) -> None:
+    def unsubscribe(self, subscription: ServedSubscription) -> None:
         del self._subscriptions[subscription.subscriber]
         self._engine.unsubscribe(subscription.channel, subscription.subscriber)
 
-    def taken(self, subscription: Subscription, count: int) -> None:
+    def taken(self, subscription: ServedSubscription, count: int) -> None:
         """The program has room for more."""
         subscription.taken(count)
         self._engine.fed[subscription.subscriber] = None

@@ -107,7 +107,7 @@ class Deadlocked:
         self.number = number
 
 
-class Link(NamedTuple):
+class BlockedBy(NamedTuple):
     """A wait, and an owner on `member` that blocks it."""
 
     wait: RecordWait
@@ -116,7 +116,7 @@ class Link(NamedTuple):
 
 
 @final
-class Search:
+class RecordSearch:
     """Follows the waits from `origin`, or from those of an Explain with this number."""
 
     __slots__ = ("causes", "checks", "explains", "limit", "number", "origin", "parents", "questions", "until")
@@ -128,11 +128,11 @@ class Search:
         self.explains = explains
         self.limit = VISITED_MAX if origin is not None else EXPLAINED_MAX
         self.causes: dict[Key, Cause] = {}
-        self.parents: dict[Key, Link] = {}  # by wait: the link that led to it
+        self.parents: dict[Key, BlockedBy] = {}  # by wait: the link that led to it
         self.questions: set[int] = set()  # without an answer
         self.checks = 0
 
-    def path_to(self, last: Link) -> list[Link]:
+    def path_to(self, last: BlockedBy) -> list[BlockedBy]:
         """The links from the origin to this one."""
         path = [last]
         while (parent := self.parents.get(key_of(path[-1].wait))) is not None:
@@ -146,7 +146,7 @@ class Check:
 
     __slots__ = ("links", "missing")
 
-    def __init__(self, links: list[Link]) -> None:
+    def __init__(self, links: list[BlockedBy]) -> None:
         self.links = links
         self.missing = len(links)
 
@@ -162,12 +162,12 @@ class Check:
 
 
 @final
-class Question:
+class HolderQuestion:
     """A FindHolders message to `member` without an answer yet."""
 
     __slots__ = ("check", "member", "search", "wait")
 
-    def __init__(self, search: Search, check: Check | None, member: MemberId, wait: RecordWait) -> None:
+    def __init__(self, search: RecordSearch, check: Check | None, member: MemberId, wait: RecordWait) -> None:
         self.search = search
         self.check = check
         self.member = member
@@ -184,8 +184,8 @@ class Deadlocks:
         self._search_ns = search_ns
         self._number = 0
         self._due: list[tuple[Instant, int, Nanoseconds]] = []  # a heap: the next search of a wait, and the interval
-        self._searches: dict[int, Search] = {}
-        self._questions: dict[int, Question] = {}
+        self._searches: dict[int, RecordSearch] = {}
+        self._questions: dict[int, HolderQuestion] = {}
         self._here: deque[FindHolders | Holders] = deque()  # to and from this member itself
         self._ready = Ready()
 
@@ -241,23 +241,23 @@ class Deadlocks:
             self._visit(search, wait)
         self._end_if_done(search)
 
-    def _begin(self, until: Instant, origin: RecordWait | None, explains: int) -> Search:
+    def _begin(self, until: Instant, origin: RecordWait | None, explains: int) -> RecordSearch:
         self._number += 1
-        search = Search(self._number, until, origin, explains)
+        search = RecordSearch(self._number, until, origin, explains)
         self._searches[search.number] = search
         return search
 
-    def _visit(self, search: Search, wait: RecordWait) -> None:
+    def _visit(self, search: RecordSearch, wait: RecordWait) -> None:
         if len(search.causes) < search.limit:
             search.causes[key_of(wait)] = Cause(wait)
             for member in wait.holders:
                 self._ask(search, None, member, wait)
 
-    def _ask(self, search: Search, check: Check | None, member: MemberId, wait: RecordWait) -> None:
+    def _ask(self, search: RecordSearch, check: Check | None, member: MemberId, wait: RecordWait) -> None:
         if member not in self._records.members:
             return
         self._number += 1
-        self._questions[self._number] = Question(search, check, member, wait)
+        self._questions[self._number] = HolderQuestion(search, check, member, wait)
         search.questions.add(self._number)
         question = FindHolders(self._number, wait)
         if member == self._records.me:
@@ -292,10 +292,10 @@ class Deadlocks:
             self._confirm(search, question.check, question.wait, holders)
         else:
             for holder in holders:
-                self._follow(search, Link(question.wait, peer, holder))
+                self._follow(search, BlockedBy(question.wait, peer, holder))
         self._end_if_done(search)
 
-    def _follow(self, search: Search, link: Link) -> None:
+    def _follow(self, search: RecordSearch, link: BlockedBy) -> None:
         """Continues with the waits of an owner that blocks a known one."""
         search.causes[key_of(link.wait)].holders.append((link.member, link.holder))
         origin = search.origin
@@ -306,11 +306,11 @@ class Deadlocks:
                 search.parents[key_of(wait)] = link
                 self._visit(search, wait)
 
-    def _end_if_done(self, search: Search) -> None:
+    def _end_if_done(self, search: RecordSearch) -> None:
         if not search.questions:
             self._end(search)
 
-    def _end(self, search: Search) -> None:
+    def _end(self, search: RecordSearch) -> None:
         if self._searches.pop(search.number, None) is None:
             return
         for number in search.questions:
@@ -320,14 +320,14 @@ class Deadlocks:
 
     # --- circles -----------------------------------------------------------------------------------------------------
 
-    def _check(self, search: Search, links: list[Link]) -> None:
+    def _check(self, search: RecordSearch, links: list[BlockedBy]) -> None:
         if len(links) <= CIRCLE_MAX and search.checks < CHECKS_MAX:
             search.checks += 1
             check = Check(links)
             for link in links:
                 self._ask(search, check, link.member, link.wait)
 
-    def _confirm(self, search: Search, check: Check, wait: RecordWait, holders: list[RecordHolder]) -> None:
+    def _confirm(self, search: RecordSearch, check: Check, wait: RecordWait, holders: list[RecordHolder]) -> None:
         """One answer of a check. When all have confirmed the circle, it is a deadlock."""
         if not check.links:
             return

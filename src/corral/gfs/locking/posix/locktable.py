@@ -21,7 +21,7 @@ CONFLICTS: Final = {F_WRLCK: (F_WRLCK, F_RDLCK), F_RDLCK: (F_WRLCK,), F_UNLCK: (
 
 
 @final
-class Waiting:
+class RecordRequest:
     """A request that may wait. `table`: None until it does. `refused`: it is part of a deadlock, so it fails
     with EDEADLK."""
 
@@ -31,7 +31,7 @@ class Waiting:
         self.file = file
         self.owner = owner
         self.lock = lock
-        self.table: Table | None = None
+        self.table: RecordTable | None = None
         self.number = 0
         self.since: Instant = 0
         self.began_ns = 0  # by the clock of this node
@@ -40,7 +40,7 @@ class Waiting:
 
 
 @final
-class Table:
+class RecordTable:
     """The locks of one file: `own` on this node, `others` as read from `value`."""
 
     __slots__ = ("changes", "others", "own", "pids", "through", "value", "waiting")
@@ -52,7 +52,7 @@ class Table:
         self.changes: dict[int, int] = {}  # by owner: the number of the last change of its locks
         self.others: dict[MemberId, Part] = {}
         self.value: bytes | None = None  # None: other nodes may have changed it since
-        self.waiting: list[Waiting] = []
+        self.waiting: list[RecordRequest] = []
 
     def blocker(self, owner: int, lock: LockRange) -> tuple[int, LockRange] | None:
         """A lock that conflicts with this one, and its owner."""

@@ -32,7 +32,7 @@ from corral.base.view import Round
 from corral.base.world import World
 from corral.gfs.locking.glock import EX, PLOCK, SH, UN, Glock
 from corral.gfs.locking.glocks import Locks
-from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, Table, Waiting, decode
+from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, RecordRequest, RecordTable, decode
 from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
 from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
 
@@ -54,8 +54,8 @@ class RecordLocks:
         self._locks = locks
         self._slot = slot
         self._number = 0  # of the last wait or change
-        self._waits: dict[int, Waiting] = {}  # by number
-        self._waits_of: dict[int, list[Waiting]] = {}  # by owner
+        self._waits: dict[int, RecordRequest] = {}  # by number
+        self._waits_of: dict[int, list[RecordRequest]] = {}  # by owner
         self._used: dict[tuple[int, int], None] = {}  # files with a table, the most recently used at the end
 
     def started(self, round: Round) -> None:
@@ -81,7 +81,7 @@ class RecordLocks:
 
     async def set(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
         """Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is full."""
-        waiting = Waiting(number, owner, lock) if wait else None
+        waiting = RecordRequest(number, owner, lock) if wait else None
         state = EX
         try:
             while state != UN:
@@ -108,7 +108,14 @@ class RecordLocks:
             await self.set(kind, number, owner, handle, whole, wait=True)
 
     async def _try(
-        self, kind: int, number: int, owner: int, handle: int, lock: LockRange, state: int, waiting: Waiting | None
+        self,
+        kind: int,
+        number: int,
+        owner: int,
+        handle: int,
+        lock: LockRange,
+        state: int,
+        waiting: RecordRequest | None,
     ) -> int:
         """One attempt. Returns UN if it has succeeded. Otherwise it waits until the table may have changed, and returns
         the state of the glock for the next attempt."""
@@ -132,7 +139,7 @@ class RecordLocks:
         await waiting.future
         return EX if self._locks.table.is_cached(glock, EX) else SH
 
-    def _begin(self, table: Table, waiting: Waiting) -> None:
+    def _begin(self, table: RecordTable, waiting: RecordRequest) -> None:
         """From here on the request counts as waiting, until its call ends. The table stays as long."""
         self._number += 1
         waiting.table, waiting.number = table, self._number
@@ -165,7 +172,7 @@ class RecordLocks:
 
     def holders_of(self, wait: RecordWait) -> list[RecordHolder]:
         glock = self._locks.table.glocks.get((PLOCK, wait.file))
-        table: Table | None = None if glock is None else glock.cached
+        table: RecordTable | None = None if glock is None else glock.cached
         if table is None or wait.type not in CONFLICTS:
             return []
         waits: dict[int, list[RecordWait]] = {
@@ -179,7 +186,7 @@ class RecordLocks:
         found = [RecordHolder(owner, table.pids[owner], table.changes[owner], waits[owner]) for owner in waits]
         return sorted(found, key=lambda holder: not holder.waits)
 
-    def _describe(self, waiting: Waiting) -> RecordWait:
+    def _describe(self, waiting: RecordRequest) -> RecordWait:
         lock, table = waiting.lock, waiting.table
         assert table is not None, "it waits"
         return RecordWait(
@@ -196,7 +203,7 @@ class RecordLocks:
             table.members_before(waiting.owner, lock, self.me),
         )
 
-    def _tables(self) -> Iterator[Table]:
+    def _tables(self) -> Iterator[RecordTable]:
         for key in self._used:
             table = self._locks.table.glocks[key].cached
             if table is not None:
@@ -247,7 +254,7 @@ class RecordLocks:
                 glock.cached = None
                 self._used.pop((glock.kind, glock.number), None)
 
-    async def _hold(self, kind: int, number: int, state: int) -> tuple[Glock, Table]:
+    async def _hold(self, kind: int, number: int, state: int) -> tuple[Glock, RecordTable]:
         """The table, up to date until the glock is dropped."""
         glock = self._locks.table.get(kind, number)
         if glock.value is None:
@@ -255,7 +262,7 @@ class RecordLocks:
         await self._locks.hold(glock, state)
         table = glock.cached
         if table is None:
-            table = glock.cached = Table()
+            table = glock.cached = RecordTable()
         if table.value is not glock.value:
             try:
                 await self._read(glock, table)
@@ -268,7 +275,7 @@ class RecordLocks:
             self._shed()
         return glock, table
 
-    async def _read(self, glock: Glock, table: Table) -> None:
+    async def _read(self, glock: Glock, table: RecordTable) -> None:
         """Reads the locks of the other nodes from the value, while the glock is held.
 
         A value that is not valid is a survivor's copy. It still contains nodes that have unlocked everything and given
@@ -286,7 +293,7 @@ class RecordLocks:
     def _alive(self, others: dict[MemberId, Part]) -> dict[MemberId, Part]:
         return {member: part for member, part in others.items() if member in self.members and member != self.me}
 
-    def _change(self, table: Table, owner: int, handle: int, lock: LockRange) -> None:
+    def _change(self, table: RecordTable, owner: int, handle: int, lock: LockRange) -> None:
         before = table.own.of(owner)
         table.own.put(owner, lock.start, lock.end, lock.type)
         # An unlock is refused only if it splits a range, so a process can always end all its locks.

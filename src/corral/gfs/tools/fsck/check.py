@@ -38,7 +38,7 @@ from corral.gfs.tools.fsck.lostfound import Orphan, reattach
 from corral.gfs.tools.fsck.salvage import Salvaged, empty_root, salvage
 
 FINDINGS_MAX: Final = 10_000
-RECORDS: Final[dict[bytes, fmt.Layout | None]] = {
+RECORDS: Final[dict[bytes, fmt.StructLayout | None]] = {
     b"statfs": fmt.STATFS,
     b"statfs_change": fmt.STATFS,
     b"inum": fmt.INUM,
@@ -716,7 +716,7 @@ class Checker:
         if following < wanted:
             await self._renumber(inum, fmt.INUM, wanted)
 
-    async def _renumber(self, inode: Inode, layout: fmt.Layout, *values: int) -> None:
+    async def _renumber(self, inode: Inode, layout: fmt.StructLayout, *values: int) -> None:
         self.found("inum", inode.number, "would give out formal numbers that are in use", repaired=self.repair)
         if self.repair:
             layout.pack_into(inode.payload, 0, *values)
