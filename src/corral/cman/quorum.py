@@ -1,8 +1,7 @@
-"""Vote arithmetic: the formulas of OpenVMS, as in cman and votequorum, as pure functions over a QuorumRecord.
+"""The quorum record of a cluster: its first version, and its check against the configuration.
 
 Quorum is counted over the persisted record and never over the present nodes, because two halves of a cluster would
-otherwise both have a quorum. `tie_broken` and `last_man_standing` decide about changes of the record; no view makes
-such changes yet.
+otherwise both have a quorum.
 """
 
 from collections.abc import Mapping
@@ -17,38 +16,9 @@ NODES_MAX: Final = 32  # nodes of one cluster; the choice of a view is bounded b
 VOTES_MAX: Final = 1_000
 
 
-def quorum(highest_expected: int, total_votes: int, current: int = 0, *, decrease_allowed: bool = False) -> int:
-    """The larger of (highest_expected + 2) / 2 and (total_votes + 2) / 2.
-    Never below `current`, unless that is allowed."""
-    needed = max((highest_expected + 2) // 2, (total_votes + 2) // 2)
-    return needed if decrease_allowed else max(needed, current)
-
-
 def voting_nodes(record: QuorumRecord) -> tuple[NodeId, ...]:
     """The nodes with which the cluster was made, sorted."""
     return tuple(node for node, _ in record.voters)
-
-
-def tie_broken(record: QuorumRecord, previous_votes: int, present: frozenset[NodeId]) -> bool:
-    """auto_tie_breaker: whether this half of the cluster may continue. Exactly half of the expected votes must be
-    present, with the first node of the tie-breaker list, and the other half must not have a quorum by itself.
-    `previous_votes`: the votes of the view before."""
-    votes = record.votes_of(present)
-    if not record.tie_breaker or votes * 2 != record.expected:
-        return False
-    if previous_votes - votes >= record.quorum:
-        return False  # the other half may be quorate; with a broken tie both halves would be
-    return record.tie_breaker[0] in present
-
-
-def last_man_standing(record: QuorumRecord, present: frozenset[NodeId]) -> int:
-    """The expected votes after a stable quorate view of `present`: its votes. From 2 to 1 only with a tie-breaker."""
-    votes = record.votes_of(present)
-    if not record.quorate(present):
-        return record.expected
-    if votes == 1 and not record.tie_breaker:
-        return record.expected
-    return min(votes, record.expected)
 
 
 def first_record(votes: Mapping[NodeId, int], lease_ns: Nanoseconds, version: ViewId = NO_VIEW) -> QuorumRecord:

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from corral.base.ids import NO_VIEW, NodeId
-from corral.base.view import QuorumRecord
+from corral.base.ids import NodeId
+from corral.cman.quorum import first_record
 from corral.cman.state import first_state
 from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
@@ -18,7 +18,7 @@ def first_states(config: ClusterConfig, directory_of: Callable[[NodeId], Path]) 
     of a cluster. A node that receives its first state again has forgotten its promises, which no other node can
     detect."""
     timing = Timing(config.detect_ns, config.recover_ns)
-    record = QuorumRecord(NO_VIEW, tuple((node, 1) for node in config.node_ids), len(config.nodes), timing.lease_ns)
+    record = first_record(dict.fromkeys(config.node_ids, 1), timing.lease_ns)
     records = [RECORDS.encode(first) for first in first_state(record)]
 
     async def store_all() -> None:
