@@ -12,7 +12,7 @@ from corral.base.ids import NodeId
 from corral.base.world import ProcessId, World
 from corral.real.world import RealWorld
 from corral.sim.simulation import Simulation
-from tests.unit.real.support import node_certificate
+from tests.support.real.worlds import node_certificate
 
 
 class RealLaboratory:

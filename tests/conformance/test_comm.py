@@ -16,7 +16,7 @@ from corral.participant.comm import NativeComm
 from corral.sim.simulation import Simulation
 from corral.testing import Check, comm
 from corral.testing.suite import Maker
-from tests.unit.real.support import Bench
+from tests.support.real.worlds import Bench
 
 SERIALS = count(1)
 

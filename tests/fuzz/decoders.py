@@ -131,7 +131,7 @@ def open_datagram(data: bytes) -> None:
 
 # --- files and texts -------------------------------------------------------------------------------------------------
 
-AGENTS = sorted((Path(__file__).parents[1] / "unit" / "fence" / "metadata").glob("*.xml"))
+AGENTS = sorted((Path(__file__).parents[1] / "support" / "fence" / "metadata").glob("*.xml"))
 XML_PIECES = (
     b"<parameter name='x'>", b"</parameter>", b"<!DOCTYPE a>", b"<!ENTITY b 'c'>", b"&amp;", b"&#0;", b"&lt;",
     b"<![CDATA[", b"<?xml version='9'?>", b"<a b='",

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 REAL = "/usr/sbin/fence_scsi"
-METADATA = Path(__file__).parents[1] / "unit" / "fence" / "metadata" / "fence_scsi.xml"
+METADATA = Path(__file__).parents[1] / "support" / "fence" / "metadata" / "fence_scsi.xml"
 
 
 class Storage:

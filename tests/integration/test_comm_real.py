@@ -13,7 +13,7 @@ from corral.comm.actions import Rejected
 from corral.participant.comm import Limits, NativeComm
 from corral.real.world import RealWorld
 from tests.support.engines.comm_rig import hello
-from tests.unit.real.support import Bench, Recorder, eventually, on_loop
+from tests.support.real.worlds import Bench, Recorder, eventually, on_loop
 
 PORT = 64
 UUID = bytes(range(16))

@@ -19,11 +19,11 @@ from corral.base.world import ProcessId
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
 from corral.node.agents.service import FenceAgents
 from corral.real.world import RealWorld
-from tests.unit.fence.test_guide import RECIPES, check
-from tests.unit.real.support import Bench, eventually, on_loop
+from tests.support.fence.guide import RECIPES, check
+from tests.support.real.worlds import Bench, eventually, on_loop
 
 VICTIM = NodeIncarnation(3, 7)
-METADATA = Path(__file__).parents[1] / "unit" / "fence" / "metadata" / "fence_dummy.xml"
+METADATA = Path(__file__).parents[1] / "support" / "fence" / "metadata" / "fence_dummy.xml"
 
 HEAD = f"""#!{sys.executable} -S
 import os, sys, time

@@ -24,7 +24,7 @@ from corral.node.agents.storage import StorageAccess
 from corral.real.world import RealWorld
 from tests.integration.reservations import Storage, block_device, why_not_real
 from tests.support.real.stories import until
-from tests.unit.real.support import Bench, on_loop
+from tests.support.real.worlds import Bench, on_loop
 
 pytestmark = pytest.mark.slow
 

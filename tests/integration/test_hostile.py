@@ -35,7 +35,7 @@ from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, free_port, make
 from corral.mount import processes
 from corral.real.stream import GREETING
-from tests.integration.stories import until
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 

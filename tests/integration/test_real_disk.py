@@ -12,7 +12,7 @@ import pytest
 
 from corral.real import claim
 from corral.real.disk import BLOCK
-from tests.unit.real.support import Bench, eventually, on_loop
+from tests.support.real.worlds import Bench, eventually, on_loop
 
 SIZE = 4 << 20
 

@@ -14,7 +14,7 @@ import pytest
 
 from corral.base.world import Connection, ConnectionHandler
 from corral.real import local as locals_
-from tests.unit.real.support import Acceptor, Bench, Recorder, eventually, on_loop
+from tests.support.real.worlds import Acceptor, Bench, Recorder, eventually, on_loop
 
 
 def test_the_kernel_identifies_both_ends(tmp_path: Path) -> None:

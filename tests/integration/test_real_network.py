@@ -24,7 +24,7 @@ from corral.real.identity import NodeCertificate
 from corral.real.network import RealNetwork, TlsListener
 from corral.real.stream import MESSAGE_LIMIT
 from corral.real.world import RealWorld
-from tests.unit.real.support import Acceptor, Bench, Recorder, authority, eventually, node_certificate, on_loop
+from tests.support.real.worlds import Acceptor, Bench, Recorder, authority, eventually, node_certificate, on_loop
 
 ANY = "127.0.0.1:0"
 
@@ -647,8 +647,19 @@ def test_host_names_are_looked_up_without_stopping_the_loop(tmp_path: Path) -> N
     async def body(bench: Bench) -> None:
         got: list[bytes] = []
         target = await bench.world().network.datagrams(ANY, lambda address, payload: got.append(payload))
-        sender = await bench.world().network.datagrams(ANY, lambda address, payload: None)
+        network = bench.world().network
+        names = network._loop = NameServer(network._loop)
+        sender = await network.datagrams(ANY, lambda address, payload: None)
         name = f"localhost:{target.address.split(':')[1]}"
+        names.ready.clear()
+        asked = names.asked
+        sender.send(name, b"by name")
+        await eventually(lambda: names.asked > asked)
+        sender.send(target.address, b"by number")
+        await eventually(lambda: bool(got))
+        assert got == [b"by number"]  # the loop sends and receives while the name server has not answered
+        got.clear()
+        names.ready.set()
 
         def arrived() -> bool:
             sender.send(name, b"x")

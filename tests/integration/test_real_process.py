@@ -17,7 +17,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import ProcessId
 from corral.real.process import boot_id, start_time
 from corral.real.program import OUTPUT_MAX
-from tests.unit.real.support import Bench, eventually, on_loop
+from tests.support.real.worlds import Bench, eventually, on_loop
 
 Child = subprocess.Popen[bytes]
 

@@ -11,9 +11,9 @@ from corral.base.world import Completed
 from corral.fence.events import Start
 from corral.node.eventlog import EventLog
 from corral.node.fencing import Fencing
-from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
+from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 
-METADATA = Path(__file__).parent / "metadata"
+METADATA = Path(__file__).parents[2] / "support" / "fence" / "metadata"
 ME, VICTIM = NodeIncarnation(1, 1), NodeIncarnation(3, 7)
 UUID = "11111111-2222-3333-4444-555555555555"
 

@@ -15,10 +15,10 @@ from corral.base.world import Completed, ProcessId
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
 from corral.node.agents.process import ProcessAgent
 from corral.node.agents.service import FenceAgents
-from tests.unit.fence.fake_world import BOOT, FakeWorld, in_virtual_time
+from tests.support.fence.fake_world import BOOT, FakeWorld, in_virtual_time
 
 VICTIM = NodeIncarnation(3, 7)
-METADATA = Path(__file__).parent / "metadata"
+METADATA = Path(__file__).parents[2] / "support" / "fence" / "metadata"
 OK = Completed(0, b"", b"")
 
 

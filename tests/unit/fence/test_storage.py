@@ -15,10 +15,10 @@ from corral.fence.events import AttemptDone, RunAttempt
 from corral.node.agents.runner import ProgramAgent
 from corral.node.agents.service import FenceAgents
 from corral.node.agents.storage import StorageAccess
+from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 from tests.support.plants.beside import caught_by
-from tests.unit.fence.fake_world import FakeWorld, in_virtual_time
 
-METADATA = Path(__file__).parent / "metadata"
+METADATA = Path(__file__).parents[2] / "support" / "fence" / "metadata"
 UUID = "11111111-2222-3333-4444-555555555555"
 DISK = "/dev/disk/by-id/wwn-1"
 

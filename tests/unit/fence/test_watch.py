@@ -8,8 +8,8 @@ import pytest
 from corral.api.fence import Device, FenceConfig
 from corral.monitor.fencesetup import warnings_of
 from corral.node.fencewatch import CHECK_SECONDS, FenceWatch, digest_of
+from tests.support.fence.pacemaker import Pacemaker, device
 from tests.support.plants.beside import caught_by
-from tests.unit.fence.pacemaker import Pacemaker, device
 from tests.unit.fence.rig import UUID, Rig, table
 
 APC = {"name": "pdu", "agent": "fence_apc", "parameters": {"ip": "a", "username": "b", "password": "sesame"}}

@@ -9,7 +9,7 @@ from corral.ipc.control import FROM_CORRALD, Inquire, Inquired
 from corral.node.inquiries import Inquiries
 from corral.node.measuring import ANSWER_NS, Measuring, RecoveryTimes
 from corral.participant.participant import FIGURES, Participant
-from tests.unit.node.test_participant import GROUP, Endpoint, Service, ToCorrald
+from tests.unit.participant.standins import GROUP, Endpoint, Service, ToCorrald
 from tests.unit.sim.rig import simulate
 
 

@@ -20,7 +20,7 @@ from corral.real import aio
 from corral.real import disk as disks
 from corral.real.disk import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
 from tests.support.plants.beside import caught_by
-from tests.unit.real.support import Bench, eventually, on_loop
+from tests.support.real.worlds import Bench, eventually, on_loop
 
 SIZE = 8 << 20
 

@@ -15,7 +15,7 @@ from corral.deploy.authority import create_authority, create_node
 from corral.real import pki
 from corral.real.certificate import load_certificate
 from corral.real.identity import names_of, node_uri, parse_node_uri
-from tests.unit.real.support import authority
+from tests.support.real.worlds import authority
 
 
 @pytest.fixture

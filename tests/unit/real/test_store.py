@@ -15,7 +15,7 @@ from corral.base.world import StoreDamaged
 from corral.real import store as stores
 from corral.real.store import FRAME, HEADER_SIZE, RealStore, pack_frame, parse
 from tests.support.plants.beside import caught_by
-from tests.unit.real.support import Bench, on_loop
+from tests.support.real.worlds import Bench, on_loop
 
 HEADER = stores.MAGIC + bytes(8)
 BATCHES = [[b"one"], [b"two", b"", b"three" * 50], [b"four"]]

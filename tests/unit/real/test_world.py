@@ -20,7 +20,7 @@ from corral.real import world as worlds
 from corral.real.run import Stopped, run
 from corral.real.workers import Workers
 from corral.real.world import STATUS_FATAL, RealWorld
-from tests.unit.real.support import Bench, eventually, on_loop
+from tests.support.real.worlds import Bench, eventually, on_loop
 
 
 def test_is_a_world(tmp_path: Path) -> None:

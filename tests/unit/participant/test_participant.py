@@ -1,7 +1,7 @@
 """A participant of a node, with a test in the place of corrald."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,10 +12,8 @@ from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.base.view import Round, Slotted
-from corral.base.world import Buffer
 from corral.ipc.control import (
     FROM_CORRALD,
-    TO_CORRALD,
     Attached,
     Inquire,
     JoinRefused,
@@ -28,25 +26,8 @@ from corral.ipc.control import (
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.participant.participant import FIGURES, GATES_MAX, Participant
 from corral.sim.simulation import Simulation
+from tests.unit.participant.standins import GROUP, Endpoint, Service, ToCorrald
 from tests.unit.sim.rig import simulate
-
-GROUP = "dlm:home"
-
-
-class ToCorrald:
-    """A connection that keeps the messages of the participant."""
-
-    node = credentials = None
-    pending = 0
-
-    def __init__(self) -> None:
-        self.sent: list[Any] = []
-
-    def send(self, messages: Sequence[Buffer]) -> None:
-        self.sent.extend(map(TO_CORRALD.decode, messages))
-
-    def close(self) -> None:
-        pass
 
 
 class Rig:
@@ -71,26 +52,6 @@ class Rig:
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return task
-
-
-class Service:
-    def stop(self) -> None:
-        pass
-
-    async def start(self, _round: Round) -> None:
-        pass
-
-    def finish(self, _round: Round) -> None:
-        pass
-
-
-class Endpoint:
-    address = "n1:1"
-
-    def set_peer(self, *_: Any) -> None:
-        raise AssertionError("there is none")
-
-    forget = end_session = set_peer
 
 
 def test_an_abandoned_join_is_answered_before_the_next_is_sent() -> None:

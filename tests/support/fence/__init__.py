@@ -1,0 +1,1 @@
+"""Stand-ins for fence agents and Pacemaker, and the metadata of real agents."""
