@@ -183,8 +183,16 @@ async def test_tries_at_the_same_time_get_all_free_permits_and_no_more(space: Lo
 async def test_a_permit_may_be_released_and_a_leader_resign_before_the_end_of_the_body(space: LockSpace) -> None:
     async with recipes.Semaphore(space, "s", 1).hold() as permit:
         await permit.release()
+        successor = await recipes.Semaphore(space, "s", 1).try_acquire()
+    with pytest.raises(corral.WouldBlock):  # the end of the body released nothing of the successor
+        await recipes.Semaphore(space, "s", 1).try_acquire()
+    await successor.release()
     async with recipes.Election(space, "e").lead() as leadership:
         await leadership.resign()
+        assert await recipes.Election(space, "e").leader(timeout=1) is None
+        leader = await recipes.Election(space, "e").stand(timeout=1)
+    assert await recipes.Election(space, "e").leader(timeout=1) is not None
+    await leader.resign()
 
 
 @over()
