@@ -174,7 +174,7 @@ $(VENV)/.docs: $(STAMP)
 	@touch $@
 
 site: $(VENV)/.docs  ## the documents as a site with search and a reference of the API, in dist/site
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 clean:  ## remove what was built
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache
