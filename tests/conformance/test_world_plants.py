@@ -37,28 +37,28 @@ def cancel_forgets_the_callback(patch: pytest.MonkeyPatch) -> None:
 
 @caught_by("a_buffer_is_the_senders_again_after_the_turn")
 def sent_buffers_are_kept_for_a_later_turn(patch: pytest.MonkeyPatch) -> None:
-    real = stream.Stream._flush
+    real = stream.MessageStream._flush
 
-    def late(self: stream.Stream) -> None:
+    def late(self: stream.MessageStream) -> None:
         self._loop.call_later(0.1, real, self)
 
-    patch.setattr(stream.Stream, "_flush", late)
+    patch.setattr(stream.MessageStream, "_flush", late)
 
 
 @caught_by("what_one_turn_sends_arrives_together")
 def every_message_is_a_delivery(patch: pytest.MonkeyPatch) -> None:
-    real = stream.Stream._deliver
+    real = stream.MessageStream._deliver
 
-    def one_by_one(self: stream.Stream, messages: list[bytes]) -> None:
+    def one_by_one(self: stream.MessageStream, messages: list[bytes]) -> None:
         for message in messages:
             real(self, [message])
 
-    patch.setattr(stream.Stream, "_deliver", one_by_one)
+    patch.setattr(stream.MessageStream, "_deliver", one_by_one)
 
 
 @caught_by("messages_arrive_whole_and_in_order_both_ways")
 def the_backlog_is_overtaken(patch: pytest.MonkeyPatch) -> None:
-    def unordered(self: stream.Stream) -> None:
+    def unordered(self: stream.MessageStream) -> None:
         self._flushing = False
         out, self._out = self._out, []
         content = memoryview(b"".join(out))
@@ -67,33 +67,33 @@ def the_backlog_is_overtaken(patch: pytest.MonkeyPatch) -> None:
         self._transport.write(content[len(content) // 2 :])
         self._transport.write(content[: len(content) // 2])
 
-    patch.setattr(stream.Stream, "_flush", unordered)
+    patch.setattr(stream.MessageStream, "_flush", unordered)
 
 
 @caught_by("a_close_delivers_what_was_sent_and_breaks_both_sides_once")
 def close_drops_what_is_queued(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(stream.Stream, "close", lambda self: self._close("closed by this side", abort=True))
+    patch.setattr(stream.MessageStream, "close", lambda self: self._close("closed by this side", abort=True))
 
 
 @caught_by("a_close_delivers_what_was_sent_and_breaks_both_sides_once")
 def the_break_is_reported_from_inside_close(patch: pytest.MonkeyPatch) -> None:
-    real = stream.Stream.close
+    real = stream.MessageStream.close
 
-    def reporting(self: stream.Stream) -> None:
+    def reporting(self: stream.MessageStream) -> None:
         real(self)
         self._report()
 
-    patch.setattr(stream.Stream, "close", reporting)
+    patch.setattr(stream.MessageStream, "close", reporting)
 
 
 @caught_by("what_is_sent_on_accepting_waits_for_the_connector")
 def delivery_does_not_wait_for_connect(patch: pytest.MonkeyPatch) -> None:
-    def at_once(self: stream.Stream, handler: Any) -> None:
+    def at_once(self: stream.MessageStream, handler: Any) -> None:
         self._handler = handler
         self._limit = stream.MESSAGE_LIMIT
         self._release()
 
-    patch.setattr(stream.Stream, "open", at_once)
+    patch.setattr(stream.MessageStream, "open", at_once)
 
 
 @caught_by("the_wrong_node_is_an_error_but_no_refusal")

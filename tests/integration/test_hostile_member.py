@@ -26,7 +26,7 @@ from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, make
 from corral.participant.comm import NativeComm
 from corral.real import pki
-from corral.real.stream import MESSAGE_LIMIT, Stream
+from corral.real.stream import MESSAGE_LIMIT, MessageStream
 from corral.real.world import RealWorld
 from corral.wire.frame import ACK, CLOSE, DATA, HEADER, HELLO, MAGIC, PORT_CMAN, PORT_RECOVERY, VERSION, pack_header
 from tests.support.real.stories import until
@@ -128,9 +128,9 @@ class Enemy:
             while not condition():  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
 
-    def stream(self, node: int) -> Stream:
+    def stream(self, node: int) -> MessageStream:
         connection = self.comm._connections[self._engine(node).connection]
-        assert isinstance(connection, Stream)
+        assert isinstance(connection, MessageStream)
         return connection
 
     def _engine(self, node: int) -> Any:

@@ -10,7 +10,7 @@ import corral
 from corral.api.group import NODE_DOWN, Departure, GroupChange, GroupMember
 from corral.ipc.groups import FROM_GROUPS, Changed
 from corral.node.groups import service as native_group
-from corral.node.groups.caller import Caller
+from corral.node.groups.caller import GroupCaller
 from corral.real.stream import MESSAGE_LIMIT
 
 MEMBERS = 300
@@ -18,9 +18,9 @@ MEMBERS = 300
 
 @pytest.mark.slow
 def test_a_large_group_does_not_fill_a_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    given, turns, give = 0, [0], Caller.give
+    given, turns, give = 0, [0], GroupCaller.give
 
-    def counted(caller: Caller, item: object) -> bool:
+    def counted(caller: GroupCaller, item: object) -> bool:
         nonlocal given
         given += 1
         return give(caller, item)  # type: ignore[arg-type]
@@ -38,7 +38,7 @@ def test_a_large_group_does_not_fill_a_turn_of_the_loop(monkeypatch: pytest.Monk
             await asyncio.gather(*(member.leave() for member in members))
             ticking.cancel()
 
-    monkeypatch.setattr(Caller, "give", counted)
+    monkeypatch.setattr(GroupCaller, "give", counted)
     asyncio.run(main())
     assert given > 2 * MEMBERS * MEMBERS
     largest = max(after - before for before, after in pairwise(turns))
@@ -67,7 +67,7 @@ def test_the_departure_of_a_large_node_is_told_in_messages_that_are_small_enough
     gone = tuple(Departure(GroupMember(1 << 40, 2, 1 << 32, number, 1 << 22), NODE_DOWN) for number in range(400))
     change = GroupChange(1 << 40, (), (), gone, True, True)
     sent: list[bytes] = []
-    caller = Caller(None, SimpleNamespace(send=sent.extend, pending=0, credentials=None))  # type: ignore[arg-type]
+    caller = GroupCaller(None, SimpleNamespace(send=sent.extend, pending=0, credentials=None))  # type: ignore[arg-type]
     for number in range(400):
         caller.give(Changed(number, change))
     caller.flush()

@@ -26,7 +26,7 @@ LATEST: Final = 1 << 32  # seconds since 1970
 
 
 @final
-class Channel:
+class KnownChannel:
     """Invariant EVENT-1: ids rise with each event, by one while the nodes have a quorum, and are the same on every
     node of a side. An id never stands for two events.
 

@@ -8,7 +8,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, final
 
 from corral.base.time import Instant
-from corral.event.channel import Channel, Frozen
+from corral.event.channel import Frozen, KnownChannel
 from corral.event.retained import RetainedEvent
 from corral.event.subscriber import Subscriber
 from corral.event.wire import Ordered, Publish, Snapshot
@@ -23,12 +23,12 @@ class EventEngine:
     """`fed`: the subscribers with new items; the caller removes them."""
 
     def __init__(self) -> None:
-        self.channels: Final[dict[str, Channel]] = {}
+        self.channels: Final[dict[str, KnownChannel]] = {}
         self.fed: Final[dict[Subscriber, None]] = {}
         self._subscribers: Final[dict[str, dict[Subscriber, None]]] = {}
         self._kept = 0  # bytes, of all channels
         # Channels with kept events. The one that has had no event for the longest time comes first.
-        self._full: Final[dict[Channel, None]] = {}
+        self._full: Final[dict[KnownChannel, None]] = {}
         self._side = 1  # the lowest of the nodes that are together
         # A heap of (used_until, name) for all channels; a time may have risen since. Empty until it is needed.
         self._by_use: Final[list[tuple[float, str]]] = []
@@ -57,7 +57,7 @@ class EventEngine:
         if channel is None:
             if len(self.channels) >= CHANNELS_MAX and not self._remove_idle(ordered.at):
                 return None
-            channel = self.channels[ordered.channel] = Channel(ordered.channel)
+            channel = self.channels[ordered.channel] = KnownChannel(ordered.channel)
             if self._by_use:
                 heappush(self._by_use, (channel.used_until, channel.name))
             for subscriber in subscribers:
@@ -73,7 +73,7 @@ class EventEngine:
                 self.fed[subscriber] = None
         return entry
 
-    def _bound(self, now: Instant, channel: Channel) -> None:
+    def _bound(self, now: Instant, channel: KnownChannel) -> None:
         """Adds the bytes of this channel to the total, within the limit. The channels that have had no event for the
         longest time give up theirs first."""
         self._full.pop(channel, None)
@@ -107,13 +107,13 @@ class EventEngine:
         if channel is not None and subscriber in self._subscribers.get(name, ()):
             self._look(now, channel, subscriber)
 
-    def _look(self, now: Instant, channel: Channel, subscriber: Subscriber) -> None:
+    def _look(self, now: Instant, channel: KnownChannel, subscriber: Subscriber) -> None:
         """Lets a subscriber begin, unless it names an event that this node may still receive."""
         after = subscriber.after
         if not subscriber.begun and (after is None or after <= channel.last or subscriber.settled):
             self._begin(now, channel, subscriber)
 
-    def _begin(self, now: Instant, channel: Channel, subscriber: Subscriber) -> None:
+    def _begin(self, now: Instant, channel: KnownChannel, subscriber: Subscriber) -> None:
         after, subscriber.after = subscriber.after, None
         subscriber.begun = True
         if after is None:
@@ -146,7 +146,7 @@ class EventEngine:
     def freeze(self, now: Instant) -> list[Frozen]:
         return [self.channels[name].freeze(now) for name in sorted(self.channels)]
 
-    def adopt(self, now: Instant, channel: Channel, *, again: bool = False) -> None:
+    def adopt(self, now: Instant, channel: KnownChannel, *, again: bool = False) -> None:
         """Adds a channel of another node that was not known here. `again`: this node has taken part before, so its
         subscribers may have missed what was published in the meantime."""
         self.channels[channel.name] = channel
@@ -171,7 +171,7 @@ class EventEngine:
                 if subscriber.begun:
                     subscriber.lose(1)  # of the other side; their number is unknown
                     subscriber.begun = False
-            other = Channel(snapshot.channel)
+            other = KnownChannel(snapshot.channel)
             other.append(now, snapshot)
             self.adopt(now, other)
             return

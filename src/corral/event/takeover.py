@@ -5,7 +5,7 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from corral.base.time import Instant
-from corral.event.channel import Channel
+from corral.event.channel import KnownChannel
 from corral.event.engine import EventEngine
 from corral.event.wire import Kept, Snapshot
 
@@ -19,7 +19,9 @@ class Takeover:
         self._again: Final = again
         self._engine: Final = engine
         self._names: Final[set[str]] = set()
-        self._new: Channel | None = None  # a channel that the engine does not have, with the parts that have arrived
+        self._new: KnownChannel | None = (
+            None  # a channel that the engine does not have, with the parts that have arrived
+        )
         self._kept: list[Kept] = []  # the events of a channel that the engine has
 
     def add(self, now: Instant, part: Snapshot) -> None:
@@ -31,7 +33,7 @@ class Takeover:
                 self._kept = []
             return
         if self._new is None or self._new.name != part.channel:
-            self._new = Channel(part.channel)
+            self._new = KnownChannel(part.channel)
         self._new.append(now, part)
         if not part.more:
             self._engine.adopt(now, self._new, again=self._again)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, cast, final
 
 from corral.base.world import Connection, ConnectionHandler, Credentials, Listener
-from corral.real.stream import GREETING, Fatal, Stream
+from corral.real.stream import GREETING, Fatal, MessageStream
 from corral.real.streams import Streams
 from corral.real.turn import Turn
 
@@ -62,7 +62,7 @@ class RealLocal:
         PermissionError, or another OSError."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self.open_streams.connecting.add(sock)
-        stream = Stream(self._turn, self._fatal, self.open_streams)
+        stream = MessageStream(self._turn, self._fatal, self.open_streams)
         try:
             async with asyncio.timeout(GREETING_SECONDS):
                 while True:
@@ -172,10 +172,10 @@ class LocalListener:
             if (now.st_dev, now.st_ino) == self._identity:  # otherwise the file belongs to a process that started later
                 os.unlink(self._path)
 
-    def stream(self) -> Stream:
-        return Stream(self._local._turn, self._local._fatal, self._local.open_streams, self._established)
+    def stream(self) -> MessageStream:
+        return MessageStream(self._local._turn, self._local._fatal, self._local.open_streams, self._established)
 
-    def _established(self, stream: Stream) -> None:
+    def _established(self, stream: MessageStream) -> None:
         local = self._local
         if len(local.open_streams) > CONNECTIONS_MAX:
             if not local.refused:
@@ -193,7 +193,7 @@ class LocalListener:
             local._fatal(error, "accepting a local connection")
 
 
-def _credentials_of(stream: Stream) -> Credentials:
+def _credentials_of(stream: MessageStream) -> Credentials:
     sock = cast(socket.socket, stream.extra("socket"))
     return Credentials(*_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)))
 

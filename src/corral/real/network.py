@@ -25,7 +25,7 @@ from corral.real.bounded_log import BoundedLog
 from corral.real.counters import Counters
 from corral.real.datagrams import RealDatagrams
 from corral.real.identity import NodeCertificate, names_of
-from corral.real.stream import GREETING, Fatal, Stream
+from corral.real.stream import GREETING, Fatal, MessageStream
 from corral.real.streams import Streams
 from corral.real.tls import connect_tls
 from corral.real.turn import Turn
@@ -92,7 +92,7 @@ class RealNetwork:
 
     async def connect(self, address: str, node: NodeId, handler: ConnectionHandler) -> Connection:
         certificate = self._need_certificate()
-        stream = Stream(self._turn, self._fatal, self.open_streams)
+        stream = MessageStream(self._turn, self._fatal, self.open_streams)
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 sock = await self._connected(address)
@@ -120,7 +120,7 @@ class RealNetwork:
         stream.open(handler)
         return stream
 
-    def _check_node(self, stream: Stream, address: str, node: NodeId) -> None:
+    def _check_node(self, stream: MessageStream, address: str, node: NodeId) -> None:
         certified = self._identity(stream)
         if certified == node:
             return
@@ -195,7 +195,7 @@ class RealNetwork:
             task.add_done_callback(answered)
         return self._looking_up[key]
 
-    def _identity(self, stream: Stream) -> NodeId | None:
+    def _identity(self, stream: MessageStream) -> NodeId | None:
         """The node of our cluster that the peer's certificate names; None if it names none."""
         certificate: dict[str, Any] | None = stream.extra("peercert")
         names = names_of(certificate) if certificate else None
@@ -351,7 +351,7 @@ class TlsListener:
 
     async def _handshake(self, sock: socket.socket, host: str) -> None:
         network = self._network
-        stream = Stream(
+        stream = MessageStream(
             network._turn, network._fatal, network.open_streams, lambda stream: self._established(stream, host)
         )
         try:
@@ -368,7 +368,7 @@ class TlsListener:
             stream.refuse("gave way")
             raise
 
-    def _established(self, stream: Stream, host: str) -> None:
+    def _established(self, stream: MessageStream, host: str) -> None:
         """The handshake is complete: accepts the connection if the certificate names a node of this cluster."""
         network = self._network
         node = network._identity(stream)

@@ -37,7 +37,7 @@ Fatal = Callable[[BaseException, str], None]  # reports a bug that escaped to th
 
 
 @final
-class Stream(asyncio.BufferedProtocol):
+class MessageStream(asyncio.BufferedProtocol):
     """One connection. `established(stream)` is called when the transport is ready (for TLS after the handshake)."""
 
     __slots__ = (
@@ -75,8 +75,8 @@ class Stream(asyncio.BufferedProtocol):
         self,
         turn: Turn,
         fatal: Fatal,
-        live: "set[Stream]",
-        established: "Callable[[Stream], None] | None" = None,
+        live: "set[MessageStream]",
+        established: "Callable[[MessageStream], None] | None" = None,
     ) -> None:
         self.node: NodeId | None = None
         self.credentials: Credentials | None = None

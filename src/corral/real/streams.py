@@ -4,11 +4,11 @@ from socket import socket
 from typing import cast, final
 
 from corral.real.fork import owned_by
-from corral.real.stream import Stream
+from corral.real.stream import MessageStream
 
 
 @final
-class Streams(set[Stream]):
+class Streams(set[MessageStream]):
     """Each stream adds and removes itself."""
 
     def __init__(self) -> None:

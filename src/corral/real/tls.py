@@ -12,7 +12,7 @@ from collections.abc import Callable
 from socket import socket
 from typing import Any, Final, cast, final
 
-from corral.real.stream import Stream
+from corral.real.stream import MessageStream
 
 RECORD: Final = 16 << 10  # the most that one TLS record holds, and that one call of OpenSSL returns
 
@@ -21,7 +21,7 @@ async def connect_tls(
     loop: asyncio.AbstractEventLoop,
     sock: socket,
     context: ssl.SSLContext,
-    stream: Stream,
+    stream: MessageStream,
     *,
     server_side: bool,
 ) -> None:
@@ -65,10 +65,10 @@ def _complete(ready: "asyncio.Future[None]") -> None:
 class TlsTransport:
     """After the handshake. The stream is paused whenever the socket does not take everything at once.
 
-    It has the methods of `asyncio.Transport` that a `Stream` calls. It does not derive from that class, because mypyc
+    It has the methods of `asyncio.Transport` that a `MessageStream` calls. It does not derive from that class, because mypyc
     could not compile it then."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, sock: ssl.SSLSocket, stream: Stream) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, sock: ssl.SSLSocket, stream: MessageStream) -> None:
         self._extra: dict[str, Any] = {"socket": sock, "peercert": sock.getpeercert()}
         self._loop = loop
         self._sock = sock

@@ -12,7 +12,7 @@ from corral.api.event import Lost
 from corral.base.time import MILLISECOND, SECOND
 from corral.event import engine as event_engine
 from corral.event import subscriber
-from corral.event.channel import RECENT, Channel, Frozen
+from corral.event.channel import RECENT, Frozen, KnownChannel
 from corral.event.engine import EventEngine
 from corral.event.retained import RetainedEvent
 from corral.event.subscriber import Subscriber
@@ -532,15 +532,15 @@ def test_a_channel_of_any_size_is_taken_over_in_parts() -> None:
 
 @caught_by("EVENT-1", test_one_side_takes_over_the_events_of_the_other)
 def test_plant_ids_go_on_where_this_side_was(patch: pytest.MonkeyPatch) -> None:
-    right = Channel.restore
+    right = KnownChannel.restore
 
-    def restore(self: Channel, now: int, snapshot: Any) -> Any:
+    def restore(self: KnownChannel, now: int, snapshot: Any) -> Any:
         last = self.last
         found = right(self, now, snapshot)
         self.last = last
         return found
 
-    patch.setattr(Channel, "restore", restore)
+    patch.setattr(KnownChannel, "restore", restore)
 
 
 @caught_by("EVENT-2", test_every_event_is_delivered_or_counted_as_lost)

@@ -10,7 +10,7 @@ from corral.client.events import Channels
 from corral.client.groups.window import WINDOW_BYTES
 from corral.cluster import _guest_world
 from corral.event import engine
-from corral.event.channel import Channel
+from corral.event.channel import KnownChannel
 from corral.event.outbox import WAITING_BYTES
 from corral.event.wire import Publish
 from corral.ipc import events as wire
@@ -142,7 +142,7 @@ def test_a_stopped_subscriber_keeps_its_connection():
 def test_a_new_channel_does_not_examine_all_others():
     """Every corrald applies the event, in the loop that sends its heartbeats."""
     count, reads = 200, 0
-    slot = Channel.used_until
+    slot = KnownChannel.used_until
 
     def read(channel):
         nonlocal reads
@@ -155,7 +155,7 @@ def test_a_new_channel_does_not_examine_all_others():
     events = engine.EventEngine()
     with (
         mock.patch.object(engine, "CHANNELS_MAX", count),
-        mock.patch.object(Channel, "used_until", property(read, slot.__set__)),
+        mock.patch.object(KnownChannel, "used_until", property(read, slot.__set__)),
     ):
         assert all(publish(f"old {number}", number) for number in range(count))
         assert not any(publish(f"refused {number}", count) for number in range(count))

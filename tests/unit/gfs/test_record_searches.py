@@ -133,4 +133,4 @@ def test_an_explanation_ends_with_what_is_known() -> None:
 
 @caught_by("GFS-18", test_a_circle_with_a_lock_that_was_released_meanwhile_is_none)
 def test_plant_believe_old_answers_about_record_locks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(deadlocks.Check, "confirms", lambda *_: True)
+    patch.setattr(deadlocks.RecordCheck, "confirms", lambda *_: True)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from corral.real.stream import GREETING, MESSAGE_LIMIT, Stream
+from corral.real.stream import GREETING, MESSAGE_LIMIT, MessageStream
 from corral.real.turn import Turn
 
 
@@ -64,10 +64,10 @@ class Rig:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.bugs: list[BaseException] = []
-        self.live: set[Stream] = set()
+        self.live: set[MessageStream] = set()
         self.wire = Wire()
         self.handler = Handler()
-        self.stream = Stream(Turn(self.loop), lambda error, where: self.bugs.append(error), self.live)
+        self.stream = MessageStream(Turn(self.loop), lambda error, where: self.bugs.append(error), self.live)
         self.stream.connection_made(self.wire)
         self.stream.accept(lambda connection: self.handler)
 
@@ -104,7 +104,7 @@ def test_the_listening_side_greets_first() -> None:
 def test_the_greeting_precedes_the_first_message_of_the_owner() -> None:
     async def main() -> None:
         stream, wire, handler = (
-            Stream(Turn(asyncio.get_running_loop()), lambda error, where: None, set()),
+            MessageStream(Turn(asyncio.get_running_loop()), lambda error, where: None, set()),
             Wire(),
             Handler(),
         )
@@ -274,7 +274,7 @@ class Caller:
     def __init__(self) -> None:
         self.wire = Wire()
         self.handler = Handler()
-        self.stream = Stream(Turn(asyncio.get_running_loop()), lambda error, where: None, set())
+        self.stream = MessageStream(Turn(asyncio.get_running_loop()), lambda error, where: None, set())
         self.stream.connection_made(self.wire)
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from corral.api.group import Sent
 from corral.base.errors import NotMember, OutcomeUnknown
-from corral.client.groups.window import Room, Window
+from corral.client.groups.window import SharedRoom, Window
 from corral.ipc import groups as wire
 from corral.ipc.end import SocketEnd
 
@@ -23,7 +23,7 @@ BATCH_COST: Final = 512  # of the window, in addition to the messages
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Member(Protocol):
+class ConnectedMember(Protocol):
     """The part of a group's member that the connection uses."""
 
     batch: "Batch | None"  # of this turn of the event loop
@@ -87,11 +87,11 @@ class GroupConnection:
     def __init__(self) -> None:
         self.end: Final = SocketEnd("the group service", wire.FROM_GROUPS, wire.TO_GROUPS, self._handle, self._ended)
         self._loop = asyncio.get_running_loop()
-        self._groups: dict[int, Member] = {}
+        self._groups: dict[int, ConnectedMember] = {}
         self._next = 0
-        self._outbox: list[tuple[Member, Batch]] = []
+        self._outbox: list[tuple[ConnectedMember, Batch]] = []
         self._scheduled = False
-        self.room: Final = Room()
+        self.room: Final = SharedRoom()
 
     async def leave_all(self) -> None:
         """The youngest first, because an older one waits until it has sent its state to younger ones."""
@@ -105,13 +105,13 @@ class GroupConnection:
         self._next += 1
         return self._next
 
-    def add(self, member: Member, *, state: bool, receive: bool, name: str) -> None:
+    def add(self, member: ConnectedMember, *, state: bool, receive: bool, name: str) -> None:
         if self.end.reason:
             raise NotMember(self.end.reason)
         self._groups[member.number] = member
         self.transmit(wire.JoinGroup(member.number, name, state, receive))
 
-    def remove(self, member: Member) -> None:
+    def remove(self, member: ConnectedMember) -> None:
         """The member leaves, and gets no further items."""
         self.transmit(wire.LeaveGroup(member.number))
         self._groups.pop(member.number, None)
@@ -122,7 +122,7 @@ class GroupConnection:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def send(self, group: Member, data: bytes, flags: int, target: tuple[int, int] | None) -> Batch:
+    def send(self, group: ConnectedMember, data: bytes, flags: int, target: tuple[int, int] | None) -> Batch:
         """Adds the message to the group's batch of this turn of the event loop, and returns that batch."""
         batch = group.batch
         cost = size = len(data) + 8

@@ -31,7 +31,7 @@ class WaitingSender:
 
 
 @final
-class Room:
+class SharedRoom:
     """The bytes that the windows of one connection share. `waiting`: the windows with senders that wait."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Room:
 class Window:
     """Of one member. Its senders continue in the order in which they came."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: SharedRoom) -> None:
         self._room = room
         self._used = 0
         self._queue: deque[WaitingSender] = deque()

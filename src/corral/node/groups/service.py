@@ -1,6 +1,6 @@
 """The group service of one corrald. It runs the group engine over comm, and serves the programs of this node.
 
-    program --group socket--> Caller --Join, Send--> GroupEngine <--port GROUP--> other corralds
+    program --group socket--> GroupCaller --Join, Send--> GroupEngine <--port GROUP--> other corralds
 
 A program that does not read must not block its groups for ever. When too many bytes wait for it, the senders of its
 groups are slowed down, and after `recover` it is removed from the groups. So is a donor that gives nothing of its
@@ -26,9 +26,9 @@ from corral.group.table import seat
 from corral.group.wire import CODEC, Message, Ordered, StatePart, StateTaken
 from corral.ipc import groups as wire
 from corral.ipc.pipe import join
-from corral.node.groups.caller import MEMBERS_MAX, Caller
-from corral.node.groups.transfers import Transfer, Transfers
-from corral.node.groups.watch import TICKS, Source
+from corral.node.groups.caller import MEMBERS_MAX, GroupCaller
+from corral.node.groups.transfers import StateTransfer, Transfers
+from corral.node.groups.watch import TICKS, StateSource
 
 CALLERS_MAX: Final = 1024
 TURN: Final = 4000  # items for programs, after which the rest waits for the next turn of the loop
@@ -57,8 +57,8 @@ class GroupService:
     ) -> None:
         self.engine: Final = GroupEngine(me)
         # By the engine's number: the caller, and the caller's own number.
-        self.members: Final[dict[int, tuple[Caller, int]]] = {}
-        self.callers: Final[set[Caller]] = set()
+        self.members: Final[dict[int, tuple[GroupCaller, int]]] = {}
+        self.callers: Final[set[GroupCaller]] = set()
         self.world: Final = world
         self.recover_ns: Final = recover_ns
         self.log: Final = log
@@ -76,7 +76,7 @@ class GroupService:
         self._given = 0  # items for programs in this step
         self._next_member = 1
         self._ticker: Timer | None = None  # while states are in transit
-        self._with_items: dict[Caller, None] = {}
+        self._with_items: dict[GroupCaller, None] = {}
         self._peers: dict[NodeId, MemberId] = {}
         self.transfers: Final = Transfers(me.node, self._send_aside, self._state_part, self._state_taken)
 
@@ -172,8 +172,8 @@ class GroupService:
 
     # --- programs ----------------------------------------------------------------------------------------------------
 
-    def accept(self, connection: Connection) -> "Caller":
-        caller = Caller(self, connection)
+    def accept(self, connection: Connection) -> "GroupCaller":
+        caller = GroupCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
             caller.end.refuse(f"the group service of a node has at most {CALLERS_MAX} connections; close one first")
         else:
@@ -184,7 +184,7 @@ class GroupService:
         """Connects a caller in this process."""
         return join(handler, self.accept, Credentials(self.world.process.me.pid, 0, 0))
 
-    def add_member(self, caller: "Caller", member: int) -> int | None:
+    def add_member(self, caller: "GroupCaller", member: int) -> int | None:
         if len(self.members) >= MEMBERS_MAX:
             return None
         number = self._next_member
@@ -196,7 +196,7 @@ class GroupService:
         member = self.engine.senders.members.get(number)
         return "" if member is None else member.group
 
-    def member_here(self, member: GroupMember) -> tuple["Caller", int] | None:
+    def member_here(self, member: GroupMember) -> tuple["GroupCaller", int] | None:
         """The caller and its own number, if the member is on this node and still in its group."""
         mine = (member.node, member.incarnation) == tuple(self.engine.me)
         return self.members.get(member.number) if mine else None
@@ -257,7 +257,7 @@ class GroupService:
         if isinstance(event, events.StateMissing):
             self.transfers.arrivals.forget(event.number)
         else:
-            self.transfers.arrivals.expect(event.number, Source(event.position, event.donor))
+            self.transfers.arrivals.expect(event.number, StateSource(event.position, event.donor))
             self._tick_later()
 
     def _tick_later(self) -> None:
@@ -273,7 +273,7 @@ class GroupService:
                 self._no_state_comes(number, donor)
         self._tick_later()
 
-    def _donor_is_late(self, transfer: Transfer) -> None:
+    def _donor_is_late(self, transfer: StateTransfer) -> None:
         donor = transfer.donor
         member = self.engine.senders.members.get(donor.number)
         if member is None or member.leaving:

@@ -27,7 +27,7 @@ AHEAD_BYTES: Final = 8 << 20
 
 
 @final
-class Transfer:
+class StateTransfer:
     """The state of `donor`, which is on this node, for `receiver`. `ahead`: bytes sent without an answer."""
 
     __slots__ = ("ahead", "donor", "position", "progress", "receiver", "waiting")
@@ -58,15 +58,15 @@ class Transfers:
         self._send = send
         self._give = give
         self._answer = answer
-        self._open: dict[Seat, Transfer] = {}  # by the receiver, which has one donor at a time
-        self._stalled: defaultdict[NodeId, dict[Seat, Transfer]] = defaultdict(dict)  # those with parts that wait
+        self._open: dict[Seat, StateTransfer] = {}  # by the receiver, which has one donor at a time
+        self._stalled: defaultdict[NodeId, dict[Seat, StateTransfer]] = defaultdict(dict)  # those with parts that wait
         self._ahead: Counter[NodeId] = Counter()  # bytes sent to that node without an answer
 
     # --- beginning and end -------------------------------------------------------------------------------------------
 
     def open(self, donor: GroupMember, receiver: GroupMember, position: int) -> None:
         self.close(seat(receiver))
-        self._open[seat(receiver)] = Transfer(donor, receiver, position)
+        self._open[seat(receiver)] = StateTransfer(donor, receiver, position)
 
     def close(self, receiver: Seat) -> None:
         """The receiver has departed or gets another donor."""
@@ -96,11 +96,11 @@ class Transfers:
     def active(self) -> bool:
         return bool(self._open or self.arrivals.expected)
 
-    def tick(self) -> list[Transfer]:
+    def tick(self) -> list[StateTransfer]:
         """Returns the transfers whose donor has owed a part for `recover` or longer."""
         return [transfer for transfer in self._open.values() if transfer.progress.tick() >= TICKS]
 
-    def _end(self, transfer: Transfer) -> None:
+    def _end(self, transfer: StateTransfer) -> None:
         place = seat(transfer.receiver)
         del self._open[place]
         transfer.waiting.clear()
@@ -170,7 +170,7 @@ class Transfers:
         self._go_on(place[0])
 
 
-def _belongs(message: StatePart | StateTaken, transfer: Transfer) -> bool:
+def _belongs(message: StatePart | StateTaken, transfer: StateTransfer) -> bool:
     place = transfer.donor, transfer.receiver, transfer.position
     return (message.donor, message.receiver, message.position) == place
 

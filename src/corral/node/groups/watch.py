@@ -12,7 +12,7 @@ from corral.group.wire import StatePart, StateTaken
 TICKS: Final = 10  # in the time `recover`
 
 
-class Source(NamedTuple):
+class StateSource(NamedTuple):
     position: int
     donor: GroupMember
 
@@ -48,10 +48,10 @@ class Arrivals:
     reached its place in the order."""
 
     def __init__(self) -> None:
-        self.expected: Final[dict[int, Source]] = {}
-        self._progress: dict[int, dict[Source, Progress]] = {}
+        self.expected: Final[dict[int, StateSource]] = {}
+        self._progress: dict[int, dict[StateSource, Progress]] = {}
 
-    def expect(self, number: int, source: Source) -> None:
+    def expect(self, number: int, source: StateSource) -> None:
         self.expected[number] = source
         known = self._progress.get(number, {})
         self._progress[number] = {other: known[other] for other in known if other.position >= source.position}
@@ -63,10 +63,10 @@ class Arrivals:
 
     def given(self, part: StatePart) -> None:
         known = self._progress.setdefault(part.receiver.number, {})
-        known.setdefault(Source(part.position, part.donor), Progress()).given(part)
+        known.setdefault(StateSource(part.position, part.donor), Progress()).given(part)
 
     def taken(self, answer: StateTaken) -> None:
-        number, source = answer.receiver.number, Source(answer.position, answer.donor)
+        number, source = answer.receiver.number, StateSource(answer.position, answer.donor)
         progress = self._progress.get(number, {}).get(source)
         if progress is not None:
             progress.taken(answer)

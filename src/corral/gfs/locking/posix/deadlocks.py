@@ -141,7 +141,7 @@ class RecordSearch:
 
 
 @final
-class Check:
+class RecordCheck:
     """Asks for every link of a circle again. `missing`: answers that must still confirm it."""
 
     __slots__ = ("links", "missing")
@@ -167,7 +167,7 @@ class HolderQuestion:
 
     __slots__ = ("check", "member", "search", "wait")
 
-    def __init__(self, search: RecordSearch, check: Check | None, member: MemberId, wait: RecordWait) -> None:
+    def __init__(self, search: RecordSearch, check: RecordCheck | None, member: MemberId, wait: RecordWait) -> None:
         self.search = search
         self.check = check
         self.member = member
@@ -253,7 +253,7 @@ class Deadlocks:
             for member in wait.holders:
                 self._ask(search, None, member, wait)
 
-    def _ask(self, search: RecordSearch, check: Check | None, member: MemberId, wait: RecordWait) -> None:
+    def _ask(self, search: RecordSearch, check: RecordCheck | None, member: MemberId, wait: RecordWait) -> None:
         if member not in self._records.members:
             return
         self._number += 1
@@ -323,11 +323,11 @@ class Deadlocks:
     def _check(self, search: RecordSearch, links: list[BlockedBy]) -> None:
         if len(links) <= CIRCLE_MAX and search.checks < CHECKS_MAX:
             search.checks += 1
-            check = Check(links)
+            check = RecordCheck(links)
             for link in links:
                 self._ask(search, check, link.member, link.wait)
 
-    def _confirm(self, search: RecordSearch, check: Check, wait: RecordWait, holders: list[RecordHolder]) -> None:
+    def _confirm(self, search: RecordSearch, check: RecordCheck, wait: RecordWait, holders: list[RecordHolder]) -> None:
         """One answer of a check. When all have confirmed the circle, it is a deadlock."""
         if not check.links:
             return
