@@ -21,6 +21,7 @@ from corral.base.errors import (
     TimedOut,
     WouldBlock,
 )
+from corral.base.version import VERSION
 
 if TYPE_CHECKING:
     from corral import recipes, sync
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from corral.files import File, Files, open_filesystem
     from corral.node.node import Node
 
-__version__ = "0.2.0.dev0"
+__version__ = VERSION
 
 __all__ = [
     "CR",

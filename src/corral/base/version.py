@@ -1,0 +1,5 @@
+"""The version of this package; pyproject.toml has the same number."""
+
+from typing import Final
+
+VERSION: Final = "0.2.0.dev0"
