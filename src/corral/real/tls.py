@@ -65,8 +65,8 @@ def _complete(ready: "asyncio.Future[None]") -> None:
 class TlsTransport:
     """After the handshake. The stream is paused whenever the socket does not take everything at once.
 
-    It has the methods of `asyncio.Transport` that a `MessageStream` calls. It does not derive from that class, because mypyc
-    could not compile it then."""
+    It has the methods of `asyncio.Transport` that a `MessageStream` calls. It does not derive from that class, because
+    mypyc could not compile it then."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: ssl.SSLSocket, stream: MessageStream) -> None:
         self._extra: dict[str, Any] = {"socket": sock, "peercert": sock.getpeercert()}
