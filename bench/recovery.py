@@ -29,6 +29,7 @@ from typing import Any
 
 from bench.common import HEADING, Results, Row, cluster, corral, corralds, participants
 
+from corral.ipc import log
 from corral.localcluster.cluster import ask
 from corral.localcluster.layout import Layout
 
@@ -97,7 +98,7 @@ def crash(layout: Layout, scratch: Path) -> dict[str, float]:
             os.kill(pid, signal.SIGKILL)
         handed = int(waiter.stdout.readline())
         time.sleep(AFTER)
-        happenings = asyncio.run(ask(str(layout.node(1).socket), "history", since=killed))
+        history = log.HISTORY.read(asyncio.run(ask(str(layout.node(1).socket), "history", since=killed, codes=True)))
     finally:
         for program in programs:
             program.kill()
@@ -105,7 +106,7 @@ def crash(layout: Layout, scratch: Path) -> dict[str, float]:
             program.wait()
             if program.stdout is not None:
                 program.stdout.close()
-    found = {step: (at - killed) / 1e6 for step, at in steps(happenings).items()}
+    found = {step: (at - killed) / 1e6 for step, at in steps(history).items()}
     missing = [step for step in STEPS if step not in found]
     if missing:
         raise SystemExit(f"after {AFTER:g} s the history does not tell when it was: {', '.join(missing)}")
@@ -117,21 +118,19 @@ def crash(layout: Layout, scratch: Path) -> dict[str, float]:
     return found
 
 
-def steps(happenings: list[Any]) -> dict[str, int]:
+def steps(history: list[log.LogEntry]) -> dict[str, int]:
     """The first of each kind after the kill."""
     first: dict[str, int] = {}
-    for at, kind, text in happenings:
-        step = ""
-        if kind == "view":
-            step = "detected"
-        elif kind == "fence" and "fenced" in text:
-            step = "fenced"
-        elif kind == "round" and "has recovered" in text:
-            step = "locks recovered" if text.startswith("dlm:home") else "journal replayed"
-            if not text.startswith(("dlm:home", "gfs:home")):
-                step = ""
-        if step:
-            first.setdefault(step, at)
+    for entry in history:
+        match entry.event:
+            case log.NewMembers():
+                first.setdefault("detected", entry.at)
+            case log.FencingDone():
+                first.setdefault("fenced", entry.at)
+            case log.RoundFinished("dlm:home"):
+                first.setdefault("locks recovered", entry.at)
+            case log.RoundFinished("gfs:home"):
+                first.setdefault("journal replayed", entry.at)
     return first
 
 

@@ -1,4 +1,4 @@
-"""The causes for which a node, a participant or fencing waits.
+"""The causes for which a node, a participant or fencing waits, or a link is down (docs/format/codes.md).
 
 A cause has a stable code and typed fields. Programs decide by these, and the sentence for people is made last.
 """
@@ -193,6 +193,58 @@ def joined(causes: list[ParticipantCause]) -> ParticipantCause | Several | None:
     return Several(tuple(causes)) if len(causes) > 1 else next(iter(causes), None)
 
 
+# --- links ---------------------------------------------------------------------------------------------------------
+
+
+class LinkCause(WaitCause, frozen=True):
+    """The cause for which a link is down. Its sentence is about the other node."""
+
+    def phrase(self, label: Label = str) -> str:
+        return f"a link: {self.sentence(label)}"
+
+
+class NoConnection(LinkCause, frozen=True, tag="no_connection"):
+    error: str
+    provider: str = ""  # if it reports the node as present
+
+    def sentence(self, label: Label = str) -> str:
+        return self.error + (f" ({self.provider} reports the node as present)" if self.provider else "")
+
+
+class NoHeartbeats(LinkCause, frozen=True, tag="no_heartbeats"):
+    def sentence(self, label: Label = str) -> str:
+        return (
+            "it is connected, but its heartbeats do not arrive: "
+            "check that its port is open for UDP, and that its provider is native too"
+        )
+
+
+class NoAnswer(LinkCause, frozen=True, tag="no_answer"):
+    provider: str
+    seconds: float
+    limit: float
+
+    def sentence(self, label: Label = str) -> str:
+        return (
+            f"it is connected and {self.provider} reports it, but its corrald has not answered for {self.seconds:.1f} "
+            f"s (it counts as failed after {self.limit:g} s): check whether that process is stopped or hangs"
+        )
+
+
+class NoState(LinkCause, frozen=True, tag="no_state"):
+    provider: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"it is connected, but does not send its state: check that its provider is {self.provider} too"
+
+
+class NotReported(LinkCause, frozen=True, tag="not_reported"):
+    provider: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"it is connected, but {self.provider} does not report it as present"
+
+
 # --- nodes ---------------------------------------------------------------------------------------------------------
 
 
@@ -259,7 +311,7 @@ class RecoveryPending(WaitCause, frozen=True, tag="recovery"):
 
 AnyCause = (
     Unknown | FenceCause | ParticipantCause | Several | ProviderTrouble | FirstView | NoQuorum | NewVoters | OtherVote
-    | GuardPending | NoLease | RecoveryPending
+    | GuardPending | NoLease | RecoveryPending | NoConnection | NoHeartbeats | NoAnswer | NoState | NotReported
 )  # fmt: skip
 CAUSES: Final[tuple[type[WaitCause], ...]] = get_args(AnyCause)
 

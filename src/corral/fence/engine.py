@@ -49,7 +49,7 @@ from corral.api.fence import (
     FenceStatus,
     Method,
 )
-from corral.base.causes import FenceAbandoned, FenceCause, FenceQuorum
+from corral.base.causes import FenceAbandoned, FenceCause, FenceQuorum, Label
 from corral.base.engine import Ready, Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds, from_seconds
@@ -63,6 +63,7 @@ from corral.fence.events import (
     FenceRefused,
     FenceRequest,
     ManualAck,
+    OperatorAwaited,
     RoundDone,
     Start,
     Stop,
@@ -70,7 +71,7 @@ from corral.fence.events import (
 from corral.fence.ledger import Ledger, fenced_event
 from corral.fence.plan import Delays, round_victims, turn_order
 from corral.fence.status import Timings, cause_of, describe
-from corral.fence.victim import Repeats, Victim, is_waiting
+from corral.fence.victim import Repeats, Victim
 from corral.fence.wire import (
     HISTORY_REPLY_MAX,
     TEXT_MAX,
@@ -81,6 +82,7 @@ from corral.fence.wire import (
     Message,
     TurnFailed,
     VictimDone,
+    waits_for_operator,
 )
 
 REQUESTS_MAX: Final = 64  # victims by request, beside those of the round
@@ -102,6 +104,7 @@ class FenceEngine:
         "_dropped",
         "_has_history",
         "_held",
+        "_label",
         "_ledger",
         "_me",
         "_members",
@@ -118,8 +121,9 @@ class FenceEngine:
         "deadline",
     )
 
-    def __init__(self, me: NodeId, config: FenceConfig) -> None:
+    def __init__(self, me: NodeId, config: FenceConfig, label: Label = str) -> None:
         self._me: Final = me
+        self._label = label
         self._config = config
         self._delays = Delays(config)
         self._retry = from_seconds(config.retry_delay)
@@ -402,7 +406,8 @@ class FenceEngine:
         assert self._round is not None
         if not self._config.nodes.get(victim.node):
             self._failed(victim, "", f"no method to fence node {victim.node} is configured here")
-        self._broadcast(TurnFailed(self._round.id, victim.incarnation, victim.turn, victim.last_error[:TEXT_MAX]))
+        text = victim.last_error[:TEXT_MAX]
+        self._broadcast(TurnFailed(self._round.id, victim.incarnation, victim.turn, text, victim.operator))
         self._turn_over(now, victim, victim.turn)
 
     def _turn_over(self, now: Instant, victim: Victim, turn: int) -> None:
@@ -455,7 +460,7 @@ class FenceEngine:
             attempt.proof = max(attempt.proof, event.proof)  # FENCE-10
             self._attempt_succeeded(now, attempt, text, event.wall_seconds)
         else:
-            self._attempt_failed(attempt, text or "the agent failed without an error message")
+            self._attempt_failed(attempt, text or "the agent failed without an error message", operator=event.operator)
 
     def _attempt_succeeded(self, now: Instant, attempt: Attempt, text: str, wall_seconds: int) -> None:
         fact = self._fact(
@@ -474,22 +479,19 @@ class FenceEngine:
         if method is not None and method.action == "reboot" and attempt.victim.node not in self._members:
             self._run(now, attempt.victim, method, "on")
 
-    def _attempt_failed(self, attempt: Attempt, text: str) -> None:
+    def _attempt_failed(self, attempt: Attempt, text: str, *, operator: bool = False) -> None:
         victim = self._victims.get(attempt.victim)
         if attempt.abandoned or victim is None or attempt.victim in self._ledger:
             return  # the next round starts from the beginning, or another member's fact made this attempt unnecessary
         assert self._order[victim.turn % len(self._order)] == self._me, "FENCE-7"
-        self._failed(victim, attempt.method, text)
+        self._failed(victim, attempt.method, text, operator=operator)
         victim.method += 1
 
-    def _failed(self, victim: Victim, method: str, text: str) -> None:
-        self._note_failure(victim, text)
+    def _failed(self, victim: Victim, method: str, text: str, *, operator: bool = False) -> None:
+        victim.note_failure(text, operator=operator)
         if self._repeats.count(victim.incarnation, method, text) == 1:
-            self._out.emit.append(FenceFailed(victim.incarnation, method, self._me, text, 1))
-
-    def _note_failure(self, victim: Victim, text: str) -> None:
-        victim.failures += not is_waiting(text)
-        victim.last_error = text
+            failed = FenceFailed(victim.incarnation, method, self._me, text, 1)
+            self._out.emit.append(OperatorAwaited(victim.incarnation) if operator else failed)
 
     def _give_up_late_attempts(self, now: Instant) -> None:
         for attempt_id in sorted(self._attempts):
@@ -546,7 +548,7 @@ class FenceEngine:
         if victim is None:
             self._dropped += 1
             return
-        self._note_failure(victim, message.text)
+        victim.note_failure(message.text, operator=waits_for_operator(message))
         self._turn_over(now, victim, message.turn)
 
     def _peer_attempts(self, peer: NodeId, message: Attempting) -> None:
@@ -664,7 +666,7 @@ class FenceEngine:
     def _expel(self, member: NodeIncarnation, reason: str) -> None:
         """Send the request to all members, because each may become the coordinator of the next view."""
         if member.node == self._me:
-            self._refuse(member, f"node {member.node} does not fence itself: ask another node")
+            self._refuse(member, f"node {self._label(member.node)} does not fence itself: ask another node")
             return
         assert self._round is not None
         self._out.emit.append(ExpelNode(member, reason))
@@ -704,22 +706,21 @@ class FenceEngine:
 
     def _why_not_requested(self, wanted: NodeIncarnation) -> str:
         """Why `_add_request` refused."""
+        node = self._label(wanted.node)
         if self._rejoined_clean(wanted):
-            return (
-                f"node {wanted.node} has joined again clean, so incarnation {wanted.incarnation} is no danger any more"
-            )
+            return f"node {node} has joined again clean, so incarnation {wanted.incarnation} is no danger any more"
         if wanted in self._ledger:
-            return f"node {wanted.node} is already fenced"
+            return f"node {node} is already fenced"
         return f"{REQUESTS_MAX} requests to fence nodes are waiting already; see `corral fence status`"
 
     def _why_not_waiting(self, node: NodeId) -> str:
         if node not in self._config.nodes:
             return self._not_configured(node)
         if node in self._members:
-            return f"node {node} is a member of the cluster: it need not be fenced"
+            return f"node {self._label(node)} is a member of the cluster: it need not be fenced"
         if any(fact.victim.node == node for fact in self._ledger.recent(HISTORY_REPLY_MAX)):
-            return f"node {node} is already fenced"
-        return f"node {node} is not waiting to be fenced"
+            return f"node {self._label(node)} is already fenced"
+        return f"node {self._label(node)} is not waiting to be fenced"
 
     def _not_configured(self, node: NodeId) -> str:
         return f"there is no node {node}; the configuration has {', '.join(map(str, sorted(self._config.nodes)))}"

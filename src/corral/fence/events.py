@@ -47,6 +47,7 @@ class AttemptDone(NamedTuple):
     text: str = ""
     wall_seconds: int = 0
     proof: int = NONE
+    operator: bool = False  # the agent has not failed, but a person has to act
 
 
 class ManualAck(NamedTuple):
@@ -106,6 +107,12 @@ class ExpelNode(NamedTuple):
 
     member: NodeIncarnation
     reason: str
+
+
+class OperatorAwaited(NamedTuple):
+    """A method waits for a person. This is emitted once for each victim and method."""
+
+    victim: NodeIncarnation
 
 
 class FenceRefused(NamedTuple):

@@ -7,7 +7,7 @@ from corral.base import causes
 from corral.base.ids import NodeId
 from corral.base.time import FOREVER, Instant, to_seconds
 from corral.fence.attempt import Attempt
-from corral.fence.victim import Victim, is_waiting
+from corral.fence.victim import Victim
 
 
 class Timings(NamedTuple):
@@ -45,7 +45,7 @@ def cause_of(victim: Victim, attempt: Attempt | None, timings: Timings) -> cause
         left = to_seconds(victim.not_before - timings.now)
         if victim.waits_delay:
             return causes.FenceDelay(node, victim.incarnation.incarnation != ANY_INCARNATION, left)
-        if is_waiting(victim.last_error):
+        if victim.operator:
             return causes.FenceOperator(node)
         return causes.FenceRetry(node, victim.last_error, left)
     return causes.FenceDevice(node) if fencer == timings.me else causes.FenceElsewhere(node, fencer, "")

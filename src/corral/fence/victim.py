@@ -24,6 +24,7 @@ class Victim:
         "last_error",
         "method",
         "not_before",
+        "operator",
         "remote",
         "turn",
         "waits_delay",
@@ -40,6 +41,7 @@ class Victim:
         self.deferrals = 0  # turns of other members that FenceDeferred has reported
         self.failures = 0
         self.last_error = ""
+        self.operator = False  # the last method has not failed, but waits for a person
 
     @property
     def node(self) -> NodeId:
@@ -49,6 +51,11 @@ class Victim:
     def turn_begun(self) -> bool:
         """Whether the member whose turn it is has begun an attempt on another node, or has failed with one here."""
         return self.remote != "" or self.method > 0
+
+    def note_failure(self, text: str, *, operator: bool) -> None:
+        self.failures += not operator
+        self.last_error = text
+        self.operator = operator
 
 
 @final
@@ -79,8 +86,3 @@ class Repeats:
     def forget(self, victim: NodeIncarnation) -> None:
         for key in [key for key in self._seen if key[0] == victim]:
             del self._seen[key]
-
-
-def is_waiting(text: str) -> bool:
-    """True if an agent answers that a person has to act, as `manual` does. The agent has not failed then."""
-    return text.startswith("waiting for ")

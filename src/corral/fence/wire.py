@@ -41,6 +41,13 @@ class TurnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     victim: NodeIncarnation
     turn: Count
     text: Text
+    operator: bool | None = None  # the last method waits for a person; None: the sender is of an earlier version
+
+
+def waits_for_operator(message: TurnFailed) -> bool:
+    """Whether the turn has ended with a method that waits for a person. Released versions mark this only by the fixed
+    beginning of their text."""
+    return message.text.startswith("waiting for ") if message.operator is None else message.operator
 
 
 class Attempting(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

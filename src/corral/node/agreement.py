@@ -42,6 +42,7 @@ from corral.cman.state import State, recover
 from corral.cman.timing import Timing
 from corral.cman.wire import MESSAGES, RECORDS, Started
 from corral.driver import Driver, each
+from corral.ipc import log
 from corral.node.eventlog import EventLog
 from corral.node.links import Links, links_of
 from corral.participant.comm import NativeComm
@@ -183,9 +184,9 @@ class Agreement:
             self._agreeing.feed(event)
             self._report(event)
         elif isinstance(event, LinkUp):
-            self._event_log.note("link", f"link to node {event.node} is up")
+            self._event_log.add(log.LinkGained(event.node))
         elif isinstance(event, LinkDown):
-            self._event_log.note("link", f"link to node {event.node} is down: {event.reason}")
+            self._event_log.add(log.LinkLost(event.node, event.reason))
 
     def _membership_event(self, event: object) -> None:
         if isinstance(event, RecordChanged):
@@ -194,8 +195,7 @@ class Agreement:
             self.links.feed(event)
             return
         if isinstance(event, ExpelFailed):
-            reason = f"node {event.member.node} is not fenced and stays in the cluster: {event.reason}"
-            self._event_log.note("fence", reason)
+            self._event_log.add(log.NodeKept(event.member.node, event.reason))
             return
         if isinstance(event, Installed):
             self.links.feed(event)

@@ -15,10 +15,12 @@ from typing import Final, final
 import msgspec
 
 from corral.api.fence_config import FenceConfig
+from corral.base.causes import Label
 from corral.base.hostfiles import HostFiles
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
+from corral.ipc.log import FencingProblem
 from corral.node.agents.registry import Findings, Registry
 from corral.node.eventlog import EventLog
 
@@ -43,7 +45,14 @@ class FenceWatch:
     """Without `files`, a changed program is noticed only by the next regular check."""
 
     def __init__(
-        self, world: World, me: NodeId, digest: bytes, registry: Registry, files: HostFiles | None, event_log: EventLog
+        self,
+        world: World,
+        me: NodeId,
+        digest: bytes,
+        registry: Registry,
+        files: HostFiles | None,
+        event_log: EventLog,
+        label: Label,
     ) -> None:
         self.digest: Final = digest
         self._world = world
@@ -51,6 +60,7 @@ class FenceWatch:
         self._registry = registry
         self._files = files
         self._event_log = event_log
+        self._label = label
         self._findings: Findings | None = None
         self._tables: dict[NodeId, str] = {}
         self._logged: list[str] = []
@@ -79,11 +89,11 @@ class FenceWatch:
     def problems(self) -> list[str]:
         """One sentence for each cause for which fencing may fail or hit the wrong machine."""
         problems = [] if self._findings is None else list(self._findings.problems)
-        others = [f"node {node}" for node, state in sorted(self._tables.items()) if state == DIFFERENT]
+        others = [f"node {self._label(node)}" for node, state in sorted(self._tables.items()) if state == DIFFERENT]
         if others:
             problems.append(
-                f"the [fence] table of node {self._me} differs from that of {', '.join(others)}: give all nodes the "
-                "same cluster.toml, and restart corrald where the file has changed"
+                f"the [fence] table of node {self._label(self._me)} differs from that of {', '.join(others)}: give "
+                "all nodes the same cluster.toml, and restart corrald where the file has changed"
             )
         return problems
 
@@ -125,7 +135,7 @@ class FenceWatch:
         problems = self.problems
         for problem in problems:
             if problem not in self._logged:
-                self._event_log.note("node", f"fencing may fail: {problem}")
+                self._event_log.add(FencingProblem(problem))
         if self._logged and not problems:
-            self._event_log.note("node", "the problems of fencing on this node are gone")
+            self._event_log.add(FencingProblem(""))
         self._logged = problems

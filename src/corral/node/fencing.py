@@ -7,6 +7,7 @@ from typing import Any, Final, final
 
 from corral.api.fence import (
     ANY_INCARNATION,
+    HOW_NAMES,
     POWERED,
     PROOF_NAMES,
     FenceConfig,
@@ -31,18 +32,20 @@ from corral.fence.events import (
     FenceRefused,
     FenceRequest,
     ManualAck,
+    OperatorAwaited,
     RoundDone,
     RunAttempt,
     Start,
     Stop,
 )
-from corral.fence.victim import is_waiting
 from corral.fence.wire import CODEC
+from corral.ipc import log
 from corral.node.agents.guarded import GuardedDisks
 from corral.node.agents.service import FenceAgents
 from corral.node.agents.storage import StorageAccess
 from corral.node.eventlog import EventLog
 from corral.node.fencewatch import FenceWatch, digest_of
+from corral.node.names import NodeNames
 from corral.wire.frame import PORT_FENCE
 
 Transmit = Callable[[MemberId, int, bytes], None]
@@ -120,7 +123,8 @@ class Fencing:
         self._last_refusal = ""
         self._closed = False
         self._known: Final = KnownMembers()
-        self.engine: Final = FenceEngine(me.node, config)
+        label = NodeNames(names.items()).label
+        self.engine: Final = FenceEngine(me.node, config, label)
         self.dropped = 0
         self.fenced_count = 0  # incarnations, by any node
         self.failures = 0  # failed attempts of this node
@@ -146,7 +150,9 @@ class Fencing:
             ended=self._report_fencing,
         )
         registry = self._agents.registry
-        self.watch: Final = FenceWatch(world, me.node, digest_of(config, cluster_uuid), registry, files, event_log)
+        self.watch: Final = FenceWatch(
+            world, me.node, digest_of(config, cluster_uuid), registry, files, event_log, label
+        )
         by_keys = me.node in config.leaves_running
         self._disks = GuardedDisks(world, config, me.node, registry, files) if by_keys and files is not None else None
         self._storage = StorageAccess(
@@ -205,7 +211,7 @@ class Fencing:
             reason = ""
         if reason != self.storage_error:
             self.storage_error = reason
-            self._event_log.note("fence", reason or "this node may use the shared storage")
+            self._event_log.add(log.StorageRight(reason))
 
     def stop(self) -> None:
         self._feed(Stop())
@@ -298,18 +304,22 @@ class Fencing:
             self._done(event.round)
         elif isinstance(event, NodeFenced):
             self.fenced_count += 1
-            self._event_log.note("fence", str(event))
+            how, proof = HOW_NAMES[event.how], PROOF_NAMES[event.proof]
+            self._event_log.add(
+                log.FencingDone(*event.victim, how, proof, event.method, event.agent, event.by, event.text)
+            )
             self._cut_off(event.victim, event.proof == POWERED)
         elif isinstance(event, FenceStarted):
-            self._event_log.note("fence", f"fencing node {event.victim.node} by method {event.method}")
+            self._event_log.add(log.FencingBegun(event.victim.node, event.method))
         elif isinstance(event, FenceFailed):
-            self.failures += not is_waiting(event.text)
-            failed = f"fencing node {event.victim.node} by {event.method} failed: {event.text}"
-            self._event_log.note("fence", event.text if is_waiting(event.text) else failed)
+            self.failures += 1
+            self._event_log.add(log.FencingFailed(event.victim.node, event.method, event.text))
+        elif isinstance(event, OperatorAwaited):
+            self._event_log.add(log.FencingByOperator(event.victim.node))
         elif isinstance(event, FenceDeferred):
-            self._event_log.note("fence", f"fencing node {event.victim.node} is the task of node {event.to}")
+            self._event_log.add(log.FencingDeferred(event.victim.node, event.to))
         elif isinstance(event, ExpelNode):
-            self._event_log.note("fence", f"node {event.member.node} is expelled to be fenced: {event.reason}")
+            self._event_log.add(log.NodeExpelled(event.member.node, event.reason))
             self._expel(event.member)
         elif isinstance(event, FenceRefused):
             self._last_refusal = event.text

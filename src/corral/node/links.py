@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol, final
 
 from corral.api.cman import Presence, PresenceProvider
-from corral.base.causes import NoLease
+from corral.base import causes
 from corral.base.engine import Received
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -63,11 +63,11 @@ class Links(Protocol):
     def trouble(self) -> str: ...
 
     @property
-    def no_lease(self) -> NoLease:
+    def no_lease(self) -> causes.NoLease:
         """The usual cause for which the lease has lapsed."""
 
-    def why_down(self, node: NodeId) -> str:
-        """The cause for which the link to that node is down, for operators; a guess if only the network can know."""
+    def why_down(self, node: NodeId) -> causes.LinkCause:
+        """The cause for which the link to that node is down; a guess if only the network can know."""
 
     def start(self, emit: Emit) -> None: ...
 
@@ -92,13 +92,11 @@ class HeartbeatLinks:
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
         self.trouble: Final = ""
-        self.no_lease: Final = NoLease()
+        self.no_lease: Final = causes.NoLease()
 
-    def why_down(self, node: NodeId) -> str:
-        return self._comm.why_down(node) or (
-            "it is connected, but its heartbeats do not arrive: "
-            "check that its port is open for UDP, and that its provider is native too"
-        )
+    def why_down(self, node: NodeId) -> causes.LinkCause:
+        error = self._comm.why_down(node)
+        return causes.NoConnection(error) if error else causes.NoHeartbeats()
 
     def start(self, emit: Emit) -> None:
         comm = self._comm
@@ -139,26 +137,19 @@ class ProvidedLinks:
         self._driver: Driver[Any]
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
-        self.no_lease: Final = NoLease(provider.name)
+        self.no_lease: Final = causes.NoLease(provider.name)
 
     @property
     def trouble(self) -> str:
         return self._provider.trouble
 
-    def why_down(self, node: NodeId) -> str:
+    def why_down(self, node: NodeId) -> causes.LinkCause:
         name, present = self._provider.name, node in self.engine.reported.nodes
-        disconnected = self._comm.why_down(node)
-        if disconnected:
-            return f"{disconnected} ({name} reports the node as present)" if present else disconnected
+        if error := self._comm.why_down(node):
+            return causes.NoConnection(error, name if present else "")
         if present and (overdue := self.engine.overdue_ns(node)):
-            limit = self.engine.timing.recover_ns
-            return (
-                f"it is connected and {name} reports it, but its corrald has not answered for {overdue / SECOND:.1f} s "
-                f"(it counts as failed after {limit / SECOND:g} s): check whether that process is stopped or hangs"
-            )
-        if present:
-            return f"it is connected, but does not send its state: check that its provider is {name} too"
-        return f"it is connected, but {name} does not report it as present"
+            return causes.NoAnswer(name, overdue / SECOND, self.engine.timing.recover_ns / SECOND)
+        return causes.NoState(name) if present else causes.NotReported(name)
 
     def start(self, emit: Emit) -> None:
         comm = self._comm

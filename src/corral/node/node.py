@@ -63,6 +63,7 @@ from corral.comm.wire import FEATURE_RELAY
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.group.events import ViewInstalled
+from corral.ipc import log as logged
 from corral.ipc.control import Attached, ViewNow
 from corral.ipc.page import PAGE_SIZE, PageWriter
 from corral.node.agreement import Agreement, begin_life
@@ -137,7 +138,7 @@ class Node:
         self.node: Final = node
         self.paths: Final = paths
         self.names: Final = NodeNames((entry.id, entry.name) for entry in config.nodes)
-        self.event_log: Final = EventLog(world.now, log, self.names.explain)
+        self.event_log: Final = EventLog(world.now, log, self.names.label)
         self.timing: Final = Timing(config.detect_ns, config.recover_ns)
         self.ended: asyncio.Future[Ended] = world.future()
         self.me: NodeIncarnation
@@ -211,9 +212,7 @@ class Node:
         self._recovery_driver.start()
         self.fencing.watch.start()
         await self._open_sockets()
-        self.event_log.note(
-            "node", f"node {self.node} of cluster {self.config.name} is up, incarnation {self.me.incarnation}"
-        )
+        self.event_log.add(logged.NodeStarted(self.node, self.me.incarnation, self.config.name))
 
     async def _read_state(self) -> _Stored:
         """Reads both stores, and makes the incarnation of this start durable."""
@@ -413,12 +412,7 @@ class Node:
             for process in left:
                 self.world.process.kill(process)
             if self.world.now() >= deadline:
-                pids = ", ".join(str(process.pid) for process in left) or "unknown"
-                self.event_log.note(
-                    "participant",
-                    f"killed participants of an earlier corrald are not gone (pid {pids}), so they may still write: "
-                    "the others recover what this node held only after they have fenced it",
-                )
+                self.event_log.add(logged.NotGone(tuple(process.pid for process in left), earlier=True))
                 return False
             await self.world.sleep_until(self.world.now() + self.config.detect_ns // 20)
 
@@ -457,29 +451,24 @@ class Node:
 
     def end(self, reason: str, *, again: bool = False, clean: bool = False) -> None:
         if not self.ended.done():
-            self.event_log.note("node", reason)
+            self.event_log.add(logged.NodeEnded(reason, again, clean))
             self.ended.set_result(Ended(reason, again, clean))
 
     def _cannot_persist(self, error: OSError) -> None:
         self.end(f"the state of this node cannot be kept ({error}): it stops, and the others fence it")
 
     def _state_hangs(self, hangs: bool) -> None:
-        if hangs:
-            waited = self.timing.disk_ns / 1e9
-            what = f"has not answered for {waited:g} s: check it. The others leave this node out if they are a quorum"
-        else:
-            what = "answers again"
-        self.event_log.note("node", f"the disk with this node's state {what}")
+        self.event_log.add(logged.StateDisk(hangs, self.timing.disk_ns / 1e9))
         self.agreement.state_hangs(hangs)
 
-    def _publish(self, kind: str, text: str) -> None:
+    def _publish(self, entry: logged.LogEntry) -> None:
         """Publishes an entry of the event log on the cluster's channel. If every member has the same entry, only
         `publisher` publishes it."""
-        if kind in EVERYWHERE and self.publisher != self.node:
+        if entry.kind in EVERYWHERE and self.publisher != self.node:
             return
         name = self.config.node(self.node).name
-        data = json.dumps({"node": self.node, "name": name, "text": text}).encode()
-        self.events.note(CLUSTER_CHANNEL, kind, data, EVENTS_KEPT_MS)
+        data = {"node": self.node, "name": name, "text": entry.text, "code": entry.code, "fields": entry.fields}
+        self.events.note(CLUSTER_CHANNEL, entry.kind, json.dumps(data).encode(), EVENTS_KEPT_MS)
 
     # -- questions of the control socket
 
@@ -511,7 +500,9 @@ class Node:
         view = self.view
         member = None if view is None else next((m for m in view.members if m.node == node), None)
         if member is not None and node != self.node and not self.agreement.membership.can_spare(member):
-            raise ClusterError(f"without node {node} there is no quorum, so no node could fence it: add a node first")
+            raise ClusterError(
+                f"without node {self.names.label(node)} there is no quorum, so no node could fence it: add a node first"
+            )
         self.fencing.fence(node, reason)
 
     # -- output of cman
@@ -521,11 +512,11 @@ class Node:
             self._page.publish(event.until, self.recovery.state.round)
             if self._lapsed:
                 self._lapsed = False
-                self.event_log.note("lease", "the lease holds again")
+                self.event_log.add(logged.LeaseRegained())
         elif isinstance(event, LeaseLapsed):
             self.lapses += 1
             self._lapsed = True
-            self.event_log.note("lease", "the lease has lapsed: services of this node are suspended")
+            self.event_log.add(logged.LeaseLost())
         elif isinstance(event, ConnectivityChanged):
             if self.claim is not None:
                 self.claim.consider()
@@ -555,12 +546,12 @@ class Node:
             try:
                 attachments[member] = ATTACHMENT_CODEC.decode(data)
             except PeerError:
-                self.event_log.note("view", f"the attachment of node {member.node} cannot be decoded")
+                self.event_log.add(logged.BadAttachment(member.node))
         corralds = tuple(
             member.corrald() for member in sorted(attachments) if attachments[member].services & GROUP_SERVICE
         )
         self.publisher = corralds[0].node if corralds else None
-        self.event_log.note("view", str(event.view))
+        self.event_log.add(logged.NewMembers(event.view.id, event.view.nodes, event.view.quorate))
         self.fencing.watch.members({member.node: each.fence_digest for member, each in attachments.items()})
         self._recovery_driver.feed(
             NewView(
@@ -611,7 +602,7 @@ class Node:
         elif isinstance(event, FinishGroup):
             self.supervisor.finish_group(event)
             self.recovery_times.finish(event.group, self.world.now())
-            self.event_log.note("round", f"{event.group} has recovered (round {event.round.id})")
+            self.event_log.add(logged.RoundFinished(event.group, event.round.id))
         elif isinstance(event, ViewActive):
             self._view_active(event.view)
         elif isinstance(event, LocalLeft):
@@ -622,10 +613,8 @@ class Node:
             self.supervisor.evict_local(event)
 
     def _start_group(self, event: StartGroup) -> None:
-        failed = ", ".join(str(entry.member) for entry in event.round.failed)
-        self.event_log.note(
-            "round", f"{event.group.name} recovers (round {event.round.id})" + (f" without {failed}" if failed else "")
-        )
+        failed = tuple(entry.member for entry in event.round.failed)
+        self.event_log.add(logged.RoundBegun(event.group.name, event.round.id, failed))
         self.recovery_times.stop([(event.group.name, event.group.level)], self.world.now())
         self.supervisor.start_group(event)
 
@@ -633,7 +622,7 @@ class Node:
         self.active = True
         self.recovery_times.finish(FENCE_GROUP, self.world.now())
         self.recovery_times.keep(self.recovery.groups)
-        self.event_log.note("active", f"{view} is active")
+        self.event_log.add(logged.ViewActivated(view.id, view.nodes))
         self.agreement.active(Active(view.id))
         self.control.view_changed(ViewNow(view, True))
 
@@ -696,7 +685,7 @@ class Node:
     # -- other events
 
     def _rejected(self, event: Rejected) -> None:
-        self.event_log.note("comm", str(event))
+        self.event_log.add(logged.PeerRefused(event.node, event.kind, event.detail))
 
 
 def _uuid_bytes(text: str) -> bytes:

@@ -20,14 +20,12 @@ from corral.ipc import answers
 from corral.node.causes import cause_of_node, cause_of_participant
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
-from corral.node.names import NodeNames
 from corral.node.parts import NodeParts
 from corral.node.supervisor import Local
 from corral.node.waits import waits_here
 
 Arguments = dict[str, Any]
 FENCES_SHOWN: Final = 8  # in the state of a node
-SENTENCES: Final = frozenset({"waits_for", "last_error", "storage", "why", "text"})  # keys of answers
 
 log = logging.getLogger("corral.status")
 
@@ -66,12 +64,11 @@ class Answers:
         answer = self._table.get(what)
         if answer is None:
             raise ClusterError(f"corrald does not know {what!r}; use the same version of both")
-        names = self._node.names
         try:
             found = answer(arguments)
-            return _explained(answers.plain(await found if isinstance(found, Coroutine) else found), names)
-        except ClusterError as error:
-            raise ClusterError(names.explain(str(error))) from None
+            return answers.plain(await found if isinstance(found, Coroutine) else found)
+        except ClusterError:
+            raise
         except Exception as error:
             if what in CHANGING:
                 raise  # the state may be wrong now
@@ -96,6 +93,7 @@ class Answers:
         view, links = node.core.view, node.agreement.links
         members = [] if view is None else list(view.nodes)
         up, cause = set(links.engine.up), cause_of_node(node)
+        down = {each: links.why_down(each) for each in node.config.node_ids if each not in {*up, node.me.node}}
         return answers.MembershipState(
             cluster=node.config.name,
             provider=node.config.cman.provider,
@@ -120,7 +118,7 @@ class Answers:
                     reported=links.states.get(entry.id, ""),
                     link="self" if entry.id == node.me.node else "up" if entry.id in up else "down",
                     round_trip=links.engine.round_trip_ns(entry.id) / 1e9,
-                    why="" if entry.id in up or entry.id == node.me.node else links.why_down(entry.id),
+                    why=down[entry.id].sentence() if entry.id in down else "",
                 )
                 for entry in node.config.nodes
             ],
@@ -163,7 +161,7 @@ class Answers:
         tables = [
             answers.FenceTable(each, watch.table_of(each)) for each in (node.core.view.nodes if node.core.view else ())
         ]
-        return answers.FenceSetup(watch.checked, [node.names.explain(problem) for problem in watch.problems], tables)
+        return answers.FenceSetup(watch.checked, watch.problems, tables)
 
     def _fence_ack(self, arguments: Arguments) -> Any:
         victim = arguments.get("node")
@@ -254,7 +252,9 @@ class Answers:
         since = arguments.get("since", 0)
         if not isinstance(since, int) or isinstance(since, bool):
             raise ClusterError("history needs a time in nanoseconds since boot")
-        return [list(entry) for entry in self._node.event_log.since(since)]
+        entries = self._node.event_log.since(since)
+        # Released programs unpack exactly three values.
+        return entries if arguments.get("codes") is True else [[each.at, each.kind, each.text] for each in entries]
 
     def _leave(self, _arguments: Arguments) -> Any:
         self._node.world.spawn(self._node.core.leave(), "leave the cluster")
@@ -325,16 +325,6 @@ class Answers:
                 "relay": node.relay.dropped,
             },
         }
-
-
-def _explained(answer: Any, names: NodeNames) -> Any:
-    """Adds the names of nodes to the sentences in an answer."""
-    if isinstance(answer, dict):
-        return {
-            key: names.explain(value) if key in SENTENCES and isinstance(value, str) else _explained(value, names)
-            for key, value in answer.items()
-        }
-    return [_explained(each, names) for each in answer] if isinstance(answer, list) else answer
 
 
 def _is_one_host(hosts: set[str]) -> bool:

@@ -83,10 +83,10 @@ class Bench:
     def receive(self, node: NodeId, message: Any) -> list[Any]:
         return self.step(Received(self.lives[node].corrald(), message))
 
-    def answer(self, ok: bool, text: str = "") -> list[Any]:
+    def answer(self, ok: bool, text: str = "", *, operator: bool = False) -> list[Any]:
         """Answers the newest attempt."""
         attempt = [event for event in self.emitted if isinstance(event, RunAttempt)][-1]
-        return self.step(AttemptDone(attempt.attempt, ok, text))
+        return self.step(AttemptDone(attempt.attempt, ok, text, operator=operator))
 
     def sleep(self, seconds: float) -> list[Any]:
         """Advances the time, with a tick at each deadline. Returns all events emitted in that time."""

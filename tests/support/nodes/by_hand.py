@@ -218,7 +218,7 @@ class MountsByHand(Cluster):
 
     def told(self, number: NodeId) -> str:
         """All that this node has logged."""
-        return "\n".join(text for _, _, text in self.oracle.nodes[number].event_log.since(0))
+        return "\n".join(entry.text for entry in self.oracle.nodes[number].event_log.since(0))
 
     def waits(self, number: NodeId) -> str:
         return "; ".join(local.waits_for() for local in self.oracle.nodes[number].supervisor.locals.values())

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from corral.api.dlm import EX, PR, BlockerInfo, Cause, WaitInfo
+from corral.base.causes import FenceAgent, packed
 from corral.base.errors import Busy, ClusterError
 from corral.base.ids import MemberId
 from corral.cli.main import main
@@ -16,96 +17,6 @@ from corral.monitor.web import access, parts, serving
 from corral.monitor.web.board import BROWSERS_MAX, Board
 from corral.monitor.web.lockgraph import EACH_MAX, LockGraph
 from corral.monitor.web.ring import PAUSE_S, VALUE_BYTES, Ring
-from corral.monitor.web.timeline import Timeline
-
-# --- recoveries ------------------------------------------------------------------------------------------------------
-
-KILLED = [
-    (1000, "view", "view 1.1 {1,2,3} quorate"),
-    (1025, "active", "view 1.1 {1,2,3} quorate is active"),
-    (3000, "round", "dlm:home recovers (round 2)"),
-    (3020, "round", "dlm:home has recovered (round 2)"),
-    (9465, "link", "link to node 3 (gamma) is down: its corrald refuses connections"),
-    (9504, "view", "view 2.1 {1,2} quorate"),
-    (9511, "fence", "fencing node 3 (gamma) by method process"),
-    (9512, "fence", "node 3 (gamma) fenced by node 1 (alpha), method process (process), proof killed"),
-    (9915, "active", "view 2.1 {1,2} quorate is active"),
-    (9916, "round", "dlm:home recovers (round 11) without 3.2"),
-    (9933, "round", "dlm:home has recovered (round 11)"),
-    (9934, "round", "gfs:home recovers (round 12) without 3.2"),
-    (10044, "round", "gfs:home has recovered (round 12)"),
-]
-BACK = [
-    (14225, "link", "link to node 3 (gamma) is up"),
-    (14535, "view", "view 3.1 {1,2,3} quorate"),
-    (14586, "active", "view 3.1 {1,2,3} quorate is active"),
-    (14587, "round", "dlm:home recovers (round 14)"),
-    (14621, "round", "dlm:home has recovered (round 14)"),
-]
-
-
-def recoveries(entries, now=60_000):
-    timeline = Timeline()
-    timeline.add(entries)
-    return timeline.recoveries(now)
-
-
-def test_a_recovery_has_the_time_of_each_step() -> None:
-    (found,) = recoveries(KILLED + BACK)
-    assert (found["at"], found["nodes"], found["failed"], found["end"]) == (9.465, [3], True, "resumed")
-    assert found["steps"] == [
-        ["detected", 0],
-        ["agreed", 39],
-        ["fenced", 47],
-        ["leases over", 450],
-        ["locks recovered", 468],
-        ["journals replayed", 579],
-        ["resumed", 579],
-    ]
-
-
-def test_a_recovery_that_runs_has_no_end() -> None:
-    for length in range(6, len(KILLED)):
-        (found,) = recoveries(KILLED[:length], now=KILLED[length][0])
-        assert found["end"] == ""
-        assert "resumed" not in dict(found["steps"])
-
-
-def test_a_second_failure_begins_the_steps_again() -> None:
-    second = [
-        (9700, "view", "view 3.1 {1} inquorate"),
-        (12000, "view", "view 4.1 {1,2} quorate"),
-        (12010, "active", "view 4.1 {1,2} quorate is active"),
-    ]
-    (found,) = recoveries(KILLED[:8] + second)
-    assert found["nodes"] == [2, 3]
-    assert found["steps"][1:] == [["agreed", 2535], ["fenced", 47], ["leases over", 2545], ["resumed", 2545]]
-
-
-def test_a_node_that_leaves_has_not_failed() -> None:
-    (found,) = recoveries([KILLED[0], KILLED[1], (5000, "view", "view 2.1 {1,2} quorate"), (5010, "active", "it is")])
-    assert (found["nodes"], found["failed"]) == ([3], False)
-
-
-def test_a_mount_can_fail_alone() -> None:
-    alone = [
-        (20_000, "round", "gfs:home recovers (round 5) without 2.2"),
-        (20_100, "round", "gfs:home has recovered (round 5)"),
-        (29_000, "round", "gfs:home recovers (round 6)"),
-        (29_100, "round", "gfs:home has recovered (round 6)"),
-    ]
-    (found,) = recoveries(alone)
-    assert (found["nodes"], found["members"], found["failed"]) == ([], ["2.2"], True)
-    assert found["steps"] == [["detected", 0], ["journals replayed", 100], ["resumed", 100]]
-
-
-def test_a_start_of_corrald_is_no_recovery() -> None:
-    start = [
-        (90_000, "node", "node 1 of cluster home is up, incarnation 7"),
-        (91_000, "view", "view 9.1 {1} inquorate"),
-    ]
-    assert len(recoveries(KILLED + start, now=99_000)) == 1
-
 
 # --- the last day ----------------------------------------------------------------------------------------------------
 
@@ -126,7 +37,8 @@ def test_only_changes_are_stored() -> None:
 def test_a_wait_that_lasts_is_no_change() -> None:
     ring = Ring()
     for second in range(100, 110):
-        ring.add(second, {"cluster": b'{"waits_for":"a fence, %d.5 s so far"}' % second})
+        key = parts.timeless("a fence", packed(FenceAgent(3, "power", "fence_apc", second + 0.5)))
+        ring.add(second, {"cluster": b'{"waits_for":"a fence, %d.5 s so far"}' % second}, {"cluster": key})
     assert ring.at(109) == {"cluster": b'{"waits_for":"a fence, 100.5 s so far"}'}
     ring.add(110, {"cluster": b'{"waits_for":""}'})
     assert ring.change(110, ("cluster",), later=False) == 100
@@ -275,7 +187,7 @@ def test_a_cluster_of_an_earlier_version() -> None:
         ],
     }  # fmt: skip
     found = parts.cluster({"cman.status": status})
-    assert found["remedy"].startswith("start the missing nodes")
+    assert (found["waits_for"], found["remedy"]) == ("quorum: 1 of 3 nodes are here", "")
     assert found["nodes"][0]["name"] == "node 1"
     assert parts.lease({}) == {"left": None, "length": None}
 

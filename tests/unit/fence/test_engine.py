@@ -19,6 +19,7 @@ from corral.api.fence import (
     NodeFenced,
     NodeFencing,
 )
+from corral.base.causes import FenceOperator
 from corral.base.ids import NodeIncarnation
 from corral.base.time import FOREVER, SECOND
 from corral.fence.engine import HELD_MAX, FenceEngine
@@ -30,6 +31,7 @@ from corral.fence.events import (
     FenceRefused,
     FenceRequest,
     ManualAck,
+    OperatorAwaited,
     RoundDone,
     RunAttempt,
     Start,
@@ -114,7 +116,7 @@ def test_methods_are_tried_in_order_then_the_turn_passes() -> None:
     assert only(emitted, RunAttempt).method == "storage"
     emitted = b.answer(False, "no array")
     assert only(emitted, FenceDeferred).to == 2
-    assert b.take(TurnFailed) == [(2, TurnFailed(2, THREE, 0, "no array"))]
+    assert b.take(TurnFailed) == [(2, TurnFailed(2, THREE, 0, "no array", False))]
     assert not b.count(RoundDone)
 
 
@@ -131,7 +133,7 @@ def test_the_next_member_takes_its_turn_and_after_a_rotation_all_wait() -> None:
     assert only(b.receive(1, TurnFailed(2, THREE, 0, "x")), RunAttempt).method == "power"
     b.answer(False)
     b.answer(False)
-    assert b.take(TurnFailed) == [(1, TurnFailed(2, THREE, 1, "the agent failed without an error message"))]
+    assert b.take(TurnFailed) == [(1, TurnFailed(2, THREE, 1, "the agent failed without an error message", False))]
     assert b.sleep(4.9) == []
     assert b.sleep(0.2) == [], "it is node 1's again, which was told once"
     assert "node 1" in b.engine.status(b.now).waits_for
@@ -163,12 +165,21 @@ def test_errors_that_all_differ_are_reported_a_few_times() -> None:
 def test_waiting_for_a_person_is_no_failure() -> None:
     b = bench(1, retry_delay=1)
     b.start(2, [ONE, TWO], [THREE])
-    text = "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`"
     for _ in range(2):
-        b.answer(False, text)
-    b.receive(2, TurnFailed(2, THREE, 1, text))
+        b.answer(False, "any words", operator=True)
+    assert (b.count(OperatorAwaited), b.count(FenceFailed)) == (2, 0)
+    assert b.take(TurnFailed) == [(2, TurnFailed(2, THREE, 0, "any words", True))]
+    b.receive(2, TurnFailed(2, THREE, 1, "other words", True))
     (victim,) = b.engine.status(b.now).victims
-    assert (victim.failures, victim.waits_for) == (0, text)
+    assert (victim.failures, b.engine.cause(b.now)) == (0, FenceOperator(3))
+
+
+@pytest.mark.parametrize(("operator", "failures"), [(None, 0), (False, 1)])
+def test_only_the_text_of_an_earlier_version_means_that_it_waits_for_a_person(operator, failures) -> None:
+    b = bench(2)
+    b.start(2, [ONE, TWO], [THREE])
+    b.receive(1, TurnFailed(2, THREE, 0, "waiting for an operator: make sure that node 3 is off", operator))
+    assert b.engine.status(b.now).victims[0].failures == failures
 
 
 def test_turns_of_which_this_node_learns_late_are_skipped() -> None:
@@ -660,14 +671,11 @@ def test_waiting_for_an_operator_is_no_failure_in_the_status() -> None:
     b = bench(1, post_fail_delay=0)
     b.start(2, [ONE], [THREE])
     b.answer(False, "no route")
-    b.answer(False, "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`")
+    b.answer(False, "any words", operator=True)
     assert (
         b.engine.status(b.now).waits_for
         == "waiting for an operator: make sure that node 3 is off, then `corral fence ack 3`"
     )
-
-    b.answer(False, "waiting for an operator: make sure that node 3 is off")
-    assert b.engine.status(b.now).waits_for == "waiting for an operator: make sure that node 3 is off"
 
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------

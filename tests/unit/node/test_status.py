@@ -8,6 +8,7 @@ import pytest
 from corral.base import causes
 from corral.base.errors import ClusterError
 from corral.cman.events import LeaseExtended, LeaseLapsed
+from corral.ipc.log import NodeExpelled
 from corral.node.config import CmanTable
 from corral.node.eventlog import EventLog
 from corral.node.names import NodeNames
@@ -24,13 +25,13 @@ def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")
         me=SimpleNamespace(node=1, incarnation=1),
         view=view if members else None,
         active=False,
-        config=SimpleNamespace(name="c", nodes=entries, cman=CmanTable()),
+        config=SimpleNamespace(name="c", nodes=entries, node_ids=(1, 2, 3), cman=CmanTable()),
         agreement=SimpleNamespace(
             links=SimpleNamespace(
                 engine=SimpleNamespace(up=(), round_trip_ns=lambda node: 2_000_000 * (node - 1)),
                 states={},
                 trouble="",
-                why_down=lambda node: f"node {node} is not there",
+                why_down=lambda node: causes.NoConnection(f"node {node} is not there"),
             ),
             membership=SimpleNamespace(state_of=lambda node: "UP"),
         ),
@@ -60,25 +61,25 @@ def test_a_sentence_about_a_node_has_its_name():
     answer = status([1], True, causes.FenceOperator(3), ("alpha", "beta", "gamma"))
     assert answer["waits_for"] == "an operator: make sure that node 3 (gamma) is off, then `corral fence ack 3`"
     assert answer["cause"] == {"code": "fence_operator", "node": 3}
-    assert answer["nodes"][1]["why"] == "node 2 (beta) is not there"
+    assert answer["nodes"][1]["why"] == "node 2 is not there", "foreign text stays as it is"
 
 
-def test_names_are_added_once_and_only_where_they_say_more_than_the_number():
-    names = NodeNames([(1, "node1"), (2, ""), (3, "gamma"), (30, "delta")])
-    sentence = "node 3 waits for node 30, node 1, node 2 and node 4; `corral fence ack 3`"
-    explained = "node 3 (gamma) waits for node 30 (delta), node 1, node 2 and node 4; `corral fence ack 3`"
-    assert names.explain(sentence) == names.explain(explained) == explained
+def test_names_are_added_only_where_they_say_more_than_the_number():
+    names = NodeNames([(1, "node1"), (2, ""), (3, "gamma")])
     assert [names.label(3), names.label(1), names.member("3.2"), names.member("1.2")] == [
         "3 (gamma)", "1", "3.2 (gamma)", "1.2",
     ]  # fmt: skip
 
 
-def test_the_log_has_the_names_of_nodes():
+def test_the_log_has_the_names_of_nodes_and_leaves_the_text_of_users_alone():
     logged, published = [], []
-    event_log = EventLog(lambda: 7, lambda _kind, text: logged.append(text), NodeNames([(3, "gamma")]).explain)
-    event_log.publish = lambda _kind, text: published.append(text)
-    event_log.note("link", "link to node 3 is up")
-    assert logged == published == [event_log.since(0)[0].text] == ["link to node 3 (gamma) is up"]
+    event_log = EventLog(lambda: 7, lambda _kind, text: logged.append(text), NodeNames([(3, "gamma")]).label)
+    event_log.publish = published.append
+    event_log.add(NodeExpelled(3, "node 3 smokes"))
+    event_log.note("lock", "pid 7 waits for the lock node 3")
+    assert published == event_log.since(0)
+    assert logged == [entry.text for entry in published]
+    assert logged == ["node 3 (gamma) is expelled to be fenced: node 3 smokes", "pid 7 waits for the lock node 3"]
 
 
 def test_a_node_without_a_quorum_reports_what_is_missing():
@@ -106,7 +107,7 @@ def test_the_log_has_the_return_of_a_lease_as_well_as_its_lapse():
         _lapsed=False,
         _page=SimpleNamespace(publish=lambda *_: None),
         recovery=SimpleNamespace(state=SimpleNamespace(round=1)),
-        event_log=SimpleNamespace(note=lambda _kind, text: logged.append(text)),
+        event_log=SimpleNamespace(add=lambda event: logged.append(event.sentence())),
     )
     for event in (LeaseExtended(1), LeaseLapsed(1), LeaseExtended(3), LeaseExtended(4)):
         Node._membership_event(node, event)

@@ -17,9 +17,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, final
 
+from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.fuse.mounting import why_not_here
+from corral.ipc import log
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.demo import applications, checks
 from corral.localcluster.demo.applications import Writers
@@ -193,23 +195,27 @@ class Demo:
 
     def _show_recovery(self) -> None:
         histories = [
-            self._ask(node, "history", since=self._killed_at) for node in range(1, NODES + 1) if node != VICTIM
+            log.HISTORY.read(self._ask(node, "history", since=self._killed_at, codes=True))
+            for node in range(1, NODES + 1)
+            if node != VICTIM
         ]
 
-        def logged(kind: str, *words: str) -> list[int]:
-            """For each survivor with such an entry in its log, the time of the first one."""
-            found = []
-            for history in histories:
-                times = [int(at) for at, what, text in history if what == kind and all(word in text for word in words)]
-                found += times[:1]
-            return found
+        def logged(wanted: Callable[[log.LogEvent], bool]) -> list[int]:
+            """For each survivor with such an event in its log, the time of the first one."""
+            return [at for history in histories for at in [entry.at for entry in history if wanted(entry.event)][:1]]
 
+        def recovered(prefix: str) -> list[int]:
+            return logged(lambda event: isinstance(event, log.RoundFinished) and event.group.startswith(prefix))
+
+        detected = logged(lambda event: isinstance(event, log.LinkLost) and event.node == VICTIM)
+        agreed = logged(lambda event: isinstance(event, log.NewMembers) and event.quorate)
+        fenced = logged(lambda event: isinstance(event, log.FencingDone) and event.node == VICTIM)
         phases = [
-            ("failure detected", min(logged("link", f"node {VICTIM}", "down"), default=None)),
-            ("new view", max(logged("view", "quorate"), default=None)),
-            ("fenced", max(logged("fence", f"node {VICTIM} fenced"), default=None)),
-            ("locks recovered", max(logged("round", "dlm:", "has recovered"), default=None)),
-            ("journal replayed", max(logged("round", "gfs:", "has recovered"), default=None)),
+            ("failure detected", min(detected, default=None)),
+            ("new view", max(agreed, default=None)),
+            ("fenced", max(fenced, default=None)),
+            ("locks recovered", max(recovered(LOCKSPACE_PREFIX), default=None)),
+            ("journal replayed", max(recovered(FILESYSTEM_PREFIX), default=None)),
         ]
         for name, at in phases:
             if at is None:

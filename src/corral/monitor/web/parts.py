@@ -3,7 +3,7 @@
 An answer may be missing, or may come from another version without some of its fields. Then the page shows less.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, final
 
 from corral.base.causes import unpacked
@@ -23,10 +23,20 @@ def unreachable(reason: str) -> Part:
     return {"error": reason, "nodes": [], "waits_for": "", "remedy": ""}
 
 
-def cluster(answers: Answers) -> Part:
+def as_sent(sentence: str, _cause: object) -> object:
+    return sentence
+
+
+def timeless(sentence: str, cause: object) -> object:
+    """A value in place of a sentence, which stays the same while only the seconds of a wait change."""
+    found = unpacked(cause, sentence)
+    return found and found.timeless()
+
+
+def cluster(answers: Answers, shown: Callable[[str, object], object] = as_sent) -> Part:
     status = answers["cman.status"]
     fence = answers.get("fence.status", {})
-    victims = {victim["node"]: _fencing(victim) for victim in fence.get("victims", ())}
+    victims = {victim["node"]: shown(_fencing(victim), victim.get("cause")) for victim in fence.get("victims", ())}
     return {
         "error": "",
         "cluster": status["cluster"],
@@ -36,7 +46,7 @@ def cluster(answers: Answers) -> Part:
         "quorate": status["quorate"],
         "active": status["active"],
         "lease": status["lease"],
-        "waits_for": status["waits_for"],
+        "waits_for": shown(status["waits_for"], status.get("cause")),
         "remedy": remedy_of(unpacked(status.get("cause"), status["waits_for"])),
         "storage": fence.get("storage", ""),
         "fence_warnings": warnings_of(status),
@@ -47,7 +57,7 @@ def cluster(answers: Answers) -> Part:
                 "address": node["address"],
                 "member": node["member"],
                 "link": node["link"],
-                "why": node.get("why", ""),
+                "why": shown(node.get("why", ""), node.get("cause")),
                 "state": node.get("state", ""),
                 "fence": victims.get(node["id"], ""),
             }

@@ -6,9 +6,8 @@ this process did not run, or the machine was asleep.
 """
 
 from bisect import bisect_right
+from collections.abc import Mapping
 from typing import Final, final
-
-from corral.base.words import without_times
 
 DAY_S: Final = 24 * 3600.0
 LIMIT_BYTES: Final = 16 << 20  # of all stored values, with what Python needs for each
@@ -21,9 +20,10 @@ Parts = dict[str, bytes]
 
 @final
 class Series:
-    __slots__ = ("times", "values")
+    __slots__ = ("key", "times", "values")
 
     def __init__(self) -> None:
+        self.key: object = None  # of the newest value
         self.times: list[float] = []
         self.values: list[bytes] = []
 
@@ -43,11 +43,6 @@ def _size(value: bytes) -> int:
     return len(value) + VALUE_BYTES
 
 
-def _differ(before: bytes, value: bytes) -> bool:
-    """Whether more has changed than the seconds for which something lasts."""
-    return before != value and without_times(before.decode()) != without_times(value.decode())
-
-
 @final
 class Ring:
     def __init__(self, limit: int = LIMIT_BYTES, length_s: float = DAY_S) -> None:
@@ -62,8 +57,9 @@ class Ring:
         """The times about which something is known, in order."""
         return list(self._spans)
 
-    def add(self, now: float, parts: Parts) -> None:
-        """`parts` may lack those that have not changed. A clock that was set back by much begins a new ring."""
+    def add(self, now: float, parts: Parts, keys: Mapping[str, object] | None = None) -> None:
+        """Stores the parts that have changed. `parts` may lack the others. A part with an entry in `keys` has changed
+        only if that entry has. A clock that was set back by much begins a new ring."""
         newest = self._spans[-1][1] if self._spans else now
         if now < newest - PAUSE_S:
             self.size = 0
@@ -77,7 +73,9 @@ class Ring:
             self._spans.append((now, now))
         for name, value in parts.items():
             series = self._series.setdefault(name, Series())
-            if not series.values or _differ(series.values[-1], value):
+            key = (keys or {}).get(name, value)
+            if key != series.key:
+                series.key = key
                 series.times.append(now)
                 series.values.append(value)
                 self.size += _size(value)

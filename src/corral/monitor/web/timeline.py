@@ -4,21 +4,18 @@ A recovery begins when a view loses a node, or a round begins without a particip
 round has begun for SETTLED_MS after the last one finished: later rounds belong to something else, such as a new mount.
 """
 
-import re
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final, final
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.ipc import log
 
 ENTRIES_MAX: Final = 2000  # of the log; corrald keeps 512
 SHOWN_MAX: Final = 8
 SETTLED_MS: Final = 1000
 
-VIEW: Final = re.compile(r"view \S+ \{([\d,]*)\} (quorate|inquorate)")
-LINK: Final = re.compile(r"link to node (\d+)\b.* is (up|down)")
-FENCED: Final = re.compile(r"node (\d+)\b.*(?: fenced by | counts as fenced | was fenced | joined again clean)")
-ROUND: Final = re.compile(r"(\S+) (recovers|has recovered) \(round \d+\)(?: without (.*))?")
-
-Entry = tuple[int, str, str]  # Unix milliseconds, kind, text
+Entry = tuple[int, log.LogEvent]  # with Unix milliseconds
 
 
 @final
@@ -93,47 +90,40 @@ class _Finder:
         self._running: Recovery | None = None
         self._members: set[int] = set()  # of the last view
         self._down: dict[int, int] = {}  # since when a link is down, by node
-        self._readers: Final[dict[str, Callable[[int, str], None]]] = {
-            "node": self._node,
-            "link": self._link,
-            "view": self._view,
-            "round": self._round,
-            "fence": self._fence,
-            "active": self._active,
-        }
 
-    def read(self, at: int, kind: str, text: str) -> None:
+    def read(self, at: int, event: log.LogEvent) -> None:
         if self._running is not None and self._running.is_over(at):
             self._running = None
-        reader = self._readers.get(kind)
-        if reader is not None:
-            reader(at, text)
+        recovery = self._running
+        match event:
+            case log.NodeStarted():
+                if recovery is not None:
+                    recovery.lost = True
+                self._members, self._down, self._running = set(), {}, None
+            case log.LinkGained(node):
+                self._down.pop(node, None)
+            case log.LinkLost(node):
+                self._down.setdefault(node, at)
+            case log.NewMembers(nodes=nodes):
+                self._view(at, set(nodes))
+            case log.FencingDone(node) if recovery is not None and node in recovery.nodes:
+                recovery.failed = True
+                recovery.reach("fenced", at)
+            case log.ViewActivated() if recovery is not None:
+                recovery.active = True
+                recovery.reach("leases over", at)
+            case log.RoundBegun():
+                self._round(at, event)
+            case log.RoundFinished(group) if recovery is not None and group in recovery.running:
+                recovery.running.discard(group)
+                recovery.reach("journals replayed" if group.startswith(FILESYSTEM_PREFIX) else "locks recovered", at)
 
     def _begin(self, at: int) -> Recovery:
         recovery = self._running = Recovery(at)
         self.found.append(recovery)
         return recovery
 
-    def _node(self, _at: int, text: str) -> None:
-        if "is up, incarnation" in text:
-            if self._running is not None:
-                self._running.lost = True
-            self._members, self._down, self._running = set(), {}, None
-
-    def _link(self, at: int, text: str) -> None:
-        link = LINK.match(text)
-        if link is None:
-            return
-        if link[2] == "up":
-            self._down.pop(int(link[1]), None)
-        else:
-            self._down.setdefault(int(link[1]), at)
-
-    def _view(self, at: int, text: str) -> None:
-        view = VIEW.match(text)
-        if view is None:
-            return
-        present = {int(node) for node in view[1].split(",") if node}
+    def _view(self, at: int, present: set[int]) -> None:
         lost = self._members - present
         self._members = present
         recovery = self._running
@@ -144,35 +134,15 @@ class _Finder:
             recovery.failed |= not lost.isdisjoint(self._down)  # a node that leaves keeps its links until then
             recovery.restart(at)
 
-    def _round(self, at: int, text: str) -> None:
-        change = ROUND.match(text)
-        if change is None:
-            return
-        group, what, without = change[1], change[2], change[3]
+    def _round(self, at: int, begun: log.RoundBegun) -> None:
         recovery = self._running
-        if recovery is None and what == "recovers" and without:
-            recovery = self._begin(at)
-            recovery.active = recovery.failed = True
         if recovery is None:
-            return
-        if what == "recovers":
-            recovery.running.add(group)
-            recovery.last = at
-            if without:
-                recovery.failed = True
-                if not recovery.nodes:
-                    recovery.members.update(member.partition(" ")[0] for member in without.split(", "))
-        elif group in recovery.running:
-            recovery.running.discard(group)
-            recovery.reach("journals replayed" if group.startswith("gfs:") else "locks recovered", at)
-
-    def _fence(self, at: int, text: str) -> None:
-        fenced = FENCED.search(text)
-        if self._running is not None and fenced is not None and int(fenced[1]) in self._running.nodes:
-            self._running.failed = True
-            self._running.reach("fenced", at)
-
-    def _active(self, at: int, _text: str) -> None:
-        if self._running is not None:
-            self._running.active = True
-            self._running.reach("leases over", at)
+            if not begun.failed:
+                return
+            recovery = self._begin(at)
+            recovery.active = True
+        recovery.running.add(begun.group)
+        recovery.last = at
+        recovery.failed |= bool(begun.failed)
+        if not recovery.nodes:
+            recovery.members.update(map(str, begun.failed))

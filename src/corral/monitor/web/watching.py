@@ -12,6 +12,7 @@ import msgspec
 from corral.asking import Corrald
 from corral.base.errors import ClusterError
 from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.ipc.log import HISTORY
 from corral.monitor.gathering import mounts_of
 from corral.monitor.lockwaits import LOCKSPACE, Member, groups_here, members_of
 from corral.monitor.web import parts
@@ -92,7 +93,7 @@ class Watcher:
                     await hurried.wait()
             hurried.clear()
 
-    def _show(self, found: dict[str, Any]) -> None:
+    def _show(self, found: dict[str, Any], **keys: object) -> None:
         now = round(time.time(), 3)  # as the page names it
         encoded = {name: msgspec.json.encode(part) for name, part in found.items()}
         self.board.put(now, encoded)
@@ -101,11 +102,11 @@ class Watcher:
             stored = {name: part for name, part in stored.items() if name not in BUSY}
         elif any(name in stored for name in BUSY):
             self._stored = now
-        self.ring.add(now, stored)
+        self.ring.add(now, stored, keys)
 
     async def _ask_cluster(self) -> None:
         questions: dict[str, dict[str, Any]] = {what: {} for what in CLUSTER}
-        questions["history"] = {"since": self._logged + 1}
+        questions["history"] = {"since": self._logged + 1, "codes": True}
         try:
             answers = await self._corrald.ask_all(questions)
             if "cman.status" not in answers:
@@ -120,13 +121,14 @@ class Watcher:
         self._groups = {name: members for name, members in groups.items() if name in here}
         elsewhere = [name for name in groups if name.startswith(LOCKSPACE) and name not in here]
         self._elsewhere = [name.removeprefix(LOCKSPACE) for name in elsewhere][:ELSEWHERE_MAX]
-        log = answers.get("history", ())
+        log = HISTORY.read(answers.get("history", ()))
         if log:
-            self._logged = log[-1][0]
-            self._timeline.add((round(since_boot(at) * 1000), kind, text) for at, kind, text in log)
+            self._logged = log[-1].at
+            self._timeline.add((round(since_boot(entry.at) * 1000), entry.event) for entry in log)
         now = round(time.time() * 1000)
         recoveries = self._timeline.recoveries(now)
-        self._show({"cluster": parts.cluster(answers), "lease": parts.lease(answers), "recoveries": recoveries})
+        found = {"cluster": parts.cluster(answers), "lease": parts.lease(answers), "recoveries": recoveries}
+        self._show(found, cluster=parts.cluster(answers, parts.timeless))
 
     async def _ask_mounts(self) -> None:
         async with asyncio.timeout(LIMIT_S):

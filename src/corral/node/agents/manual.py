@@ -6,16 +6,20 @@ agent works may not join, and the wait also ends when the node joins again clean
 """
 
 from corral.api.fence import MANUAL
+from corral.base.causes import FenceOperator
 from corral.base.errors import FenceError
 from corral.base.ids import NodeIncarnation
+
+
+class OperatorNeeded(FenceError):
+    """A person has to act. The agent has not failed."""
 
 
 class ManualAgent:
     proof = MANUAL
 
     async def off(self, victim: NodeIncarnation) -> None:
-        node = victim.node
-        raise FenceError(f"waiting for an operator: make sure that node {node} is off, then `corral fence ack {node}`")
+        raise OperatorNeeded(FenceOperator(victim.node).sentence())
 
     async def on(self, victim: NodeIncarnation) -> None:
         raise FenceError(f"node {victim.node} was fenced by hand; it is switched on by hand")

@@ -17,6 +17,7 @@ from corral.base.time import Nanoseconds, Seconds, to_seconds
 from corral.base.world import World
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
 from corral.fence.wire import TEXT_MAX
+from corral.node.agents.manual import OperatorNeeded
 from corral.node.agents.process import Identities
 from corral.node.agents.registry import Registry, why_no_proof
 from corral.node.agents.runner import Naming, OwnKey
@@ -91,13 +92,14 @@ class FenceAgents:
             raise
         if work.done():
             ok, text = _outcome(work)
+            operator = isinstance(work.exception(), OperatorNeeded)
         else:
-            ok, text = False, "stopped" if stop.done() else f"no answer within {timeout:g} s"
+            ok, operator, text = False, False, "stopped" if stop.done() else f"no answer within {timeout:g} s"
             if not await _end(work):
                 text += ", and the agent could not be stopped"
         del self._attempts[event.attempt]
         proof = work.result() if ok else NONE
-        self._feed(AttemptDone(event.attempt, ok, text[:TEXT_MAX], self._world.wall_seconds(), proof))
+        self._feed(AttemptDone(event.attempt, ok, text[:TEXT_MAX], self._world.wall_seconds(), proof, operator))
 
     async def _work(self, event: RunAttempt) -> int:
         """Returns the weakest proof that an agent has reported, or NONE."""

@@ -1,0 +1,314 @@
+"""The events in the log of a node (docs/format/codes.md).
+
+An event has a stable code and typed fields. Programs decide by these, and the sentence for people is made last. The
+part of a code before its dot is the kind of the entry, which is also its topic on the cluster's channel.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from corral.base.causes import FenceOperator, KilledProcess, Label
+from corral.base.ids import MemberId, NodeId, ViewId
+from corral.base.time import Instant
+from corral.ipc.answers import Question
+
+
+class LogEvent(msgspec.Struct, frozen=True, tag_field="code"):
+    @property
+    def code(self) -> str:
+        return str(self.__struct_config__.tag)
+
+    @property
+    def kind(self) -> str:
+        return self.code.partition(".")[0]
+
+    def sentence(self, label: Label = str) -> str:
+        raise NotImplementedError
+
+
+class Note(LogEvent, frozen=True, tag="note"):
+    """A text without facts for programs, such as the notice of a participant."""
+
+    topic: str
+    text: str
+
+    @property
+    def kind(self) -> str:
+        return self.topic
+
+    def sentence(self, label: Label = str) -> str:
+        return self.text
+
+
+# --- the node and its membership -----------------------------------------------------------------------------------
+
+
+class NodeStarted(LogEvent, frozen=True, tag="node.started"):
+    node: NodeId
+    incarnation: int
+    cluster: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} of cluster {self.cluster} is up, incarnation {self.incarnation}"
+
+
+class NodeEnded(LogEvent, frozen=True, tag="node.ended"):
+    reason: str
+    again: bool  # another incarnation starts
+    clean: bool
+
+    def sentence(self, label: Label = str) -> str:
+        return self.reason
+
+
+class StateDisk(LogEvent, frozen=True, tag="node.state_disk"):
+    stalled: bool
+    seconds: float  # the limit for an answer
+
+    def sentence(self, label: Label = str) -> str:
+        if not self.stalled:
+            return "the disk with this node's state answers again"
+        return (
+            f"the disk with this node's state has not answered for {self.seconds:g} s: check it. "
+            "The others leave this node out if they are a quorum"
+        )
+
+
+class PeerRefused(LogEvent, frozen=True, tag="comm.refused"):
+    node: NodeId | None
+    mistake: str
+    detail: str
+
+    def sentence(self, label: Label = str) -> str:
+        sender = "an unknown sender" if self.node is None else f"node {label(self.node)}"
+        return f"comm refused {sender}: {self.mistake} ({self.detail})"
+
+
+class LinkGained(LogEvent, frozen=True, tag="link.up"):
+    node: NodeId
+
+    def sentence(self, label: Label = str) -> str:
+        return f"link to node {label(self.node)} is up"
+
+
+class LinkLost(LogEvent, frozen=True, tag="link.down"):
+    node: NodeId
+    reason: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"link to node {label(self.node)} is down: {self.reason}"
+
+
+class LeaseLost(LogEvent, frozen=True, tag="lease.lapsed"):
+    def sentence(self, label: Label = str) -> str:
+        return "the lease has lapsed: services of this node are suspended"
+
+
+class LeaseRegained(LogEvent, frozen=True, tag="lease.holds"):
+    def sentence(self, label: Label = str) -> str:
+        return "the lease holds again"
+
+
+class NewMembers(LogEvent, frozen=True, tag="view.installed"):
+    view: ViewId
+    nodes: tuple[NodeId, ...]
+    quorate: bool
+
+    def sentence(self, label: Label = str) -> str:
+        return _view(self.view, self.nodes, self.quorate)
+
+
+class BadAttachment(LogEvent, frozen=True, tag="view.undecodable"):
+    node: NodeId
+
+    def sentence(self, label: Label = str) -> str:
+        return f"the attachment of node {label(self.node)} cannot be decoded"
+
+
+class ViewActivated(LogEvent, frozen=True, tag="active.view"):
+    view: ViewId
+    nodes: tuple[NodeId, ...]
+
+    def sentence(self, label: Label = str) -> str:
+        return f"{_view(self.view, self.nodes, True)} is active"
+
+
+def _view(view: ViewId, nodes: tuple[NodeId, ...], quorate: bool) -> str:
+    return f"view {view} {{{','.join(map(str, nodes))}}} {'quorate' if quorate else 'inquorate'}"
+
+
+# --- fencing -------------------------------------------------------------------------------------------------------
+
+
+class FencingBegun(LogEvent, frozen=True, tag="fence.started"):
+    node: NodeId
+    method: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"fencing node {label(self.node)} by method {self.method}"
+
+
+class FencingDeferred(LogEvent, frozen=True, tag="fence.deferred"):
+    node: NodeId
+    by: NodeId
+
+    def sentence(self, label: Label = str) -> str:
+        return f"fencing node {label(self.node)} is the task of node {label(self.by)}"
+
+
+class FencingFailed(LogEvent, frozen=True, tag="fence.failed"):
+    node: NodeId
+    method: str
+    error: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"fencing node {label(self.node)} by {self.method} failed: {self.error}"
+
+
+class FencingByOperator(LogEvent, frozen=True, tag="fence.operator"):
+    node: NodeId
+
+    def sentence(self, label: Label = str) -> str:
+        return FenceOperator(self.node).sentence(label)
+
+
+class FencingDone(LogEvent, frozen=True, tag="fence.done"):
+    """`how` and `proof` are names from `api.fence`. `text` has the operator's words, or the agent's output."""
+
+    node: NodeId
+    incarnation: int
+    how: str
+    proof: str
+    method: str
+    agent: str
+    by: NodeId
+    text: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} " + {
+            "member": "has joined again clean: fencing averted",
+            "manual": f"counts as fenced by an operator's word: {self.text}",
+            "external": f"was fenced from outside: {self.text}",
+        }.get(self.how, f"fenced by node {label(self.by)}, method {self.method} ({self.agent}), proof {self.proof}")
+
+
+class NodeExpelled(LogEvent, frozen=True, tag="fence.expelled"):
+    node: NodeId
+    reason: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} is expelled to be fenced: {self.reason}"
+
+
+class NodeKept(LogEvent, frozen=True, tag="fence.kept"):
+    node: NodeId
+    reason: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} is not fenced and stays in the cluster: {self.reason}"
+
+
+class StorageRight(LogEvent, frozen=True, tag="fence.storage"):
+    error: str  # empty when this node may use the storage again
+
+    def sentence(self, label: Label = str) -> str:
+        return self.error or "this node may use the shared storage"
+
+
+class FencingProblem(LogEvent, frozen=True, tag="node.fence_setup"):
+    problem: str  # empty when all problems are gone
+
+    def sentence(self, label: Label = str) -> str:
+        return f"fencing may fail: {self.problem}" if self.problem else "the problems of fencing on this node are gone"
+
+
+# --- service groups and participants -------------------------------------------------------------------------------
+
+
+class RoundBegun(LogEvent, frozen=True, tag="round.started"):
+    group: str
+    round: int
+    failed: tuple[MemberId, ...]
+
+    def sentence(self, label: Label = str) -> str:
+        without = f" without {', '.join(map(str, self.failed))}" if self.failed else ""
+        return f"{self.group} recovers (round {self.round}){without}"
+
+
+class RoundFinished(LogEvent, frozen=True, tag="round.finished"):
+    group: str
+    round: int
+
+    def sentence(self, label: Label = str) -> str:
+        return f"{self.group} has recovered (round {self.round})"
+
+
+class ParticipantEvent(LogEvent, frozen=True):
+    member: MemberId
+    pid: int
+    purpose: str
+
+
+class Eviction(ParticipantEvent, frozen=True, tag="participant.evicted"):
+    reason: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"participant {self.member} ({self.purpose}, pid {self.pid}) is evicted: {self.reason}"
+
+
+class KillDelayed(ParticipantEvent, frozen=True, tag="participant.stuck"):
+    def sentence(self, label: Label = str) -> str:
+        return f"participant {self.member} ({self.purpose}) waits for {KilledProcess(self.pid).phrase()}"
+
+
+class RoundDelayed(ParticipantEvent, frozen=True, tag="participant.waits"):
+    group: str
+    text: str  # the participant's own words
+
+    def sentence(self, label: Label = str) -> str:
+        return f"participant {self.member} ({self.purpose}) waits to recover {self.group}: for {self.text}"
+
+
+class NotGone(LogEvent, frozen=True, tag="participant.not_gone"):
+    pids: tuple[int, ...]
+    earlier: bool  # they belong to an earlier corrald
+
+    def sentence(self, label: Label = str) -> str:
+        pids = ", ".join(map(str, self.pids)) or "unknown"
+        if not self.earlier:
+            return f"killed processes {pids} are not gone: this node counts as failed until it is fenced"
+        return (
+            f"killed participants of an earlier corrald are not gone (pid {pids}), so they may still write: "
+            "the others recover what this node held only after they have fenced it"
+        )
+
+
+def _coded(classes: Iterable[type[LogEvent]]) -> dict[str, type[LogEvent]]:
+    return {str(each.__struct_config__.tag): each for each in classes if each is not ParticipantEvent}
+
+
+EVENTS: Final = _coded(LogEvent.__subclasses__() + ParticipantEvent.__subclasses__())
+
+
+class LogEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A row of the answer to `history`. `at` is CLOCK_BOOTTIME of this machine, so the times of different processes on
+    one machine can be compared. An older corrald sends no code."""
+
+    at: Instant
+    kind: str
+    text: str
+    code: str = "unknown"
+    fields: dict[str, Any] = {}
+
+    @property
+    def event(self) -> LogEvent:
+        """The typed event. An entry that this version cannot read is a Note."""
+        try:
+            return msgspec.convert(self.fields, EVENTS[self.code])
+        except (KeyError, msgspec.ValidationError):
+            return Note(self.kind, self.text)
+
+
+HISTORY: Final = Question[list[LogEntry]]("history", list[LogEntry])  # ask with `codes=True`
