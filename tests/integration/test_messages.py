@@ -234,7 +234,7 @@ def test_a_long_wait_for_a_lock_is_an_event(nodes: Nodes) -> None:
             found = json.loads(event.data)
             assert found["node"] == 2
             assert "has waited" in found["text"]
-            assert "b'busy' EX; blocked by: node 1" in found["text"]
+            assert "for 'busy' EX; blocked by: node 1" in found["text"]
 
     run(main())
 

@@ -154,6 +154,17 @@ class FileWait(msgspec.Struct, gc=False):
     deadlock: bool = False
 
 
+class WaitingRequest(msgspec.Struct, frozen=True):
+    """A request of the kernel that waits for the filesystem. `pid` is the id of its thread, and `awaited` the future
+    for which it waits, if that is known."""
+
+    request: str
+    node: int
+    pid: int
+    waited_ns: int
+    awaited: object = None
+
+
 class FileUse(msgspec.Struct, gc=False):
     """How much a file or directory of a mount is used: `count` requests of the kernel in the last `counted_ns`; the
     kernel answers others from its caches. `waited_ns`: the sum of the times for which requests have waited for locks or

@@ -23,3 +23,9 @@ def resume(coroutine: Coroutine[Any, Any, T], first: Any) -> Generator[Any, Any,
         except StopIteration as end:
             result: T = end.value
             return result
+
+
+def awaited_by(task: object) -> object:
+    """The future for which an asyncio task waits, or None. asyncio has no public name for it, so use it for reports
+    only."""
+    return getattr(task, "_fut_waiter", None)

@@ -131,6 +131,17 @@ class ProcessId(NamedTuple):
     boot_id: str
 
 
+class ProcessState(NamedTuple):
+    """What a process does now. `state` is a letter as in ps(1): T or D if any thread has that state. `in_fuse`: a
+    thread waits for the answer of a FUSE filesystem."""
+
+    pid: int
+    name: str
+    state: str
+    parent: int = 0
+    in_fuse: bool = False
+
+
 class Completed(NamedTuple):
     status: int  # exit status, or -signal
     stdout: bytes
@@ -146,6 +157,9 @@ class Processes(Protocol):
 
     def name_of(self, pid: int) -> str:
         """The name of its program, for operators; empty when there is no such process."""
+
+    async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
+        """The states of processes, by the given pids or ids of their threads. Those that have ended are left out."""
 
     def is_gone(self, process: ProcessId) -> bool:
         """Every thread has ended, or the pid is free or belongs to another process. A zombie is gone, because it has no

@@ -17,6 +17,7 @@ import msgspec
 
 from corral.api.dlm import MODE_NAMES, BlockerInfo, Cause, WaitInfo
 from corral.api.gfs import FileWait
+from corral.api.locknames import parse
 from corral.asking import connected
 from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
@@ -28,7 +29,6 @@ from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.gfs.locking.glock import FLOCK
 from corral.monitor.diskwaits import disk_waits
 from corral.monitor.flockwaits import flocked
-from corral.monitor.glocknames import parse
 from corral.monitor.lockwaits import (
     FILESYSTEM,
     LOCKSPACE,

@@ -66,13 +66,14 @@ def key_of(wait: WaitInfo) -> Key:
 class Search:
     """Follows the waits from one operation. `parents`: by operation, the link that led to it."""
 
-    __slots__ = ("blockers", "holders", "kind", "limit", "number", "origin", "parents", "waiting", "waits")
+    __slots__ = ("blockers", "holders", "kind", "limit", "number", "origin", "parents", "stalled", "waiting", "waits")
 
     def __init__(self, origin: WaitInfo, limit: int, kind: Alike | None, number: int) -> None:
         self.origin = origin
         self.limit = limit
         self.kind = kind  # of a search for a circle
         self.number = number  # of an Explain
+        self.stalled: tuple[MemberId, ...] = ()  # members that are not asked
         self.waits: dict[Key, WaitInfo] = {key_of(origin): origin}
         self.parents: dict[Key, Link] = {}
         self.blockers: dict[Key, list[Blocker]] = {}
@@ -126,6 +127,10 @@ class Question:
         self.wait: WaitInfo | None = None
         self.links: list[Link] = []
         self.listing = 0
+
+    def serves(self, number: int) -> bool:
+        """Whether it belongs to the Explain or ListWaits with this number."""
+        return number == (self.asker.number if isinstance(self.asker, Search) else self.listing)
 
 
 @final
@@ -223,11 +228,19 @@ class Deadlocks:
         self._here.clear()
         questions, self._questions = self._questions, {}
         for question in questions.values():
-            if question.listing:
-                self._operations.emit.append(WaitsListed(question.listing, None))
-            elif isinstance(question.asker, Search) and question.asker.number:
-                self._operations.emit.append(Explained(question.asker.number, question.asker.causes()))
-                question.asker.number = 0
+            self._answer_early(question)
+
+    def give_up(self, number: int) -> None:
+        """Ends an explanation or a list for which a member has not answered, because that member may be stalled."""
+        for key in [key for key, question in self._questions.items() if question.serves(number)]:
+            self._answer_early(self._questions.pop(key))
+
+    def _answer_early(self, question: Question) -> None:
+        if question.listing:
+            self._operations.emit.append(WaitsListed(question.listing, None))
+        elif isinstance(question.asker, Search) and question.asker.number:
+            self._operations.emit.append(Explained(question.asker.number, question.asker.causes()))
+            question.asker.number = 0
 
     def lose(self) -> None:
         self.new_round()
@@ -248,6 +261,7 @@ class Deadlocks:
 
     def explain(self, now: Instant, event: Explain) -> None:
         search = Search(event.wait, EXPLAINED_MAX, None, event.number)
+        search.stalled = event.stalled
         self._ask_blockers(search, event.wait)
         if not search.waiting:
             self._operations.emit.append(Explained(event.number, search.causes()))
@@ -277,6 +291,8 @@ class Deadlocks:
     def _enter(self, question: Question) -> int:
         """Returns the question's number, or 0 if that member cannot answer."""
         if question.member != self._space.me and question.member not in self._space.tracers:
+            return 0
+        if isinstance(question.asker, Search) and question.member in question.asker.stalled:
             return 0
         if question.asker is not None:
             question.asker.waiting += 1

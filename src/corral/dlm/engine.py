@@ -37,6 +37,7 @@ from corral.dlm.events import (
     Deadlocked,
     Explain,
     Finish,
+    GiveUp,
     Lease,
     Leave,
     ListUses,
@@ -100,6 +101,7 @@ Event: TypeAlias = (
     | ListWaits
     | ListUses
     | Explain
+    | GiveUp
     | Lease
     | Leave
     | Lost
@@ -213,6 +215,8 @@ class LockspaceEngine:
             self._deadlocks.explain(now, event)
         elif isinstance(event, ListWaits):
             self._deadlocks.list_waits(now, event)
+        elif isinstance(event, GiveUp):
+            self._deadlocks.give_up(event.number)
         elif isinstance(event, ListUses):
             self._usage.list_uses(now, event)
         elif isinstance(event, ClientGone):

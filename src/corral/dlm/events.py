@@ -125,16 +125,30 @@ class ListUses:
 
 @final
 class Explain:
-    """Why does this operation wait? `Explained` answers."""
+    """Why does this operation wait? `Explained` answers. The members in `stalled` are not asked."""
 
-    __slots__ = ("number", "wait")
+    __slots__ = ("number", "stalled", "wait")
 
-    def __init__(self, number: int, wait: WaitInfo) -> None:
+    def __init__(self, number: int, wait: WaitInfo, stalled: tuple[MemberId, ...] = ()) -> None:
         self.number = number
+        self.stalled = stalled
         self.wait = wait
 
     def __repr__(self) -> str:
         return f"Explain({self.number}, {self.wait})"
+
+
+@final
+class GiveUp:
+    """The time for the Explain or ListWaits with this number is over. It is answered with what is known."""
+
+    __slots__ = ("number",)
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __repr__(self) -> str:
+        return f"GiveUp({self.number})"
 
 
 @final

@@ -25,6 +25,12 @@ def mounts(table: str = "/proc/self/mountinfo") -> list[MountEntry]:
         return [mounted for line in file if (mounted := _mountinfo(line)) is not None]
 
 
+def devices_by_id(table: str) -> dict[int, int]:
+    """The device of each mount in a table, by the id that /proc/PID/fdinfo shows."""
+    with open(table, encoding="utf-8", errors="surrogateescape", newline="\n") as file:
+        return {int(line.partition(" ")[0]): mounted.device for line in file if (mounted := _mountinfo(line))}
+
+
 def _mountinfo(line: str) -> MountEntry | None:
     """The kernel escapes only space, tab, newline and backslash in a name. Other white space (a carriage return, a
     no-break space) belongs to the name, so `str.split()` without an argument would cut it."""

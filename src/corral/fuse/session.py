@@ -35,8 +35,8 @@ from itertools import islice
 from mmap import mmap
 from typing import Any, Final, NamedTuple, final
 
-from corral.api.gfs import Filesystem, FileUse
-from corral.base.coroutines import resume
+from corral.api.gfs import Filesystem, FileUse, WaitingRequest
+from corral.base.coroutines import awaited_by, resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
 from corral.base.time import MILLISECOND, SECOND
@@ -89,15 +89,6 @@ class Statistics(NamedTuple):
     minor: int
     read_bytes: int  # that programs have read, without those from the kernel's cache
     write_bytes: int
-
-
-class WaitingRequest(NamedTuple):
-    """A request that waits for the filesystem, for status displays."""
-
-    request: str
-    node: int
-    pid: int
-    waited_ns: int
 
 
 @final
@@ -232,8 +223,8 @@ class Session:
         """Longest first. The filesystem knows what each request waits for."""
         now = time.monotonic_ns()
         return [
-            WaitingRequest(p.OPCODE_NAMES[waiting.opcode], waiting.node, waiting.pid, now - waiting.since)
-            for waiting in self._waiting.values()
+            WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
+            for each in self._waiting.values()
         ]
 
     def file_uses(self, limit: int) -> list[FileUse]:

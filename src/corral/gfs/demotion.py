@@ -10,6 +10,7 @@ a node frees an inode only under that glock in EX. Before the inode's glock is g
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
+from corral.api.locknames import name_glock
 from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, FLOCK, INODE, IOPEN, PLOCK, RGRP, SH, UN, Glock
 from corral.gfs.locking.posix.recordlocks import RecordLocks
@@ -50,7 +51,7 @@ class Demotion:
         except OSError as error:
             # Keep the lock, because the disk lacks the newest state of what it protects. This node withdraws, and
             # another node replays its journal.
-            volume.withdraw(f"cannot hand over {glock.name.decode().strip()}: {error.strerror or error}")
+            volume.withdraw(f"cannot hand over {name_glock(glock.name)}: {error.strerror or error}")
             return
         if target == UN:
             self._forget_cached(glock)

@@ -31,6 +31,7 @@ from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
+from corral.api.locknames import name_glock
 from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
@@ -283,7 +284,7 @@ class GfsFilesystem:
         busiest = nsmallest(limit, glocks.items(), key=lambda item: (-len(item[1].queue), item[0]))
         return [
             {
-                "glock": f"{glock.kind}/{glock.number}",
+                "glock": name_glock(glock.name),
                 "state": STATE_NAMES[glock.state],
                 "holders": glock.holders,
                 "waiting": [STATE_NAMES[holder.state] for holder in glock.queue],

@@ -8,14 +8,17 @@ from typing import Any, Final, final
 import msgspec
 
 from corral.api.dlm import MODE_NAMES, LockWaits, WaitInfo
+from corral.api.locknames import name_lock
 from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX, MemberId
+from corral.base.time import SECOND
 from corral.base.world import World
 from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import (
     Deadlocked,
     Explain,
     Explained,
+    GiveUp,
     ListUses,
     ListWaits,
     UsesListed,
@@ -23,6 +26,9 @@ from corral.dlm.events import (
 )
 
 BYTES: Final = (bytes,)  # as they are, not as text
+ANSWER_NS: Final = SECOND  # for other members; then a question is answered with what is known
+
+Namer = Callable[[bytes], str]
 
 
 class PageOfWaits(msgspec.Struct):
@@ -41,14 +47,17 @@ class PageOfUses(msgspec.Struct):
 
 
 class OneWait(msgspec.Struct):
-    """The arguments of "explain"."""
+    """The arguments of "explain". The members in `stalled` are not asked."""
 
     wait: WaitInfo
+    stalled: tuple[MemberId, ...] = ()
 
 
 @final
 class LockAnswers:
     def __init__(self, world: World, engine: LockspaceEngine, feed: Callable[[Any], None]) -> None:
+        self.name_of: Namer = name_lock
+        """Names the locks of this lockspace. A mount sets it."""
         self._world = world
         self._engine = engine
         self._feed = feed
@@ -59,7 +68,7 @@ class LockAnswers:
         """Raises ClusterError for an unknown question or invalid arguments."""
         try:
             if what == "deadlocks":
-                return [describe_circle(self._engine.name, found) for found in self._engine.deadlocks]
+                return [describe_cycle(self._engine.name, found, self.name_of) for found in self._engine.deadlocks]
             if what == "waits":
                 page = msgspec.convert(arguments, PageOfWaits, builtin_types=BYTES)
                 return await self._ask(lambda number: ListWaits(number, MemberId(*page.member), page.after, page.limit))
@@ -67,10 +76,10 @@ class LockAnswers:
                 uses = msgspec.convert(arguments, PageOfUses)
                 return await self._ask(lambda number: ListUses(number, MemberId(*uses.member), uses.limit))
             if what == "explain":
-                wait = msgspec.convert(arguments, OneWait, builtin_types=BYTES).wait
-                if not 0 < len(wait.resource) <= NAME_MAX:
+                one = msgspec.convert(arguments, OneWait, builtin_types=BYTES)
+                if not 0 < len(one.wait.resource) <= NAME_MAX:
                     raise ClusterError(f"explain: the name of a resource has 1 to {NAME_MAX} bytes")
-                return await self._ask(lambda number: Explain(number, wait))
+                return await self._ask(lambda number: Explain(number, one.wait, one.stalled))
         except msgspec.ValidationError as error:
             raise ClusterError(f"{what}: {error}") from None
         raise ClusterError(f"a lockspace does not know the question {what!r}; use the same version of all programs")
@@ -79,10 +88,12 @@ class LockAnswers:
         self._number += 1
         number = self._number
         answer = self._asked[number] = self._world.future()
+        timer = self._world.call_at(self._world.now() + ANSWER_NS, lambda: self._feed(GiveUp(number)))
         self._feed(event(number))
         try:
             return msgspec.to_builtins(await answer, builtin_types=BYTES)
         finally:
+            timer.cancel()
             del self._asked[number]
 
     def emitted(self, event: WaitsListed | UsesListed | Explained) -> None:
@@ -95,29 +106,29 @@ class LockAnswers:
             answer.set_result(event.uses if isinstance(event, UsesListed) else event.causes)
 
 
-def describe_circle(space: str, found: Deadlocked) -> str:
+def describe_cycle(space: str, found: Deadlocked, name_of: Namer = name_lock) -> str:
     """One sentence for the log and for status."""
     waits = found.waits
-    steps = [
-        f"{_program(wait)} on node {wait.member.node} waits for {wait.resource.decode(errors='replace')!r} "
-        f"{MODE_NAMES[wait.mode]}"
-        for wait in waits
-    ]
+    steps = [f"{_waiter(wait)} waits for {name_of(wait.resource)} {MODE_NAMES[wait.mode]}" for wait in waits]
     end = "one of them must end or unlock something"
     if found.victim >= 0:
-        end = f"the request of {_program(waits[found.victim])} on node {waits[found.victim].member.node} fails"
+        end = f"the request of {_waiter(waits[found.victim])} fails"
     return f"deadlock in lockspace {space}: {', '.join(steps)}, each for a lock that the next one holds; {end}"
 
 
-def _program(wait: WaitInfo) -> str:
-    pid, _, name = wait.program.partition(" ")
-    return f"pid {pid} ({name})" if pid else f"client {wait.lock >> 32}"
+def _waiter(wait: WaitInfo) -> str:
+    return f"{_program(wait.program, wait.lock >> 32)} on node {wait.member.node}"
 
 
-def describe_wait(space: str, client: int, waits: LockWaits) -> str:
-    """One line for the log: the waiting client, the lock that it needs, and the clients that hold it."""
-    mode = MODE_NAMES[waits.mode]
-    wait = f"lockspace {space}: client {client} has waited {waits.waited_ns / 1e9:.1f} s for {waits.resource!r} {mode}"
+def _program(program: str, client: int) -> str:
+    pid, _, name = program.partition(" ")
+    return f"pid {pid} ({name})" if pid else f"client {client}"
+
+
+def describe_wait(space: str, client: int, program: str, waits: LockWaits, name_of: Namer) -> str:
+    """One line for the log: the waiting program, the lock that it needs, and the clients that hold it."""
+    lock = f"{name_of(waits.resource)} {MODE_NAMES[waits.mode]}"
+    wait = f"lockspace {space}: {_program(program, client)} has waited {waits.waited_ns / 1e9:.1f} s for {lock}"
     more = f"; {waits.others} more requests of this client wait for it" if waits.others else ""
     return f"{wait}; blocked by: {describe_blockers(waits)}{more}"
 

@@ -21,7 +21,7 @@ from corral.base.world import Timer, World
 from corral.dlm.deadlocks import SEARCH_NS
 from corral.dlm.events import Blocked, ClientGone, Deadlocked, Done, Submit, Waiting
 from corral.dlm.solo import solo
-from corral.locks.answers import describe_circle
+from corral.locks.answers import describe_cycle
 from corral.locks.space import Blocking, Completed, LockSpace, next_handle
 
 log = logging.getLogger("corral.locks")
@@ -141,7 +141,7 @@ class LocalBackend:
             elif isinstance(event, Waiting):
                 self.notify(event.waits)
             elif isinstance(event, Deadlocked):
-                log.warning("%s", describe_circle(self.name, event))
+                log.warning("%s", describe_cycle(self.name, event))
 
     def _arm(self) -> None:
         deadline = self.engine.deadline

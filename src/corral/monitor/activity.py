@@ -12,8 +12,8 @@ import msgspec
 
 from corral.api.dlm import EX, IV, MODE_NAMES, PR
 from corral.api.gfs import FileUse
-from corral.monitor.glocknames import KINDS, OF_FILES, parse
-from corral.monitor.lockwaits import process_of
+from corral.api.locknames import KINDS, OF_FILES, parse
+from corral.ipc.waits import process_of
 from corral.monitor.sampling import Sample, names_of
 
 

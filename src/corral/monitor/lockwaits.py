@@ -8,7 +8,8 @@ import msgspec
 
 from corral.api.dlm import Cause, WaitInfo
 from corral.api.gfs import FileWait
-from corral.monitor.glocknames import KINDS, parse
+from corral.api.locknames import KINDS, parse
+from corral.ipc.waits import process_of as process_of
 from corral.participant.lockspace import group_of
 
 PAGE: Final = 200  # waits in one answer
@@ -61,12 +62,6 @@ async def causes_of(ask: Ask, group: str, wait: WaitInfo) -> list[Cause]:
 async def file_waits(ask: Ask, group: str) -> list[FileWait]:
     """The processes of this node that wait for record locks, which the mounts keep themselves."""
     return msgspec.convert(await ask("file.waits", group=group), list[FileWait])
-
-
-def process_of(program: str) -> tuple[int, str]:
-    """The pid, or 0 if it is not known, and the name."""
-    pid, _, name = program.partition(" ")
-    return (int(pid) if pid.isdecimal() else 0), name
 
 
 def file_of(resource: bytes) -> int:

@@ -19,10 +19,10 @@ from corral.base.text import encodable
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options
 from corral.fuse.servername import NO_CONNECTION, take_name
-from corral.fuse.session import Session
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.control import MOUNT
 from corral.mount import standalone
+from corral.mount.openers import openers
 from corral.mount.options import MountOptions
 from corral.mount.result import MountResult
 from corral.participant.endpoint import native_endpoint
@@ -126,7 +126,7 @@ async def _serve(
         take_name(mounted.entry.device)
         mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         if participant is not None and isinstance(native, NativeMount):
-            _report(mounted.session, mountpoint, world, native, participant)
+            _report(mounted, mountpoint, world, native, participant)
         log.info("mounted %s on %s", device, mountpoint)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, _log_waiting, mounted, native)
         ends = [withdrawn] if participant is None else [participant.lost, withdrawn]
@@ -157,17 +157,21 @@ def _start_guardian() -> "subprocess.Popen[bytes]":
     )
 
 
-def _report(session: Session, mountpoint: str, world: RealWorld, native: NativeMount, participant: Participant) -> None:
+def _report(mounted: Mount, mountpoint: str, world: RealWorld, native: NativeMount, participant: Participant) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
-    native.file_uses = session.file_uses
+    session, answers = mounted.session, native.answers
+    answers.file_uses, answers.requests = session.file_uses, session.waiting
+    answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
     participant.figures["loop"] = world.loop_figures
 
 
 def _log_waiting(mounted: Mount, native: AnyMount) -> None:
     """On SIGUSR1, logs the requests and locks for which this mount waits."""
-    for line in mounted.session.waiting():
-        log.info("request: %s", line)
+    for each in mounted.session.waiting():
+        log.info(
+            "thread %d has waited %.1f s in %s of inode %d", each.pid, each.waited_ns / 1e9, each.request, each.node
+        )
     if native.filesystem is not None:
         for held in native.filesystem.glock_dump(40):
             log.info("glock: %s", held)

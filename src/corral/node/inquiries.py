@@ -14,6 +14,11 @@ ASKED_MAX: Final = 256  # at the same time
 
 
 @final
+class Unanswered(ClusterError):
+    """The participant did not answer in time."""
+
+
+@final
 class Inquiries:
     def __init__(self, world: World) -> None:
         self._world = world
@@ -23,7 +28,7 @@ class Inquiries:
     async def ask(
         self, local: Local, group: str, what: str, arguments: dict[str, Any], limit_ns: Nanoseconds = ANSWER_NS
     ) -> Any:
-        """Raises ClusterError with its reason, or when it does not answer in time."""
+        """Raises ClusterError with the reason of the participant, or Unanswered."""
         if len(self._asked) >= ASKED_MAX:
             raise ClusterError("too many questions to the processes of this node wait for answers; try again")
         self._number += 1
@@ -38,7 +43,7 @@ class Inquiries:
             timer.cancel()
             del self._asked[number]
         if future.cancelled():
-            raise ClusterError(f"process {local.process.pid} ({local.purpose}) does not answer; it hangs or is stopped")
+            raise Unanswered(f"process {local.process.pid} ({local.purpose}) does not answer; it hangs or is stopped")
         answer = future.result()
         if answer.error:
             raise ClusterError(answer.error)

@@ -54,7 +54,7 @@ from corral.dlm.events import (
 from corral.dlm.space import TOSS_NS
 from corral.dlm.wire import BATCHES
 from corral.driver import Driver
-from corral.locks.answers import LockAnswers, describe_circle, describe_wait
+from corral.locks.answers import LockAnswers, describe_cycle, describe_wait
 from corral.participant.misfits import OtherValueSize
 from corral.participant.service import Host
 from corral.wire.codec import BATCH_MAX
@@ -98,7 +98,7 @@ class NativeLockspace:
             participant.me, name, value_size, toss_ns=toss_ns, warn_ns=WARN_NS, search_ns=SEARCH_NS
         )
         self._driver: Driver[Any] = Driver(world, self.engine, self.group, transmit=self._transmit, emit=self._emitted)
-        self._answers = LockAnswers(world, self.engine, self._feed)
+        self.answers: Final = LockAnswers(world, self.engine, self._feed)
         self._done: asyncio.Future[None] | None = None
         self._may_leave: asyncio.Future[None] = world.future()
         self._round_id = 0
@@ -130,7 +130,7 @@ class NativeLockspace:
             joining.cancel()
         self._open = True
         self._feed(Named(0, excerpt(f"{self._world.process.me.pid} {self._participant.purpose}", PROGRAM_MAX)))
-        self._participant.answers[self.group] = self._answers
+        self._participant.answers[self.group] = self.answers
         self._watch_lease()
 
     async def close(self) -> None:
@@ -297,10 +297,10 @@ class NativeLockspace:
                 self._log_wait(event.client, event.waits)
             self.waiting(event.client, event.waits)
         elif isinstance(event, (WaitsListed, UsesListed, Explained)):
-            self._answers.emitted(event)
+            self.answers.emitted(event)
         elif isinstance(event, Deadlocked):
             if event.reports:
-                self._notice("deadlock", describe_circle(self.name, event))
+                self._notice("deadlock", describe_cycle(self.name, event, self.answers.name_of))
         elif isinstance(event, RoundDone):
             if event.round_id == self._round_id and self._done is not None and not self._done.done():
                 self._done.set_result(None)
@@ -324,7 +324,9 @@ class NativeLockspace:
             self._logged_since, self._logged = now, 0
         self._logged += 1
         if self._logged <= LOGGED_MAX:
-            self._notice("lock", describe_wait(self.name, client, waits))
+            programs = self.engine.space.programs
+            program = programs.get(client) or programs.get(0, "")
+            self._notice("lock", describe_wait(self.name, client, program, waits, self.answers.name_of))
         if self._logged == LOGGED_MAX:
             self._notice("lock", f"lockspace {self.name}: further waits are not logged for {WARN_NS / 1e9:g} s")
 

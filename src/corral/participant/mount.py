@@ -24,17 +24,16 @@ Errors in a round
 import asyncio
 import logging
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import suppress
 from errno import EIO
 from functools import partial
 from typing import Any, Final, final
 
-import msgspec
-
 from corral.api.cman import LEVEL_GFS
 from corral.api.dlm import VALUE_SIZE, Request, SpaceEvent, SpaceState
-from corral.api.gfs import FileUse, Notifier
+from corral.api.gfs import Notifier
+from corral.api.locknames import name_glock
 from corral.base.errors import Busy, ClusterError
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, SECOND, Instant
@@ -55,6 +54,7 @@ from corral.participant.backend import NativeBackend
 from corral.participant.diskproof import DiskProof
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.misfits import OtherValueSize
+from corral.participant.mountanswers import MountAnswers
 from corral.participant.participant import Participant
 from corral.participant.recordwaits import RecordWaits
 from corral.participant.service import StartFailed
@@ -139,8 +139,7 @@ class NativeMount:
         machines are being shut down. Then it withdraws, and this process has to end."""
         self.superblock: Superblock
         self.filesystem: GfsFilesystem | None = None
-        self.file_uses: Callable[[int], list[FileUse]] | None = None
-        """Returns the most used files without their paths. The server of the mount sets it."""
+        self.answers: MountAnswers
         self._world: Final = world
         self._participant: Final = participant
         self._disk: Final = disk
@@ -195,13 +194,15 @@ class NativeMount:
                 raise ClusterError(f"{error}, or add a journal with `corral gfs jadd` where it is mounted") from None
             raise
         assert self.filesystem is not None
-        self._participant.answers[group] = self._answer
+        self._participant.answers[group] = self.answers = MountAnswers(group, self.filesystem)
+        self._native.answers.name_of = self.answers.name_lock
         try:
             await self._ownership.verify()
             await self.filesystem.go_live()
         except UNMOUNTABLE as error:
             raise ClusterError(sentence(error)) from None
         self._waits = RecordWaits(self._world, self.filesystem.records, partial(self._participant.send, group))
+        self.answers.records = self._waits
         return self.filesystem
 
     async def _admit(self) -> None:
@@ -289,22 +290,6 @@ class NativeMount:
         finally:
             self._participant.leave_nowait(self._native.group)
 
-    async def _answer(self, what: str, arguments: dict[str, Any]) -> Any:
-        """Questions of operators. Raises ClusterError for an unknown one."""
-        if what == "file uses" and self.filesystem is not None:
-            return self._uses(self.filesystem, arguments.get("limit", 100))
-        if what != "file waits":
-            raise ClusterError(f"a mount does not know the question {what!r}; use the same version of all programs")
-        return [] if self._waits is None else msgspec.to_builtins(await self._waits.explain())
-
-    def _uses(self, filesystem: GfsFilesystem, limit: object) -> Any:
-        if not isinstance(limit, int):
-            raise ClusterError("file uses: the limit is a number")
-        uses = [] if self.file_uses is None else self.file_uses(limit)
-        for use in uses:
-            use.path = filesystem.volume.inodes.path_of(use.file).decode(errors="backslashreplace")
-        return msgspec.to_builtins(uses)
-
     async def _leave_bounded(self, group: str) -> None:
         """A slot without writes needs no recovery. A process that cannot leave within `recover` counts as failed."""
         leaving = self._world.spawn(self._leave(group), "leave after a failed mount")
@@ -323,7 +308,7 @@ class NativeMount:
         journal and must not get the locks before that. This process then has to end."""
         if self._waits is not None:
             self._waits.close()
-            self._waits = None
+            self._waits = self.answers.records = None
         if self.filesystem is not None:
             await self.filesystem.destroy()
             if self.filesystem.withdrawn is not None:
@@ -415,7 +400,7 @@ class NativeMount:
             return ""
         glock = filesystem.volume.locks.awaited_by_recovery()
         if glock is not None:
-            return f"lock {glock.kind}/{glock.number}, which another mount holds"
+            return f"{name_glock(glock.name)}, which another mount holds"
         device, now = filesystem.volume.device, self._world.now()
         done = device.reads + device.writes + device.flushes
         if done != self._seen:

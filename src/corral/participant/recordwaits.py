@@ -51,6 +51,10 @@ class RecordWaits:
         self.rejected += rejected
         self._driver.feed(*messages)
 
+    def listed(self) -> list[FileWait]:
+        """The processes of this mount that wait, longest first. It asks no other mount, so it names no holders."""
+        return [_describe(Cause(wait)) for wait in self._records.waits()]
+
     async def explain(self) -> list[FileWait]:
         """The processes of this mount that wait, each with the processes for which it waits."""
         self._number += 1

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Final, final
 
 from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds
-from corral.base.world import Completed, ProcessId, Registration
+from corral.base.world import Completed, ProcessId, ProcessState, Registration
 from corral.real import participants, program
 from corral.real.procstat import fields_of
+from corral.real.procstates import states_of
 from corral.real.workers import Workers
 
 if TYPE_CHECKING:
@@ -116,6 +117,10 @@ class RealProcesses:
         except (FileNotFoundError, ProcessLookupError):
             return ""
         return printable(name.removesuffix("\n"))
+
+    async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
+        states: dict[int, ProcessState] = await self._workers.submit(states_of, ids) if ids else {}
+        return states
 
     def is_gone(self, process: ProcessId) -> bool:
         pidfd = self._pidfd(process)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from corral.base.ids import NodeId
 from corral.base.time import SECOND, Nanoseconds
-from corral.base.world import Completed, ProcessId, Registration, World
+from corral.base.world import Completed, ProcessId, ProcessState, Registration, World
 from corral.sim.connection import SimConnection
 from corral.sim.knobs import skewed
 from corral.sim.local import SimLocal
@@ -276,6 +276,9 @@ class SimProcesses:
 
     def name_of(self, pid: int) -> str:
         return "program" if pid in self._process.machine.processes else ""
+
+    async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
+        return {pid: ProcessState(pid, "program", "S") for pid in ids if pid in self._process.machine.processes}
 
     def is_gone(self, process: ProcessId) -> bool:
         return self._find(process) is None

@@ -164,8 +164,8 @@ def flocks_are_shared(patch: pytest.MonkeyPatch) -> None:
     """An exclusive flock is taken as a shared one."""
     right = Flocks.set
 
-    async def shared(self: Flocks, file: int, owner: int, opened: int, kind: int, *, wait: bool) -> None:
-        await right(self, file, owner, opened, kind if kind == F_UNLCK else F_RDLCK, wait=wait)
+    async def shared(self: Flocks, file: int, owner: int, opened: int, kind: int, **named: Any) -> None:
+        await right(self, file, owner, opened, kind if kind == F_UNLCK else F_RDLCK, **named)
 
     patch.setattr(Flocks, "set", shared)
 

@@ -8,6 +8,7 @@ waits, and if the lease is lost for good, it raises an error. Writes in order ar
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar, final
 
+from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Buffer, Disk, World, Write, always
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 
@@ -39,6 +40,7 @@ def gather(runs: Iterable[tuple[int, Buffer]]) -> list[Run]:
 class Device:
     __slots__ = (
         "_blocks",
+        "_under_way",
         "_writes_durable",
         "_written",
         "disk",
@@ -69,6 +71,7 @@ class Device:
         self.flushed = 0  # the newest of them that has succeeded: everything written before it began is durable
         self.unplaced: dict[int, bytes] = {}  # images in a journal that a check without repair reads as the blocks
         self._blocks = 0  # the newest known size, because asking for it is a system call
+        self._under_way: list[Instant] = []  # when each transfer began, oldest first
         self._written = 0  # writes completed
         self._writes_durable = 0  # how many of them a flush has made durable
 
@@ -81,11 +84,24 @@ class Device:
     def unflushed(self) -> bool:
         return self._written > self._writes_durable
 
+    def longest_wait(self) -> Nanoseconds:
+        """The age of the oldest transfer that the disk has not completed."""
+        return self.world.now() - self._under_way[0] if self._under_way else 0
+
+    def _begin(self) -> Instant:
+        now = self.world.now()
+        self._under_way.append(now)
+        return now
+
     async def read(self, number: int, count: int = 1) -> bytearray:
         if number < 0 or (number + count > self._blocks and number + count > self.blocks):
             raise BlockDamaged(number, "lies beyond the end of the device")  # the pointer to it is wrong
         self.reads += 1
-        content = await self.disk.read(number * BLOCK, count * BLOCK)
+        since = self._begin()
+        try:
+            content = await self.disk.read(number * BLOCK, count * BLOCK)
+        finally:
+            self._under_way.remove(since)
         self.read_bytes += count * BLOCK
         if self.unplaced:
             for at in range(count):
@@ -114,9 +130,11 @@ class Device:
         self.writes += 1
         self.flushes += flush
         begun, covered = self.flushes, self._written
+        since = self._begin()
         try:
             await self.disk.write(number * BLOCK, buffers, flush=flush)
         finally:
+            self._under_way.remove(since)
             self._written += 1  # also a failed write may have reached the device in part
         self.write_bytes += sum(len(buffer) for buffer in buffers)
         if flush:
@@ -130,9 +148,11 @@ class Device:
             flushes = sum(write.flush for write in writes)
             self.flushes += flushes
             begun, covered = self.flushes, self._written
+            since = self._begin()
             try:
                 done = await self.disk.write_in_order(writes, lambda: self.may_write())
             finally:
+                self._under_way.remove(since)
                 self._written += 1  # they count as one write, which is durable if the last one is
             if flushes and done == len(writes):
                 self._durable(begun, covered + (writes[-1].flush and self._written == covered + 1))
@@ -145,7 +165,11 @@ class Device:
         """Everything whose write had returned before the call is durable."""
         self.flushes += 1
         begun, covered = self.flushes, self._written
-        await self.disk.flush()
+        since = self._begin()
+        try:
+            await self.disk.flush()
+        finally:
+            self._under_way.remove(since)
         self._durable(begun, covered)
 
     def _durable(self, flush: int, writes: int) -> None:

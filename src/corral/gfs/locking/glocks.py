@@ -5,6 +5,7 @@ from errno import EIO
 from typing import Any, Final, final
 
 from corral.api.dlm import EUNLOCK, QUERY_ALL, QUEUE_CONVERT, QUEUE_GRANT, Completion, Lockspace, Request
+from corral.api.locknames import name_glock
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Timer, World
@@ -98,7 +99,7 @@ class Locks:
         if holder.failed:
             if flags & TRY:
                 return False
-            raise OSError(EIO, f"the lock manager refused glock {glock.name.decode()}")
+            raise OSError(EIO, f"the lock manager refused {name_glock(glock.name)}")
         return True
 
     def fetch(self, glock: Glock, state: int) -> Any:
@@ -234,7 +235,7 @@ class Locks:
         self._fresh.discard(handle)
         if glock.target < glock.state and completion.status not in (0, EUNLOCK):
             # If the lock were given up without the value of this request, other nodes would read an old value.
-            self.withdraw(f"the lock manager refused to lower {glock.name.decode().strip()} ({completion.status})")
+            self.withdraw(f"the lock manager refused to lower {name_glock(glock.name)} ({completion.status})")
             return
         if completion.status != 0 and (fresh or (glock.drop and glock.target == UN)):
             glock.handle = 0

@@ -37,7 +37,7 @@ class FileLocks:
         elif volume.locks.table.local:
             await self.records.set_whole(FLOCK, inode.number, owner, handle, lock, wait=wait)
         else:
-            await self.flocks.set(inode.number, owner, handle, lock.type, wait=wait)
+            await self.flocks.set(inode.number, owner, handle, lock.type, wait=wait, pid=lock.pid)
         if lock.type != F_UNLCK:
             await self.reads.prepare(inode)
 

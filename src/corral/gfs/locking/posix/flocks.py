@@ -21,12 +21,30 @@ from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK
 _DLM_EAGAIN: Final = -11
 
 
+class _Lock:
+    """The lock of a description, as process `pid` has requested it through the open file `opened`. `handle` is 0 until
+    the lock manager has the request. `blocks`: another request has waited for it."""
+
+    __slots__ = ("blocks", "handle", "mode", "opened", "pid")
+
+    def __init__(self, mode: int, opened: int, pid: int) -> None:
+        self.mode = mode
+        self.opened = opened
+        self.pid = pid
+        self.handle = 0
+        self.blocks = False
+
+    def blocking(self, _handle: int, _mode: int) -> None:
+        self.blocks = True
+
+
 class _Request:
     """A lock that is being requested. `turns`: futures of the requests that wait for its end."""
 
-    __slots__ = ("turns", "wait")
+    __slots__ = ("lock", "turns", "wait")
 
-    def __init__(self, wait: bool) -> None:
+    def __init__(self, lock: _Lock, wait: bool) -> None:
+        self.lock = lock
         self.wait = wait
         self.turns: list[Any] = []
 
@@ -36,18 +54,25 @@ class Flocks:
     def __init__(self, world: World, lockspace: Lockspace | None) -> None:
         self._world = world
         self._lockspace = lockspace
-        self._held: dict[tuple[int, int], tuple[int, int, int]] = {}  # (file, owner) -> (lock, mode, open file)
+        self._held: dict[tuple[int, int], _Lock] = {}  # by file and owner
         self._requests: dict[tuple[int, int], _Request] = {}
+
+    def contended(self) -> list[tuple[int, int, int]]:
+        """The handle, the file and the pid of each lock that blocks another one or is being requested."""
+        locks = [(file, lock) for (file, _), lock in self._held.items() if lock.blocks]
+        locks += [(file, request.lock) for (file, _), request in self._requests.items() if request.lock.handle]
+        return [(lock.handle, file, lock.pid) for file, lock in locks]
 
     async def drop_handle(self, file: int, owner: int, opened: int) -> None:
         """The last descriptor of the open file was closed."""
         held = self._held.get((file, owner))
-        if held is not None and held[2] == opened:
+        if held is not None and held.opened == opened:
             await self.set(file, owner, opened, F_UNLCK, wait=True)
 
-    async def set(self, file: int, owner: int, opened: int, kind: int, *, wait: bool) -> None:
+    async def set(self, file: int, owner: int, opened: int, kind: int, *, wait: bool, pid: int = 0) -> None:
         """Takes, changes or releases (F_UNLCK) the lock of a description. Raises EAGAIN (`wait` false) or EINTR."""
         key = (file, owner)
+        lock = _Lock(PR if kind == F_RDLCK else EX, opened, pid)
         if kind != F_UNLCK:
             while (other := self._requests.get(key)) is not None:
                 if other.wait and not wait:
@@ -55,9 +80,9 @@ class Flocks:
                 turn = self._world.future()
                 other.turns.append(turn)
                 await turn
-            self._requests[key] = mine = _Request(wait)
+            self._requests[key] = mine = _Request(lock, wait)
         try:
-            await self._change(key, opened, kind, wait=wait)
+            await self._change(key, lock, kind, wait=wait)
         finally:
             if kind != F_UNLCK:
                 del self._requests[key]
@@ -65,37 +90,37 @@ class Flocks:
                     if not turn.done():
                         turn.set_result(None)
 
-    async def _change(self, key: tuple[int, int], opened: int, kind: int, *, wait: bool) -> None:
+    async def _change(self, key: tuple[int, int], lock: _Lock, kind: int, *, wait: bool) -> None:
         """A change of the mode succeeds at once or loses the lock, as in Linux. Otherwise two processes that both have
         a shared lock and request an exclusive one would wait for each other."""
-        mode = PR if kind == F_RDLCK else EX
         held = self._held.pop(key, None)
         if held is not None:
-            lock, had, _ = held
-            if kind != F_UNLCK and (had == mode or await self._convert(lock, mode)):
-                self._held[key] = (lock, mode, opened)
+            if kind != F_UNLCK and (held.mode == lock.mode or await self._convert(held.handle, lock.mode)):
+                held.mode, held.opened, held.pid = lock.mode, lock.opened, lock.pid
+                self._held[key] = held
                 return
-            await self._submit(Request("unlock", lock=lock))
+            await self._submit(Request("unlock", lock=held.handle))
             if kind != F_UNLCK and not wait:
                 raise OSError(EAGAIN, "locked")
         if kind == F_UNLCK:
             return
         name = lock_name(FLOCK, key[0])
         # As in Linux, a lock is granted if it is compatible with those that are held, even if others wait.
-        request = Request("lock", name, mode, NOORDER if wait else NOORDER | NOQUEUE)
-        handle, completion = await self._submit(request)
+        request = Request("lock", name, lock.mode, NOORDER if wait else NOORDER | NOQUEUE)
+        completion = await self._submit(request, lock)
         if completion.status == _DLM_EAGAIN:
             raise OSError(EAGAIN, "locked")
         if completion.status:
             raise OSError(EINTR, "the lock request was cancelled")
-        self._held[key] = (handle, mode, opened)
+        self._held[key] = lock
 
     async def _convert(self, lock: int, mode: int) -> bool:
-        _, completion = await self._submit(Request("convert", mode=mode, flags=NOQUEUE, lock=lock))
+        completion = await self._submit(Request("convert", mode=mode, flags=NOQUEUE, lock=lock))
         return completion.status == 0
 
-    async def _submit(self, request: Request) -> tuple[int, Completion]:
-        """Sends one request and waits for its result. If the caller is interrupted, no lock is left."""
+    async def _submit(self, request: Request, new: _Lock | None = None) -> Completion:
+        """Sends one request and waits for its result. If the caller is interrupted, no lock is left. `new` is the lock
+        that the request makes."""
         assert self._lockspace is not None
         future = self._world.future()
         answered: list[Completion] = []
@@ -109,7 +134,9 @@ class Flocks:
             elif not future.done():  # otherwise cancelled a moment ago, which is handled below
                 future.set_result(None)
 
-        (handle,) = self._lockspace.submit([request], completed, None)
+        (handle,) = self._lockspace.submit([request], completed, None if new is None else new.blocking)
+        if new is not None:
+            new.handle = handle
         try:
             await future
         except BaseException:
@@ -120,7 +147,7 @@ class Flocks:
             elif request.op == "lock":
                 self._submit_nowait(Request("cancel", lock=handle))
             raise
-        return handle, answered[0]
+        return answered[0]
 
     def _give_back(self, handle: int) -> None:
         """Releases a lock that was granted after its caller was interrupted."""

@@ -1,0 +1,68 @@
+"""Names locks for people, in logs and in all tools.
+
+A filesystem names each of its glocks by a kind and a number, in 8 and 16 hexadecimal digits (gfs/locking/glock.py).
+Programs choose their own names. The results contain foreign text, which `printable` makes safe where it is shown.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+KINDS: Final = {
+    1: "the filesystem's state",
+    2: "a file's contents",
+    3: "free space",
+    4: "metadata",
+    5: "an open file",
+    6: "a file lock (flock)",
+    7: "a file's record locks",
+    9: "a journal",
+}
+OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks"}  # kinds whose number is that of an inode
+
+_GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9]) *([0-9a-f]+)")
+_RENAME: Final = (1, 3)
+_NAMES: Final = {
+    2: "the contents of {}",
+    3: "the free space of the resource group at block {}",
+    5: "the open state of {}",
+    6: "a file lock (flock) on {}",
+    7: "the table of record locks of {}",
+    9: "journal {}",
+}
+
+
+def parse(resource: bytes) -> tuple[int, int]:
+    """Returns the kind and the number of a glock, or zeros if no filesystem uses such a name."""
+    found = _GLOCK.fullmatch(resource)
+    return (0, 0) if found is None else (int(found[1]), int(found[2], 16))
+
+
+def inode_of(resource: bytes) -> int:
+    """Returns the inode that a glock protects, or 0."""
+    kind, number = parse(resource)
+    return number if kind in OF_FILES else 0
+
+
+def name_file(inode: int, path: str = "", *, numbered: bool = False) -> str:
+    """Names a file by its path below the mountpoint. A path without a leading slash lacks its upper directories.
+    `numbered` adds the inode, for logs, which are read after the file may have been renamed."""
+    if not path:
+        return f"inode {inode}"
+    whole = path.startswith("/")
+    return (path if whole else f".../{path}") + (f" (inode {inode})" if numbered or not whole else "")
+
+
+def name_glock(resource: bytes, file: Callable[[int], str] = name_file) -> str:
+    """Names a lock in the lockspace of a filesystem. `file` names an inode."""
+    kind, number = parse(resource)
+    if kind in _NAMES:
+        return _NAMES[kind].format(file(number) if kind in OF_FILES else number)
+    if (kind, number) == _RENAME:
+        return "the lock for renames between directories"
+    return f"{KINDS[kind]} {number}" if kind in KINDS else name_lock(resource)
+
+
+def name_lock(resource: bytes) -> str:
+    """Names the lock of a program."""
+    return f"'{resource.decode(errors='backslashreplace')}'"

@@ -1,0 +1,97 @@
+"""The answers about waits (docs/format/ipc.md): `waits` lists what waits on one node, and `waits.details` describes the
+processes and files to which waits lead. Neither needs another node, so a stalled process delays only its own part.
+
+Paths and the names of programs are foreign text.
+"""
+
+from typing import Final
+
+import msgspec
+
+from corral.api.dlm import WaitInfo
+from corral.api.gfs import FileWait
+from corral.base.ids import MemberId
+from corral.base.time import MILLISECOND
+from corral.base.world import ProcessState
+from corral.ipc.answers import Question
+
+LISTED_NS: Final = 100 * MILLISECOND  # shorter waits are left out
+LISTED_MAX: Final = 200  # entries of each list in these questions and answers
+
+
+class RequestWait(msgspec.Struct):
+    """A system call that waits in a mount. `operation` is its name in FUSE. `file` is the inode, or the directory of a
+    name. `glock` is empty if the request waits for something else, or for several. `pid` is 0 for the kernel."""
+
+    pid: int
+    operation: str
+    file: int
+    waited_ns: int
+    glock: bytes = b""
+
+
+class FlockUse(msgspec.Struct):
+    """A lock that a mount has requested for the `flock` of a process. `handle` is the lower half of `WaitInfo.lock`."""
+
+    handle: int
+    file: int
+    pid: int
+
+
+class MountWaits(msgspec.Struct):
+    """The waits in one mount."""
+
+    requests: list[RequestWait] = []
+    flocks: list[FlockUse] = []  # those that wait or block another one
+    records: list[FileWait] = []  # without their holders, which `file.waits` finds
+    syncing: list[bytes] = []  # glocks that are given up when their changes are on the disk
+    disk_ns: int = 0  # the age of the oldest transfer that the disk has not completed
+    writes: int = 0  # writes that wait because the disk is slower than the programs
+    writes_ns: int = 0  # the longest of these waits
+    paths: dict[int, str] = {}  # of the inodes above, if this mount knows them
+
+
+class ParticipantWaits(msgspec.Struct):
+    """The waits in one participant. `silent`: it is stopped, was killed, or did not answer in time. A group is missing
+    in `locks` and `mounts` if its waits are not known: it recovers, or the process has an earlier version."""
+
+    member: MemberId
+    pid: int
+    purpose: str
+    silent: bool = False
+    locks: dict[str, list[WaitInfo]] = {}  # by service group, longest first
+    mounts: dict[str, MountWaits] = {}  # by service group
+    omitted: int = 0  # further requests for locks
+
+
+class NodeWaits(msgspec.Struct):
+    """The answer to `waits`. `processes` describes the participants and the processes that wait."""
+
+    participants: list[ParticipantWaits] = []
+    processes: list[ProcessState] = []
+
+
+class FileDetails(msgspec.Struct):
+    """What one mount knows about an inode. `openers` are the pids that have it open; None: they were not looked for."""
+
+    group: str
+    file: int
+    path: str = ""
+    openers: list[int] | None = None
+
+
+class NodeDetails(msgspec.Struct):
+    """The answer to `waits.details`. `processes` describes the requested pids and the openers."""
+
+    processes: list[ProcessState] = []
+    files: list[FileDetails] = []
+
+
+WAITS: Final = Question[NodeWaits]("waits", NodeWaits)
+WAIT_DETAILS: Final = Question[NodeDetails]("waits.details", NodeDetails)
+
+
+def process_of(program: str) -> tuple[int, str]:
+    """Splits `WaitInfo.program` into the pid, or 0 if it is not known, and the name."""
+    pid, _, name = program.partition(" ")
+    return (int(pid) if pid.isdecimal() else 0), name
