@@ -5,8 +5,6 @@ import threading
 from functools import partial
 
 import pytest
-from tests.support.plants.beside import caught_by
-from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 from corral.api.dlm import EX, NL, PR, LockWaits, Request, SpaceState
 from corral.base.errors import Busy, LockLost, TimedOut, WouldBlock
@@ -14,6 +12,8 @@ from corral.base.time import FOREVER, SECOND
 from corral.dlm.events import Stop
 from corral.locks import watching
 from corral.locks.watching import Watching
+from tests.support.plants.beside import caught_by
+from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 
 async def watched(space, events):
