@@ -91,7 +91,7 @@ test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions o
 	$(BIN)/python -m tests.versions $(TESTS)
 
 test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
-	$(BIN)/python -m tests.versions -m "not slow" $(addprefix tests/unit/,cli comm deploy ipc localcluster monitor mount node real)
+	$(BIN)/python -m tests.versions -m "not slow" $(addprefix tests/unit/,cli comm deploy ipc localcluster monitor mount node participant real)
 
 sim: $(STAMP)  ## one simulated seed again, with its story: SEED=n [BODY=mounts.shared] [TRACE=file]; or SEED=0..99
 	$(BIN)/python -m tests.sim.replay $(BODY) $(SEED) $(if $(TRACE),--trace $(TRACE))

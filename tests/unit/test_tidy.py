@@ -15,7 +15,7 @@ from bench.report import readme_tables
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted(path for path in (ROOT / "tests").rglob("*") if path.suffix in (".py", ".txt"))
-PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
+PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "tests/README.md"))
 
 INVARIANT = re.compile(r"\b(?:CMAN|RECOVERY|COMM|GROUP|EVENT|FENCE|DLM|GFS|FUSE|WORLD|SIM)-[1-9]\d*\b")
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
@@ -155,6 +155,8 @@ PLAIN: dict[str, tuple[float, ...] | None] = {
     "tests/unit/locks": None,
     "tests/unit/monitor": None,
     "tests/unit/mount": None,
+    "tests/unit/client": None,
+    "tests/unit/participant": None,
     "tests/unit/cli": None,
     "tests/unit/cman": None,
     "tests/unit/comm": None,
@@ -177,6 +179,7 @@ PLAIN: dict[str, tuple[float, ...] | None] = {
     "tests/linear": None,
     "tests/oracle": None,
     "tests/sim": None,
+    "tests/README.md": None,
     "README.md": None,
     "docs/architecture.md": None,
     "docs/design": None,
@@ -232,6 +235,30 @@ def test_a_source_file_is_one_idea() -> None:
     for path in SOURCES:
         lines = len(path.read_text().splitlines())
         assert lines <= LINES_MAX, f"{name(path)} has {lines} lines, more than {LINES_MAX}: split it"
+
+
+def imported(path: Path) -> Iterator[list[str]]:
+    """The parts of each full name that a module imports."""
+    package = list(path.relative_to(ROOT).parts[:-1])
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.split(".") for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            above = package[: len(package) + 1 - node.level] if node.level else []
+            module = node.module.split(".") if node.module else []
+            yield from ([*above, *module, alias.name] for alias in node.names)
+
+
+def test_tests_import_their_own_directory_or_support_and_no_test_file() -> None:
+    wrong = [
+        f"{name(path)} imports {'.'.join(parts)}"
+        for path in TESTS
+        if path.suffix == ".py"
+        for parts in imported(path)
+        if any(part.startswith("test_") for part in parts)
+        or (parts[0] == "tests" and parts[1:2] not in (["support"], [path.relative_to(ROOT).parts[1]]))
+    ]
+    assert not wrong, "move what is shared to tests/support (see tests/README.md):\n" + "\n".join(wrong)
 
 
 def test_no_leftovers() -> None:

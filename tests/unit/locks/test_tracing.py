@@ -39,7 +39,7 @@ def spans_of(story: Story) -> list[ReadableSpan]:
 
 
 def named(spans: list[ReadableSpan]) -> list[tuple[str, str, str]]:
-    """What each span is about: its name, the mode and the error."""
+    """The subject of each span: its name, the mode and the error."""
     found = [(span.name, span.attributes or {}) for span in spans]
     return [(name, str(its["corral.lock.mode"]), str(its.get("error.type", ""))) for name, its in found]
 
