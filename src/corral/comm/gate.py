@@ -108,11 +108,3 @@ class RoundGate:
     def forget(self, peer: MemberId) -> None:
         """The session with this peer has ended: none of its messages may be delivered any more (COMM-3)."""
         self._held.pop(peer, None)
-
-    def held_frames(self, peer: MemberId) -> int:
-        held = self._held.get(peer)
-        return 0 if held is None else held.frame_count
-
-    def held_bytes(self, peer: MemberId) -> int:
-        held = self._held.get(peer)
-        return 0 if held is None else held.byte_count

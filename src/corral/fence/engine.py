@@ -42,13 +42,12 @@ from corral.api.fence import (
     MEMBER,
     NONE,
     OVERRIDE,
-    FenceConfig,
     FenceDeferred,
     FenceFailed,
     FenceStarted,
     FenceStatus,
-    Method,
 )
+from corral.api.fence_config import FenceConfig, Method
 from corral.base.causes import FenceAbandoned, FenceCause, FenceQuorum, Label
 from corral.base.engine import Ready, Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation

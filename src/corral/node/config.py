@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, final
 
 import msgspec
 
-from corral.api.fence import FenceConfig, parse_fencing
+from corral.api.fence_config import FenceConfig, parse_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NODE_MAX, NodeId
 from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRAM_WORDS_MAX

@@ -10,13 +10,13 @@ from corral.api.fence import (
     HOW_NAMES,
     POWERED,
     PROOF_NAMES,
-    FenceConfig,
     FenceDeferred,
     FenceFailed,
     FenceStarted,
     FenceStatus,
     NodeFenced,
 )
+from corral.api.fence_config import FenceConfig
 from corral.base.causes import FenceCause
 from corral.base.errors import ClusterError, ConfigurationError, FenceError
 from corral.base.hostfiles import HostFiles, MountedDisk

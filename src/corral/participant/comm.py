@@ -223,9 +223,6 @@ class NativeComm:
         self._engine.add_node(self._world.now(), node, address)
         self._schedule()
 
-    def drop_node(self, node: NodeId) -> None:
-        self.drop_peer(MemberId(node, 0, 0))
-
     def life_of(self, node: NodeId) -> tuple[Incarnation, ProcessId] | None:
         """The newest known incarnation of that node's corrald, and the process in which it runs or ran."""
         return self._engine.life_of(node)

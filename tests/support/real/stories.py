@@ -197,8 +197,9 @@ class Work:
             self.writers.read_for(0.1)
         self.writers.read_for(0.1)
         directory = self._mounted.mount(node) / self.name
-        assert self.writers.acknowledged.total
-        self.writers.acknowledged.check_counters(directory, in_flight=len(self.writers.processes))
+        acknowledged = self.writers.acknowledged
+        assert any(acknowledged.increments.values()) or any(acknowledged.records.values())
+        acknowledged.check_counters(directory, in_flight=len(self.writers.processes))
         try:
             self.writers.acknowledged.check_log(directory / "log")
         except Failed as error:

@@ -25,8 +25,15 @@ def test_older_is_dropped_current_delivered_newer_held_until_its_round() -> None
     assert gate.receive(B, 8, [b"8"]) == HELD
     assert gate.advance(6) == [(A, [b"1", b"2", b"3"]), (B, [b"4"])]
     assert gate.receive(A, 6, [b"now"]) == DELIVER
-    assert (gate.held_frames(A), gate.held_bytes(A)) == (0, 0)
     assert gate.advance(8) == [(B, [b"8"])]
+
+
+def test_delivered_frames_no_longer_count_against_the_limits() -> None:
+    gate = RoundGate(0, frames_max=3, bytes_max=100)
+    assert gate.receive(A, 1, [bytes(40)] * 2) == HELD
+    assert gate.receive(A, 2, [bytes(20)]) == HELD
+    gate.advance(1)
+    assert gate.receive(A, 2, [bytes(40)] * 2) == HELD
 
 
 def test_a_skipped_round_is_dropped() -> None:
@@ -50,7 +57,6 @@ def test_too_many_frames_or_bytes_overflow_that_peer_only() -> None:
     assert gate.receive(B, 1, [b"b"]) == HELD
     assert gate.receive(A, 1, [b"a"] * 3) == HELD
     assert gate.receive(A, 1, [b"a"]) == OVERFLOW
-    assert gate.held_frames(A) == 0
     assert gate.receive(A, 1, [bytes(101)]) == OVERFLOW
     assert gate.advance(1) == [(B, [b"b"])]
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
-from corral.api.fence import manual_fencing
+from corral.api.fence_config import manual_fencing
 from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId

@@ -99,10 +99,6 @@ class Acknowledged:
                     worst = (now, now - before)
         return worst
 
-    @property
-    def total(self) -> int:
-        return sum(self.increments.values()) + sum(self.records.values())
-
     def check_counters(self, directory: Path, in_flight: int) -> str:
         """Each counter has at least the number of acknowledged increments, and at most that number plus those that
         could be in flight. A lost or doubled increment shows as a value below the acknowledgements; two simultaneous
