@@ -5,7 +5,7 @@ Start with `simulation.Simulation`: machines, processes on them, disks, a networ
 agent.
 
     simulation -- scheduler (loop)      virtual time; one asyncio loop per process, one total order of steps
-               |- machines (machine)    power, clock, boot id; processes (process) with a World each (world)
+               |- machines (machine)    power, clock, boot id; processes (process, programs) with a World each (world)
                |- network, links        connections, datagrams, partitions; Unix sockets (local)
                |- disks (disk)          shared devices with volatile caches; state directories (store)
                `- trace                 all events of the run, and one number that represents them

@@ -12,16 +12,12 @@ the other end notices it by a time-out or after the reboot.
 """
 
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from corral.base.ids import NodeId
 from corral.base.world import Buffer, ConnectionHandler, Credentials
 from corral.sim.links import DROP, SimLink
-
-if TYPE_CHECKING:
-    from corral.sim.network import Fabric
-    from corral.sim.process import Process
+from corral.sim.process import Process
 
 
 class Segment:
@@ -38,19 +34,22 @@ class Segment:
 
 
 class SimConnection:
-    """One end. `peer` is the other end; `node` and `credentials` identify the peer's process."""
+    """One end. `peer` is the other end; `node` and `credentials` identify the peer's process. `orphaned` is
+    called with the other end when this one vanishes."""
 
     def __init__(
         self,
-        fabric: "Fabric",
-        process: "Process",
+        process: Process,
         link: SimLink,
         name: str,
         node: NodeId | None,
         credentials: Credentials | None,
+        orphaned: Callable[["SimConnection"], None],
     ) -> None:
-        self._fabric = fabric
-        self._scheduler = fabric.scheduler
+        self._knobs = process.environment.knobs
+        self._trace = process.environment.trace
+        self._scheduler = process.environment.scheduler
+        self._orphaned = orphaned
         self.process = process
         self._link = link
         self.name = name
@@ -73,7 +72,7 @@ class SimConnection:
 
     @property
     def pending(self) -> int:
-        return max(0, self._outstanding - self._fabric.knobs.window) if self.open else 0
+        return max(0, self._outstanding - self._knobs.window) if self.open else 0
 
     def send(self, messages: Sequence[Buffer]) -> None:
         if not self.open or not messages:
@@ -124,7 +123,7 @@ class SimConnection:
         self._stalled.clear()
         self._forget()
         if self.peer.open:
-            self._fabric.orphaned(self.peer)
+            self._orphaned(self.peer)
 
     def breaks(self, reason: str) -> None:
         """Runs in the owner's loop: reports the break, once."""
@@ -141,7 +140,7 @@ class SimConnection:
         self.process.loop.deliver(when, self.breaks, reason)
 
     def _report(self, reason: str) -> None:
-        self._fabric.trace.note(self._scheduler.now, self.name, f"broken: {reason}")
+        self._trace.note(self._scheduler.now, self.name, f"broken: {reason}")
         if self.handler is not None:
             self.handler.broken(reason)
 
@@ -153,9 +152,9 @@ class SimConnection:
             self._transmit(Segment(self._scheduler.now, None, reason))
 
     def _lose_beyond_window(self) -> None:
-        if self._outstanding <= self._fabric.knobs.window:
+        if self._outstanding <= self._knobs.window:
             return
-        room = self._fabric.knobs.window - sum(segment.size for segment in self._flight)
+        room = self._knobs.window - sum(segment.size for segment in self._flight)
         kept: list[Segment] = []
         for segment in self._stalled:
             room -= segment.size
@@ -176,7 +175,7 @@ class SimConnection:
             self._stalled_since = self._scheduler.now
             if not self._retrying:
                 self._retrying = True
-                first = self._fabric.knobs.retry_first
+                first = self._knobs.retry_first
                 self._scheduler.after(first, self._retry, first)
             return
         self._depart(segment, delay)
@@ -185,7 +184,7 @@ class SimConnection:
             self._watch_acknowledgements()
 
     def _depart(self, segment: Segment, delay: int) -> None:
-        transfer = segment.size * self._fabric.knobs.ns_per_byte
+        transfer = segment.size * self._knobs.ns_per_byte
         arrival = max(self._scheduler.now + delay, self._last_arrival) + transfer
         self._last_arrival = segment.arrival = arrival
         self._flight.append(segment)
@@ -210,7 +209,7 @@ class SimConnection:
             size += segment.size
         if messages:
             sender._outstanding -= size
-            self._fabric.trace.wire(now, self._arrow, "", messages, size)
+            self._trace.wire(now, self._arrow, "", messages, size)
             assert self.handler is not None
             self.handler.received(messages)
         if close is not None:
@@ -228,7 +227,7 @@ class SimConnection:
             for segment in stalled:
                 self._depart(segment, delay)
             return
-        knobs = self._fabric.knobs
+        knobs = self._knobs
         now = self._scheduler.now
         if self.open and not self.process.machine.halted and now - self._stalled_since >= knobs.user_timeout:
             self.break_at(now, "timed out")
@@ -238,7 +237,7 @@ class SimConnection:
     def _watch_acknowledgements(self) -> None:
         if self._unacked_since < 0 and self.open and not self._acknowledged():
             self._unacked_since = self._scheduler.now
-            self._scheduler.after(self._fabric.knobs.retry_first, self._check_acknowledgements)
+            self._scheduler.after(self._knobs.retry_first, self._check_acknowledgements)
 
     def _acknowledged(self) -> bool:
         return not self.peer.process.machine.halted and self.peer._link.judge(0) >= 0
@@ -248,10 +247,10 @@ class SimConnection:
             self._unacked_since = -1
             return
         now = self._scheduler.now
-        if now - self._unacked_since >= self._fabric.knobs.user_timeout:
+        if now - self._unacked_since >= self._knobs.user_timeout:
             self.break_at(now, "timed out: nothing is acknowledged")
             return
-        self._scheduler.after(self._fabric.knobs.retry_first, self._check_acknowledgements)
+        self._scheduler.after(self._knobs.retry_first, self._check_acknowledgements)
 
 
 def join(one: SimConnection, other: SimConnection) -> None:

@@ -13,15 +13,12 @@ import mmap
 import zlib
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from corral.base.time import SECOND, Instant
 from corral.base.world import Buffer, ProcessId, Write
 from corral.sim.knobs import skewed
-
-if TYPE_CHECKING:
-    from corral.sim.process import Process
-    from corral.sim.simulation import Simulation
+from corral.sim.process import Environment, Process
 
 BLOCK: Final = 4096
 SECTOR: Final = 512
@@ -62,14 +59,14 @@ class Unflushed:
 class SimDevice:
     """Made by `Simulation.disk`. `image` is the content that readers see now."""
 
-    def __init__(self, simulation: "Simulation", name: str, size: int) -> None:
+    def __init__(self, environment: Environment, name: str, size: int) -> None:
         assert size % BLOCK == 0
         assert size > 0
-        self.simulation = simulation
+        self.environment = environment
         self.name = name
         self.size = size
         self.image = mmap.mmap(-1, size)  # anonymous memory, which is allocated only where it is written
-        self.rng = Random(simulation.rng.getrandbits(64))
+        self.rng = Random(environment.rng.getrandbits(64))
         self.slowness = 1
         self.error: int | None = None  # every operation fails with this errno
         self.writes = 0  # landed
@@ -101,12 +98,12 @@ class SimDevice:
         self.image[offset:end] = data
         self._unflushed.append(Unflushed(self.writes, offset, old, data))
         self._unflushed_bytes += len(data)
-        while self._unflushed_bytes > self.simulation.knobs.disk_cache:
+        while self._unflushed_bytes > self.environment.knobs.disk_cache:
             self._unflushed_bytes -= len(self._unflushed.pop(0).new)
-        now = self.simulation.scheduler.now
+        now = self.environment.scheduler.now
         process = operation.process
         where = f"wrote {self.name}+{offset}"
-        self.simulation.trace.wire(now, process.name, where, (data,), len(data), decoded=False)
+        self.environment.trace.wire(now, process.name, where, (data,), len(data), decoded=False)
         if self._watchers:
             landed = Landed(
                 operation.submitted, now, process.machine.name, process.name, process.identity, offset, data
@@ -121,7 +118,7 @@ class SimDevice:
         self._unflushed_bytes = sum(len(write.new) for write in kept)
         if self._watchers:
             process = operation.process
-            event = Flushed(operation.submitted, self.simulation.scheduler.now, process.machine.name, process.name)
+            event = Flushed(operation.submitted, self.environment.scheduler.now, process.machine.name, process.name)
             for watcher in self._watchers:
                 watcher(event)
 
@@ -130,8 +127,8 @@ class SimDevice:
         self.lives += 1
         unflushed, self._unflushed = self._unflushed, []
         self._unflushed_bytes = 0
-        self.simulation.trace.note(
-            self.simulation.scheduler.now, self.name, f"power cut with {len(unflushed)} unflushed writes"
+        self.environment.trace.note(
+            self.environment.scheduler.now, self.name, f"power cut with {len(unflushed)} unflushed writes"
         )
         for write in reversed(unflushed):
             self.image[write.offset : write.offset + len(write.old)] = write.old
@@ -159,7 +156,7 @@ async def each_in_order(disk: Any, writes: Sequence[Write], may_go_on: Callable[
 class SimDisk:
     """The device as one process has opened it."""
 
-    def __init__(self, device: SimDevice, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: Process) -> None:
         self._device = device
         self._process = process
         self._open = True
@@ -219,10 +216,10 @@ class SimDisk:
 class DiskOperation:
     """A submitted operation. The kernel carries it out even if its process dies."""
 
-    def __init__(self, device: SimDevice, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: Process) -> None:
         self.device = device
         self.process = process
-        self.submitted = device.simulation.scheduler.now
+        self.submitted = device.environment.scheduler.now
         self.life = device.lives
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.bytes = 0  # length of the transfer
@@ -235,13 +232,13 @@ class DiskOperation:
 
     def begin(self) -> None:
         """Starts, or starts again. The first completion counts."""
-        simulation = self.device.simulation
-        took = self.latency() + self.bytes * SECOND // simulation.knobs.disk_bytes_per_second
+        environment = self.device.environment
+        took = self.latency() + self.bytes * SECOND // environment.knobs.disk_bytes_per_second
         took *= self.device.slowness * self.process.machine.disk_slowness
-        simulation.scheduler.after(took, self.carry_out)
+        environment.scheduler.after(took, self.carry_out)
 
     def latency(self) -> int:
-        knobs = self.device.simulation.knobs
+        knobs = self.device.environment.knobs
         return skewed(self.device.rng, knobs.disk_low, knobs.disk_high)
 
     def carry_out(self) -> None:
@@ -275,7 +272,7 @@ class DiskOperation:
 
 
 class DiskRead(DiskOperation):
-    def __init__(self, device: SimDevice, process: "Process", offset: int, length: int) -> None:
+    def __init__(self, device: SimDevice, process: Process, offset: int, length: int) -> None:
         super().__init__(device, process)
         self.offset = offset
         self.length = length
@@ -287,7 +284,7 @@ class DiskRead(DiskOperation):
 
 class DiskWrite(DiskOperation):
     def __init__(
-        self, device: SimDevice, process: "Process", offset: int, data: bytes, lent: Sequence[Buffer] = ()
+        self, device: SimDevice, process: Process, offset: int, data: bytes, lent: Sequence[Buffer] = ()
     ) -> None:
         super().__init__(device, process)
         self.offset = offset
@@ -304,20 +301,20 @@ class DiskWrite(DiskOperation):
     def complete(self, error: OSError | None) -> None:
         if error is None and self.device.rng.random() < 0.5:
             # Other processes may read the new data before the writer is notified.
-            self.device.simulation.scheduler.after(self.latency(), super().complete, None)
+            self.device.environment.scheduler.after(self.latency(), super().complete, None)
         else:
             super().complete(error)
 
     def power_cut(self) -> None:
         rng = self.device.rng
-        simulation = self.device.simulation
+        environment = self.device.environment
         fate = rng.randrange(4)
         if fate == 0:
             self._land_late()
         elif fate == 1:
             self._land_torn()
         elif fate == 2:
-            simulation.scheduler.after(rng.randrange(simulation.knobs.outlive), self._land_late)
+            environment.scheduler.after(rng.randrange(environment.knobs.outlive), self._land_late)
         # Otherwise the write is lost.
 
     def _land_late(self) -> None:
@@ -334,12 +331,12 @@ class DiskWrite(DiskOperation):
 
 
 class DiskFlush(DiskOperation):
-    def __init__(self, device: SimDevice, process: "Process") -> None:
+    def __init__(self, device: SimDevice, process: Process) -> None:
         super().__init__(device, process)
         self.mark = device.writes
 
     def latency(self) -> int:
-        knobs = self.device.simulation.knobs
+        knobs = self.device.environment.knobs
         return skewed(self.device.rng, knobs.flush_low, knobs.flush_high)
 
     def take_effect(self) -> None:

@@ -207,8 +207,8 @@ class SimKernel:
         self._read_ahead = read_ahead
         self._busy = busy
         self._filesystem: Filesystem | None = None
-        self._scheduler = process.simulation.scheduler
-        self._rng = Random(process.simulation.rng.getrandbits(64))
+        self._scheduler = process.environment.scheduler
+        self._rng = Random(process.environment.rng.getrandbits(64))
         self._version = 0  # grows with every invalidation
         # System calls under way, by their numbers. Each may be about to use an inode without any other reference.
         self._calls: dict[int, None] = {}

@@ -3,24 +3,20 @@
 import asyncio
 import errno
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from corral.base.time import SECOND
 from corral.base.world import Connection, ConnectionHandler, Credentials, Listener
 from corral.sim.connection import SimConnection, join
 from corral.sim.network import Accept, Fabric
-
-if TYPE_CHECKING:
-    from corral.sim.process import Process
+from corral.sim.process import Process
 
 
 class SimLocalListener:
-    def __init__(self, process: "Process", path: str, accept: Accept) -> None:
+    def __init__(self, process: Process, path: str, accept: Accept) -> None:
         self.process = process
         self.address = path
         self.accept = accept
         self.open = True
-        process.machine.sockets[path] = self
         process.resources[self] = None
 
     def close(self) -> None:
@@ -45,33 +41,35 @@ class Greeting:
 class SimLocal:
     """`World.local` of one process."""
 
-    def __init__(self, fabric: Fabric, process: "Process") -> None:
+    def __init__(self, fabric: Fabric, process: Process, sockets: dict[str, SimLocalListener]) -> None:
         self._fabric = fabric
+        self._sockets = sockets  # of the machine, by path
         self._process = process
 
     async def listen(self, path: str, accept: Callable[[Connection], ConnectionHandler]) -> Listener:
         self._process.check_alive()
-        known = self._process.machine.sockets.get(path)
+        known = self._sockets.get(path)
         if known is not None and known.open:
             raise OSError(errno.EADDRINUSE, f"a process already listens on {path}")
-        return SimLocalListener(self._process, path, accept)
+        listener = self._sockets[path] = SimLocalListener(self._process, path, accept)
+        return listener
 
     async def connect(self, path: str, handler: ConnectionHandler) -> Connection:
         client = self._process
         client.check_alive()
-        listener = client.machine.sockets.get(path)
+        listener = self._sockets.get(path)
         if listener is None:
             raise FileNotFoundError(errno.ENOENT, f"there is no socket {path}")
         if not listener.open:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {path}")
         connected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        server = listener.process
+        server, orphaned = listener.process, self._fabric.orphaned
         link = self._fabric.link(client.machine.hosts[0], client.machine.hosts[0])
         here = SimConnection(
-            self._fabric, client, link, f"{client.name} with {server.name} locally", None, _credentials(server)
+            client, link, f"{client.name} with {server.name} locally", None, _credentials(server), orphaned
         )
         there = SimConnection(
-            self._fabric, server, link, f"{server.name} with {client.name} locally", None, _credentials(client)
+            server, link, f"{server.name} with {client.name} locally", None, _credentials(client), orphaned
         )
         here.handler = Greeting(connected)
         join(here, there)
@@ -102,7 +100,7 @@ class SimLocal:
         connection.handler = listener.accept(connection)
 
 
-def _credentials(process: "Process") -> Credentials:
+def _credentials(process: Process) -> Credentials:
     return Credentials(process.pid, process.uid, process.gid)
 
 

@@ -6,22 +6,19 @@ clock, installed programs start). `halt` is a hypervisor that pauses the machine
 clock stops too, unless `clock_stops` is False.
 """
 
-from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from corral.base.ids import NodeId
-from corral.base.time import SECOND
-from corral.sim.clock import Clock
-from corral.sim.local import SimLocalListener
+from corral.sim.disk import SimDevice
+from corral.sim.local import SimLocal, SimLocalListener
 from corral.sim.loop import SimHandle, SimLoop
-from corral.sim.process import Main, ParticipantList, Process
+from corral.sim.network import Fabric, SimNetwork
+from corral.sim.process import BareMachine, Environment, Main, Process
+from corral.sim.programs import ParticipantList, Program, SimProcesses
 from corral.sim.store import StateDirectory
-
-if TYPE_CHECKING:
-    from corral.sim.simulation import Simulation
+from corral.sim.world import SimWorld
 
 USER: Final = 1000
-EPOCH_SECONDS: Final = 1_750_000_000  # virtual time 0 in seconds since 1970
 
 
 class InstalledProgram(NamedTuple):
@@ -32,40 +29,28 @@ class InstalledProgram(NamedTuple):
     uid: int
 
 
-class Machine:
+class Site(NamedTuple):
+    """The things that the machines of one simulation share."""
+
+    environment: Environment
+    network: Fabric
+    disks: dict[str, SimDevice]
+    programs: dict[str, Program]
+    body: SimLoop  # the loop of attached processes
+    started: list[Process]  # all processes that have had a loop of their own
+
+
+class Machine(BareMachine):
     """Made by `Simulation.machine`."""
 
-    def __init__(self, simulation: "Simulation", name: str, node: NodeId, hosts: tuple[str, ...]) -> None:
-        self.simulation = simulation
-        self.name = name
-        self.node = node
-        self.hosts = hosts
-        self.rng = Random(simulation.rng.getrandbits(64))
-        self.powered = True
-        self.halted = False
-        self.wall_offset_ns = 0
-        self.processes: dict[int, Process] = {}
+    def __init__(self, site: Site, name: str, node: NodeId, hosts: tuple[str, ...]) -> None:
+        super().__init__(site.environment, name, node, hosts)
         self.sockets: dict[str, SimLocalListener] = {}
-        self.pages: dict[str, bytearray] = {}
         self.states: dict[str, StateDirectory] = {}
-        self.slownesses: list[int] = []  # factors by which its storage is slower; the largest counts
+        self._site = site
         self._installed: dict[str, InstalledProgram] = {}
         self._participant_lists: dict[str, ParticipantList] = {}
-        self._next_pid = 300
-        self._next_port = 32_768
         self._halt_stopped_clock = False
-        bound = simulation.knobs.drift_ppm
-        self._ppm = self.rng.randint(-bound, bound)
-        self._power_on()
-
-    def _power_on(self) -> None:
-        self.boot_id = f"{self.rng.getrandbits(128):032x}"
-        self.clock = Clock(
-            local=self.rng.randrange(5 * SECOND, 40 * SECOND), virtual=self.simulation.scheduler.now, ppm=self._ppm
-        )
-
-    def note(self, what: str) -> None:
-        self.simulation.trace.note(self.simulation.scheduler.now, self.name, what)
 
     # --- processes ---
 
@@ -83,9 +68,10 @@ class Machine:
         Processes with the same `state` (by default their name) share a state directory, one after the other."""
         assert self.powered, f"{self.name} is off"
         process = Process(self, name, loop=None, node=node, cluster=cluster, state=state or name, uid=uid)
+        self._give_world(process)
         if self.halted:
             process.loop.hold()
-        self.simulation.adopt(process)
+        self._site.started.append(process)
         process.run_main(main)
         return process
 
@@ -100,8 +86,15 @@ class Machine:
     ) -> Process:
         """A process without a program, for a test that uses its World from the simulation's body. It shares the event
         loop and clock rate of the body, and cannot be paused."""
-        loop: SimLoop = self.simulation.loop
-        return Process(self, name, loop=loop, node=node, cluster=cluster, state=state or name, uid=uid)
+        process = Process(self, name, loop=self._site.body, node=node, cluster=cluster, state=state or name, uid=uid)
+        self._give_world(process)
+        return process
+
+    def _give_world(self, process: Process) -> None:
+        site = self._site
+        network, local = SimNetwork(site.network, process), SimLocal(site.network, process, self.sockets)
+        processes = SimProcesses(process, self, site.programs)
+        process.world = SimWorld(process, network, local, processes, self.state(process.state), site.disks)
 
     def install(self, name: str, main: Main, *, at_boot: bool = True, uid: int = USER) -> None:
         """Defines a program for `launch` and `boot`."""
@@ -119,22 +112,6 @@ class Machine:
                 found = process
         return found
 
-    def new_pid(self) -> int:
-        while True:
-            self._next_pid += 1
-            if self._next_pid >= self.simulation.knobs.pid_max:
-                self._next_pid = 2
-            if self._next_pid not in self.processes:
-                return self._next_pid
-
-    def ephemeral_port(self) -> int:
-        self._next_port = 32_768 + (self._next_port + 1) % 28_000
-        return self._next_port
-
-    @property
-    def disk_slowness(self) -> int:
-        return max(self.slownesses, default=1)
-
     def slow_no_more(self, factor: int) -> None:
         """Operations under way start again at the new speed: a flush that is 500 times slower could outlast the run."""
         self.slownesses.remove(factor)
@@ -149,7 +126,7 @@ class Machine:
 
     def state(self, name: str) -> StateDirectory:
         if name not in self.states:
-            self.states[name] = StateDirectory(self, name)
+            self.states[name] = StateDirectory(name)
         return self.states[name]
 
     # --- power and time ---
@@ -174,7 +151,7 @@ class Machine:
         self.powered = True
         self._power_on()
         self.note("booted")
-        self.simulation.network.booted(self)
+        self._site.network.booted(self)
         for name, installed in self._installed.items():
             if installed.at_boot:
                 self.launch(name)
@@ -186,7 +163,7 @@ class Machine:
         self.note("halted by its hypervisor")
         self.halted = True
         self._halt_stopped_clock = clock_stops
-        scheduler = self.simulation.scheduler
+        scheduler = self.environment.scheduler
         if clock_stops:
             self.clock.waiting = list(scheduler.take_timers(self.clock))
             self.clock.freeze(scheduler.now)
@@ -199,7 +176,7 @@ class Machine:
             return
         self.note("runs again")
         self.halted = False
-        scheduler = self.simulation.scheduler
+        scheduler = self.environment.scheduler
         if self._halt_stopped_clock:
             self.clock.thaw(scheduler.now)
             self._set_again(self.clock.waiting)
@@ -214,18 +191,15 @@ class Machine:
         if self.clock.frozen or not self.powered:
             return
         self.note(f"clock drifts by {ppm} ppm")
-        timers = self.simulation.scheduler.take_timers(self.clock)
-        self.clock.set_rate(self.simulation.scheduler.now, ppm)
+        timers = self.environment.scheduler.take_timers(self.clock)
+        self.clock.set_rate(self.environment.scheduler.now, ppm)
         self._set_again(timers)
 
     def _set_again(self, timers: list[SimHandle]) -> None:
-        scheduler = self.simulation.scheduler
+        scheduler = self.environment.scheduler
         for handle in timers:
             if not handle.cancelled():
                 scheduler.push(max(self.clock.virtual(handle.local), scheduler.now), handle)
-
-    def wall_ns(self) -> int:
-        return EPOCH_SECONDS * SECOND + self.simulation.scheduler.now + self.wall_offset_ns
 
     def jump_wall_clock(self, by_ns: int) -> None:
         """An operator sets the date."""

@@ -10,7 +10,7 @@ import asyncio
 import errno
 from collections.abc import Callable, Container, Iterable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from corral.base.ids import NodeId
 from corral.base.world import Connection, ConnectionHandler, DatagramSocket, Listener
@@ -18,11 +18,8 @@ from corral.sim.connection import SimConnection, join
 from corral.sim.knobs import Knobs
 from corral.sim.links import Cut, LaidRule, Rule, SimLink
 from corral.sim.loop import DEAD, RUNNING, Scheduler
+from corral.sim.process import BareMachine, Process
 from corral.sim.trace import Trace
-
-if TYPE_CHECKING:
-    from corral.sim.machine import Machine
-    from corral.sim.process import Process
 
 Accept = Callable[[Connection], ConnectionHandler]
 
@@ -40,13 +37,13 @@ class Fabric:
         self.trace = trace
         self.knobs = knobs
         self._rng = rng
-        self.hosts: dict[str, Machine] = {}
+        self.hosts: dict[str, BareMachine] = {}
         self.listeners: dict[tuple[str, int], SimListener] = {}
         self.sockets: dict[tuple[str, int], SimDatagramSocket] = {}
         self.laid: list[LaidRule] = []
         self.refused = 0  # connections whose certificate was not the expected one
         self._links: dict[tuple[str, str], SimLink] = {}
-        self._orphans: dict[Machine, list[SimConnection]] = {}
+        self._orphans: dict[BareMachine, list[SimConnection]] = {}
 
     # --- links and rules ---
 
@@ -104,7 +101,7 @@ class Fabric:
 
     # --- addresses ---
 
-    def resolve(self, machine: "Machine", address: str) -> tuple[str, int]:
+    def resolve(self, machine: BareMachine, address: str) -> tuple[str, int]:
         """Host and port as in the tables. Raises OSError if the address is not `host:port`."""
         host, colon, port = address.rpartition(":")
         if not colon or not port.isdigit() or int(port) > 65535:
@@ -112,7 +109,7 @@ class Fabric:
         host = host.strip("[]")
         return (machine.hosts[0] if host in LOOPBACK else host), int(port)
 
-    def bind(self, machine: "Machine", address: str, taken: Container[tuple[str, int]]) -> tuple[list[str], int]:
+    def bind(self, machine: BareMachine, address: str, taken: Container[tuple[str, int]]) -> tuple[list[str], int]:
         """The hosts and the port to bind. Raises OSError if the address is in use or not on this machine."""
         host, port = self.resolve(machine, address)
         hosts = list(machine.hosts) if host == ANY else [host]
@@ -126,7 +123,7 @@ class Fabric:
             raise OSError(errno.EADDRINUSE, f"{address} is in use")
         return hosts, port
 
-    def route(self, machine: "Machine", target: str) -> SimLink:
+    def route(self, machine: BareMachine, target: str) -> SimLink:
         """The link from this machine to a host, over the network that both are on. Raises OSError if there is none."""
         owner = self.hosts.get(target)
         if owner is None:
@@ -145,13 +142,13 @@ class Fabric:
         end.break_at(when, "timed out")
         self._orphans.setdefault(end.peer.process.machine, []).append(end)
 
-    def booted(self, machine: "Machine") -> None:
+    def booted(self, machine: BareMachine) -> None:
         for end in self._orphans.pop(machine, []):
             end.break_at(self.scheduler.now + self._rng.randrange(self.knobs.retry_last), "reset by the peer")
 
 
 class SimListener:
-    def __init__(self, fabric: Fabric, process: "Process", keys: list[tuple[str, int]], address: str, accept: Accept):
+    def __init__(self, fabric: Fabric, process: Process, keys: list[tuple[str, int]], address: str, accept: Accept):
         self._fabric = fabric
         self.process = process
         self.keys = keys
@@ -172,7 +169,7 @@ class SimDatagramSocket:
     def __init__(
         self,
         fabric: Fabric,
-        process: "Process",
+        process: Process,
         keys: list[tuple[str, int]],
         address: str,
         deliver: Callable[[str, bytes], None],
@@ -251,7 +248,7 @@ class ConnectionAttempt:
     def __init__(
         self,
         fabric: Fabric,
-        process: "Process",
+        process: Process,
         address: str,
         node: NodeId,
         handler: ConnectionHandler,
@@ -320,9 +317,9 @@ class ConnectionAttempt:
             listener.process.loop.deliver(retry, self._accept, listener)
             return
         self._wait_no_more()
-        client, server = self._process, listener.process
-        here = SimConnection(self._fabric, client, self._link, f"{client.name} with {server.name}", server.node, None)
-        there = SimConnection(self._fabric, server, self._back, f"{server.name} with {client.name}", client.node, None)
+        client, server, orphaned = self._process, listener.process, self._fabric.orphaned
+        here = SimConnection(client, self._link, f"{client.name} with {server.name}", server.node, None, orphaned)
+        there = SimConnection(server, self._back, f"{server.name} with {client.name}", client.node, None, orphaned)
         self._connection = here
         here.handler = self._handler
         join(here, there)
@@ -370,7 +367,7 @@ class ConnectionAttempt:
 class SimNetwork:
     """`World.network` of one process."""
 
-    def __init__(self, fabric: Fabric, process: "Process") -> None:
+    def __init__(self, fabric: Fabric, process: Process) -> None:
         self._fabric = fabric
         self._process = process
 

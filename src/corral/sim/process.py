@@ -1,4 +1,4 @@
-"""Simulated processes: their start and end, and `World.process`.
+"""Simulated processes with their start and end, and the part of a machine on which they run.
 
 A process is ALIVE, then DYING, then GONE. It is DYING after SIGKILL or the end of `main`: its code does not run any
 more, but its synchronous I/O does, so files and sockets are still held. When it is GONE, everything is released and its
@@ -6,31 +6,24 @@ peers are notified. A power cut skips DYING.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from corral.base.ids import NodeId
-from corral.base.time import SECOND, Nanoseconds
-from corral.base.world import Completed, ProcessId, ProcessState, Registration, World
-from corral.sim.connection import SimConnection
-from corral.sim.knobs import skewed
-from corral.sim.local import SimLocal
-from corral.sim.loop import Escaped, SimLoop
-from corral.sim.network import SimNetwork
-from corral.sim.world import SimWorld
-
-if TYPE_CHECKING:
-    from corral.sim.machine import Machine
-    from corral.sim.simulation import Simulation
+from corral.base.time import SECOND
+from corral.base.world import ProcessId, World
+from corral.sim.clock import Clock
+from corral.sim.knobs import Knobs, skewed
+from corral.sim.loop import Escaped, Scheduler, SimLoop
+from corral.sim.trace import Trace
 
 T = TypeVar("T")
 
 Main = Callable[[World], Coroutine[Any, Any, int | None]]
-Program = Callable[[World, Sequence[str], bytes], Coroutine[Any, Any, Completed]]
 
-OUTPUT_MAX: Final = 1 << 20
 KILLED: Final = -9
+EPOCH_SECONDS: Final = 1_750_000_000  # virtual time 0 in seconds since 1970
 
 
 class ProcessDied(Exception):
@@ -52,12 +45,79 @@ class Operation(Protocol):
     def power_cut(self) -> None: ...
 
 
+class ConnectionEnd(Protocol):
+    """A connection of a process. The peer notices `abort` at once, and `vanish` only by a time-out."""
+
+    def abort(self) -> None: ...
+
+    def vanish(self) -> None: ...
+
+
+class Environment(NamedTuple):
+    """The things that all parts of one simulation share. Each part draws the seed of its own stream from `rng`."""
+
+    rng: Random
+    knobs: Knobs
+    trace: Trace
+    scheduler: Scheduler
+
+
+class BareMachine:
+    """A machine as its processes and the network see it. `machine.Machine` adds programs, state and the controls."""
+
+    def __init__(self, environment: Environment, name: str, node: NodeId, hosts: tuple[str, ...]) -> None:
+        self.environment = environment
+        self.name = name
+        self.node = node
+        self.hosts = hosts
+        self.rng = Random(environment.rng.getrandbits(64))
+        self.powered = True
+        self.halted = False
+        self.wall_offset_ns = 0
+        self.processes: dict[int, Process] = {}
+        self.pages: dict[str, bytearray] = {}
+        self.slownesses: list[int] = []  # factors by which its storage is slower; the largest counts
+        self._next_pid = 300
+        self._next_port = 32_768
+        bound = environment.knobs.drift_ppm
+        self._ppm = self.rng.randint(-bound, bound)
+        self._power_on()
+
+    def _power_on(self) -> None:
+        self.boot_id = f"{self.rng.getrandbits(128):032x}"
+        self.clock = Clock(
+            local=self.rng.randrange(5 * SECOND, 40 * SECOND), virtual=self.environment.scheduler.now, ppm=self._ppm
+        )
+
+    def note(self, what: str) -> None:
+        self.environment.trace.note(self.environment.scheduler.now, self.name, what)
+
+    def new_pid(self) -> int:
+        while True:
+            self._next_pid += 1
+            if self._next_pid >= self.environment.knobs.pid_max:
+                self._next_pid = 2
+            if self._next_pid not in self.processes:
+                return self._next_pid
+
+    def ephemeral_port(self) -> int:
+        self._next_port = 32_768 + (self._next_port + 1) % 28_000
+        return self._next_port
+
+    @property
+    def disk_slowness(self) -> int:
+        return max(self.slownesses, default=1)
+
+    def wall_ns(self) -> int:
+        return EPOCH_SECONDS * SECOND + self.environment.scheduler.now + self.wall_offset_ns
+
+
 class Process:
     """One process on one machine. Made by `Machine.start` (runs a program) or `Machine.attach` (used by a test)."""
 
     def __init__(
         self,
-        machine: "Machine",
+        machine: BareMachine,
         name: str,
         *,
         loop: SimLoop | None,
@@ -66,9 +126,9 @@ class Process:
         state: str,
         uid: int,
     ) -> None:
-        simulation: Simulation = machine.simulation
+        environment = machine.environment
         self.machine = machine
-        self.simulation = simulation
+        self.environment = environment
         self.program = name
         self.name = f"{machine.name}/{name}"
         self.node = machine.node if node is None else node
@@ -78,17 +138,17 @@ class Process:
         self.gid = uid
         self.pid = machine.new_pid()
         self.identity = ProcessId(
-            self.pid, machine.clock.local(simulation.scheduler.now) * 100 // SECOND, machine.boot_id
+            self.pid, machine.clock.local(environment.scheduler.now) * 100 // SECOND, machine.boot_id
         )
         self.owns_loop = loop is None
-        self.loop: SimLoop = SimLoop(simulation.scheduler, self.name, machine.clock) if loop is None else loop
+        self.loop: SimLoop = SimLoop(environment.scheduler, self.name, machine.clock) if loop is None else loop
         if self.owns_loop:
             self.loop.on_exit = self._exited
-        self.rng = Random(simulation.rng.getrandbits(64))
+        self.rng = Random(environment.rng.getrandbits(64))
         self.alive = True
         self.gone = False
         self.status: int | None = None
-        self.connections: dict[SimConnection, None] = {}
+        self.connections: dict[ConnectionEnd, None] = {}
         self.resources: dict[Resource, None] = {}
         self.operations: dict[Operation, None] = {}
         self.disks: dict[Resource, None] = {}  # open ones
@@ -96,13 +156,12 @@ class Process:
         self._paused = False
         self._gone_waiters: list[asyncio.Future[None]] = []
         self._callers: dict[asyncio.Future[Any], None] = {}
-        network = simulation.network
-        self.world = SimWorld(self, SimNetwork(network, self), SimLocal(network, self), SimProcesses(self))
+        self.world: World  # set by the machine
         machine.processes[self.pid] = self
         self.note(f"started as {self.pid}")
 
     def note(self, what: str) -> None:
-        self.simulation.trace.note(self.simulation.scheduler.now, self.name, what)
+        self.environment.trace.note(self.environment.scheduler.now, self.name, what)
 
     def check_alive(self) -> None:
         if not self.alive:
@@ -122,10 +181,10 @@ class Process:
         if error is not None:
             failure = Escaped(
                 f"{type(error).__name__} left task {task.get_name()!r} of {self.name} "
-                f"at {self.simulation.scheduler.now} ns: {error}"
+                f"at {self.environment.scheduler.now} ns: {error}"
             )
             failure.__cause__ = error
-            self.simulation.scheduler.fail(failure)
+            self.environment.scheduler.fail(failure)
 
     def run_main(self, main: Main) -> None:
         self.spawn(self._main(main), "main")
@@ -202,8 +261,8 @@ class Process:
             if not caller.done():
                 caller.set_exception(ProcessDied(self.name))
         self._callers.clear()
-        knobs = self.simulation.knobs
-        self.simulation.scheduler.after(skewed(self.rng, knobs.exit_low, knobs.exit_high), self._reap)
+        knobs = self.environment.knobs
+        self.environment.scheduler.after(skewed(self.rng, knobs.exit_low, knobs.exit_high), self._reap)
 
     def operation_done(self, operation: Operation) -> None:
         self.operations.pop(operation, None)
@@ -258,119 +317,3 @@ class Process:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._gone_waiters.append(waiter)
             await waiter
-
-
-class SimProcesses:
-    """`World.process` of one process."""
-
-    def __init__(self, process: Process) -> None:
-        self._process = process
-
-    @property
-    def me(self) -> ProcessId:
-        return self._process.identity
-
-    def identify(self, pid: int) -> ProcessId | None:
-        found = self._process.machine.processes.get(pid)
-        return None if found is None else found.identity
-
-    def name_of(self, pid: int) -> str:
-        return "program" if pid in self._process.machine.processes else ""
-
-    async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
-        return {pid: ProcessState(pid, "program", "S") for pid in ids if pid in self._process.machine.processes}
-
-    def is_gone(self, process: ProcessId) -> bool:
-        return self._find(process) is None
-
-    def kill(self, process: ProcessId) -> None:
-        found = self._find(process)
-        if found is not None:
-            found.kill()
-
-    async def wait_gone(self, process: ProcessId) -> None:
-        found = self._find(process)
-        if found is not None:
-            await found.wait_gone()
-
-    def _find(self, process: ProcessId) -> Process | None:
-        found = self._process.machine.processes.get(process.pid)
-        return found if found is not None and found.identity == process else None
-
-    async def run(self, argv: Sequence[str], stdin: bytes, timeout_ns: Nanoseconds) -> Completed:
-        me = self._process
-        me.check_alive()
-        program = me.simulation.programs.get(argv[0])
-        if program is None:
-            raise FileNotFoundError(f"no program {argv[0]}")
-        loop = asyncio.get_running_loop()
-        completed: asyncio.Future[Completed] = loop.create_future()
-
-        async def main(world: World) -> int:
-            result = await program(world, argv, stdin)
-            if not completed.done():
-                completed.set_result(result)
-            return result.status
-
-        child = me.machine.start(argv[0].rpartition("/")[2], main, uid=me.uid)
-        ended = asyncio.ensure_future(child.wait_gone())
-        try:
-            async with asyncio.timeout(timeout_ns / SECOND):
-                await asyncio.wait((ended, completed), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            ended.cancel()
-            if not completed.done():
-                child.kill()
-        if not completed.done():
-            return Completed(child.status or 0, b"", b"")
-        status, stdout, stderr = completed.result()
-        return Completed(status, stdout[:OUTPUT_MAX], stderr[:OUTPUT_MAX])
-
-    async def register_participant(self, path: str) -> Registration:
-        me = self._process
-        me.check_alive()
-        await asyncio.sleep(skewed(me.rng, me.simulation.knobs.store_low, me.simulation.knobs.store_high) / SECOND)
-        return me.machine.participant_list(path).register_participant(me)
-
-    async def surviving_participants(self, path: str) -> list[ProcessId] | None:
-        return self._process.machine.participant_list(path).surviving_participants()
-
-
-class ParticipantList:
-    """The file of participants: its lines, and the processes that hold the shared lock."""
-
-    def __init__(self, machine: "Machine", path: str) -> None:
-        self._machine = machine
-        self.path = path
-        self.lines: list[ProcessId] = []
-        self._holders: dict[SimRegistration, None] = {}
-
-    def register_participant(self, process: Process) -> "SimRegistration":
-        self.lines.append(process.identity)
-        registration = SimRegistration(self, process)
-        self._holders[registration] = None
-        return registration
-
-    def surviving_participants(self) -> list[ProcessId] | None:
-        if not self._holders:
-            self.lines.clear()
-            return None
-        running = {process.identity for process in self._machine.processes.values()}
-        return [line for line in self.lines if line in running]
-
-    def release(self, registration: "SimRegistration") -> None:
-        self._holders.pop(registration, None)
-
-
-class SimRegistration:
-    def __init__(self, participant_list: ParticipantList, process: Process) -> None:
-        self._list = participant_list
-        self._process = process
-        process.resources[self] = None
-
-    def release(self) -> None:
-        self._process.when_quiet(self.close)
-
-    def close(self) -> None:
-        self._list.release(self)
-        self._process.resources.pop(self, None)

@@ -18,12 +18,13 @@ from typing import Any, TextIO, TypeVar
 
 from corral.base.ids import NodeId
 from corral.base.time import Instant
-from corral.sim.disk import SimDevice, SimDisk
+from corral.sim.disk import SimDevice
 from corral.sim.knobs import Knobs
 from corral.sim.loop import Escaped, Scheduler, SimLoop
-from corral.sim.machine import Machine
+from corral.sim.machine import Machine, Site
 from corral.sim.network import Fabric
-from corral.sim.process import Process, Program
+from corral.sim.process import Environment, Process
+from corral.sim.programs import Program
 from corral.sim.trace import Trace
 
 T = TypeVar("T")
@@ -44,6 +45,8 @@ class Simulation:
         self.disks: dict[str, SimDevice] = {}
         self.programs: dict[str, Program] = {}
         self._processes: list[Process] = []
+        environment = Environment(self.rng, self.knobs, self.trace, self.scheduler)
+        self._site = Site(environment, self.network, self.disks, self.programs, self.loop, self._processes)
         self._closed = False
 
     def _stream(self) -> Random:
@@ -57,7 +60,7 @@ class Simulation:
         hosts = (f"10.0.{node >> 8}.{node & 255}",) if hosts is None else hosts
         if name in self.machines or any(host in self.network.hosts for host in hosts):
             raise ValueError(f"machine {name} or one of its hosts {hosts} exists already")
-        machine = Machine(self, name, node, hosts)
+        machine = Machine(self._site, name, node, hosts)
         self.machines[name] = machine
         for host in hosts:
             self.network.hosts[host] = machine
@@ -65,24 +68,13 @@ class Simulation:
 
     def disk(self, name: str, size: int) -> SimDevice:
         """Adds a device that every machine finds under this name."""
-        device = self.disks[name] = SimDevice(self, name, size)
+        device = self.disks[name] = SimDevice(self._site.environment, name, size)
         return device
 
     def program(self, path: str, program: Program) -> None:
         """Defines the program that `World.process.run([path, ...])` starts,
         as a new process on the caller's machine."""
         self.programs[path] = program
-
-    # --- used by the parts ---
-
-    def adopt(self, process: Process) -> None:
-        self._processes.append(process)
-
-    def open_disk(self, process: Process, name: str) -> SimDisk:
-        device = self.disks.get(name)
-        if device is None:
-            raise FileNotFoundError(f"there is no device {name}")
-        return SimDisk(device, process)
 
     # --- running ---
 

@@ -9,14 +9,10 @@ import asyncio
 import errno
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from corral.base.world import StoreDamaged
 from corral.sim.knobs import skewed
-
-if TYPE_CHECKING:
-    from corral.sim.machine import Machine
-    from corral.sim.process import Process
+from corral.sim.process import Process
 
 
 class StoreFile:
@@ -33,14 +29,13 @@ class StateDirectory:
     """Survives processes and power cuts until it is deleted. With `fail_after` n, the (n+1)th write from now and every
     later one fail with `failure`; with None, no write fails."""
 
-    def __init__(self, machine: "Machine", name: str) -> None:
-        self.machine = machine
+    def __init__(self, name: str) -> None:
         self.name = name
         self.fail_after: int | None = None
         self.failure = errno.ENOSPC
         self._files: dict[str, StoreFile] = {}
 
-    def store(self, process: "Process", name: str) -> "SimStore":
+    def store(self, process: Process, name: str) -> "SimStore":
         if name not in self._files:
             self._files[name] = StoreFile()
         return SimStore(process, self, self._files[name], name)
@@ -74,7 +69,7 @@ class StateDirectory:
 
 
 class SimStore:
-    def __init__(self, process: "Process", directory: StateDirectory, file: StoreFile, name: str) -> None:
+    def __init__(self, process: Process, directory: StateDirectory, file: StoreFile, name: str) -> None:
         self.process = process
         self.directory = directory
         self.file = file
@@ -107,8 +102,8 @@ class SimStore:
     def _schedule(self, operation: "StoreOperation", free_at: int) -> int:
         """Queues the operation behind the earlier ones. Returns the time when it will be done."""
         process = self.process
-        scheduler = process.simulation.scheduler
-        knobs = process.simulation.knobs
+        scheduler = process.environment.scheduler
+        knobs = process.environment.knobs
         took = skewed(process.machine.rng, knobs.store_low, knobs.store_high) * process.machine.disk_slowness
         done_at = max(free_at, scheduler.now) + took
         scheduler.after(done_at - scheduler.now, operation.complete)

@@ -2,28 +2,38 @@
 
 import asyncio
 import errno
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corral.base.time import SECOND, Instant
 from corral.base.world import Disk, Local, Network, Processes, Store, Timer
 from corral.sim.clock import MILLION
+from corral.sim.disk import SimDevice, SimDisk
 from corral.sim.loop import SimLoop
-
-if TYPE_CHECKING:
-    from corral.sim.process import Process
+from corral.sim.process import Process
+from corral.sim.store import StateDirectory
 
 
 class SimWorld:
-    def __init__(self, process: "Process", network: Network, local: Local, processes: Processes) -> None:
+    def __init__(
+        self,
+        process: Process,
+        network: Network,
+        local: Local,
+        processes: Processes,
+        state: StateDirectory,
+        disks: Mapping[str, SimDevice],
+    ) -> None:
         self._process = process
         self._loop: SimLoop = process.loop
         self._clock = process.machine.clock
-        self._scheduler = process.simulation.scheduler
+        self._scheduler = process.environment.scheduler
         self._network = network
         self._local = local
         self._processes = processes
+        self._state = state
+        self._disks = disks
 
     @property
     def rng(self) -> Random:
@@ -78,11 +88,14 @@ class SimWorld:
         return self._process.rng.randbytes(count)
 
     def store(self, name: str) -> Store:
-        return self._process.machine.state(self._process.state).store(self._process, name)
+        return self._state.store(self._process, name)
 
     async def disk(self, name: str) -> Disk:
         self._process.check_alive()
-        return self._process.simulation.open_disk(self._process, name)
+        device = self._disks.get(name)
+        if device is None:
+            raise FileNotFoundError(f"there is no device {name}")
+        return SimDisk(device, self._process)
 
     def page(self, path: str, size: int, *, create: bool) -> memoryview:
         """Like a mapped file: creating the page makes a new one,
