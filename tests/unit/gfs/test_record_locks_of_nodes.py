@@ -14,7 +14,7 @@ from corral.api.gfs import ROOT, LockRange
 from corral.gfs.disk.format import LOCKS_MAX
 from corral.gfs.locking.glock import PLOCK
 from corral.gfs.locking.posix.ranges import F_RDLCK, OFFSET_MAX
-from corral.gfs.locking.posix.recordlocks import Table
+from corral.gfs.locking.posix.recordlocks import RecordTable
 
 O_RDWR = 2
 
@@ -216,7 +216,7 @@ def test_a_mount_whose_table_the_lock_manager_refuses_withdraws(
 ) -> None:
     """Giving the lock up without the new table would show the other nodes an old one."""
     assert mounts.lock(1, 0, 10) == 0
-    monkeypatch.setattr(Table, "encode", lambda _table, _me: bytes(LOCKS_MAX + 1))
+    monkeypatch.setattr(RecordTable, "encode", lambda _table, _me: bytes(LOCKS_MAX + 1))
     waiting = mounts.world.spawn(mounts.ask(2, 0, 10), "locks")  # type: ignore[arg-type]
     mounts.settle()
     assert "refused to lower" in str(mounts.node(1).filesystem.withdrawn)
