@@ -14,7 +14,6 @@ import asyncio
 import json
 import os
 import platform
-import re
 import shutil
 import subprocess
 import sys
@@ -24,14 +23,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import corral
+from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
+from corral.ipc.answers import FIGURES
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, make
 
 DISK_SIZE: Final = 512 << 20
 SAMPLE_SECONDS: Final = 5.0
 STUCK_SECONDS: Final = 60.0  # a worker that tells of no progress for so long hangs
-STOOD_STILL = re.compile(r"stood still for (\d+) ms")
 
 # --- load ------------------------------------------------------------------------------------------------------------
 
@@ -128,15 +128,15 @@ class Watch:
                 "lapses": now["statistics"]["lapses"] - before["statistics"]["lapses"],
                 "corrald_longest_stall_ms": now["statistics"]["loop"]["longest_stall_ns"] / 1e6,
                 "corrald_stalls_over_250_ms": now["statistics"]["loop"]["stalls"],
-                "mount_longest_told_stall_ms": longest_told(self.cluster.files(node).mount_log),
+                "mount_longest_stall_ms": self._longest_mount_stall_ms(node),
             }
         return nodes
 
-
-def longest_told(log: Path) -> int:
-    """From a mount's own log; it tells stalls of more than 250 ms."""
-    found = [int(match[1]) for match in STOOD_STILL.finditer(log.read_text(errors="replace"))]
-    return max(found, default=0)
+    def _longest_mount_stall_ms(self, node: int) -> float | None:
+        """None if no mount of that node has answered."""
+        measured = [each.figures or {} for each in FIGURES.read(self._ask(node, "figures"))]
+        mounts = [figures for figures in measured if any(name.startswith(FILESYSTEM_PREFIX) for name in figures)]
+        return max((figures["loop"]["longest_stall_ns"] / 1e6 for figures in mounts), default=None)
 
 
 def workers(cluster: LocalCluster, output: Path) -> list["subprocess.Popen[bytes]"]:

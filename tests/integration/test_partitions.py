@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
+from corral.ipc.log import HISTORY
 from corral.node.config import ClusterConfig
 from tests.support.real.netns import Network
 from tests.support.real.stories import DETECT, RECOVER, Mounted, Work, until
@@ -61,23 +62,21 @@ def now() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
-def when(mounted: Mounted, node: int, since: int, kind: str, *words: str) -> int:
-    """The time of that node's first report, CLOCK_BOOTTIME in nanoseconds."""
+def when(mounted: Mounted, observer: int, since: int, code: str, **fields: object) -> int:
+    """The time of that node's first event with this code and these fields, CLOCK_BOOTTIME in nanoseconds."""
 
-    def said() -> int | None:
-        for at, what, text in mounted.ask(node, "history", since=since):
-            if what == kind and all(word in text for word in words):
-                return int(at)
-        return None
+    def logged() -> int | None:
+        history = HISTORY.read(mounted.ask(observer, "history", since=since, codes=True))
+        return next((each.at for each in history if each.code == code and fields.items() <= each.fields.items()), None)
 
-    return int(until(said, f"node {node} to say: {' '.join(words)}"))
+    return int(until(logged, f"node {observer} to log {code} with {fields}"))
 
 
 def cut_off_stops_first(mounted: Mounted, work: Work, cut_off: int, survivor: int, since: int) -> None:
     """Nothing was done on the cut-off node any more from well before it was fenced, and so from before the others took
     over. All its applications got an error."""
-    fenced = when(mounted, survivor, since, "fence", f"node {cut_off} fenced")
-    active = when(mounted, survivor, since, "active", "is active")
+    fenced = when(mounted, survivor, since, "fence.done", node=cut_off, how="agent")
+    active = when(mounted, survivor, since, "active.view")
     assert fenced < active
     work.stopped(cut_off)
     last = max(work.writers.acknowledged.at[f"n{cut_off}{kind}"][-1] for kind in "cl")
@@ -155,7 +154,7 @@ def test_a_node_that_is_back_before_it_is_fenced_ends_its_mount_and_joins_clean(
         mounted.wait_view(1, [1, 3])
         network.heal()
         assert mounted.wait(PATIENT, [1, 2, 3])["incarnation"] > before
-        when(mounted, 1, since, "fence", f"node {PATIENT}", "fencing averted")
+        when(mounted, 1, since, "fence.done", node=PATIENT, how="member")
         assert old is not None
         assert mounted.mount_process(PATIENT) is None
         work.stopped(PATIENT)

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from corral.api.cman import FENCE_GROUP
+from corral.api.cman import FENCE_GROUP, LEVEL_GFS
 from corral.base.causes import phrase
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds
@@ -204,7 +204,10 @@ class RecoveryCoordinator:
         self._noted.pop(key, None)
         added = group.with_member(message.member, message.address, message.ticket, message.process)
         if added is None:
-            self._refuse(message, f"members have all {group.slots} slots of {message.group}; let one leave first")
+            reason = f"members have all {group.slots} slots of {message.group}; let one leave first"
+            if group.level == LEVEL_GFS:  # each slot is a journal
+                reason += ", or add a journal with `corral gfs jadd` where it is mounted"
+            self._refuse(message, reason)
             return
         if len(group_table.pack({**self._plan, added.name: added}.values())) > group_table.TABLE_MAX:
             self._refuse(message, "the cluster's service groups and their members are as many as it can keep; end some")

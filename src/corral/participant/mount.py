@@ -187,11 +187,9 @@ class NativeMount:
         try:
             await self._admit()
             await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
-        except ClusterError as error:
+        except ClusterError:
             if not self._wrote:
                 await self._leave_bounded(group)
-            if f"slots of {group}" in str(error):
-                raise ClusterError(f"{error}, or add a journal with `corral gfs jadd` where it is mounted") from None
             raise
         assert self.filesystem is not None
         self._participant.answers[group] = self.answers = MountAnswers(group, self.filesystem)

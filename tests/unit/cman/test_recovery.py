@@ -35,6 +35,7 @@ from corral.cman.recovery_wire import ATTACHMENT_CODEC, Attachment, Begin, Noted
 from corral.cman.wire import ATTACHMENT_MAX
 
 RECOVER = 2 * SECOND
+JADD = ", or add a journal with `corral gfs jadd` where it is mounted"
 
 
 class Cluster:
@@ -402,7 +403,7 @@ def test_a_group_whose_slots_all_have_living_members_refuses_at_once() -> None:
     cluster.join(2, "gfs:home", 2, slots=2)
     cluster.told()
     cluster.join(1, "gfs:home", 2, serial=2, slots=2)
-    assert cluster.told() == ["1 refused members have all 2 slots of gfs:home; let one leave first"]
+    assert cluster.told() == ["1 refused members have all 2 slots of gfs:home; let one leave first" + JADD]
 
 
 def test_a_joiner_that_dies_before_its_first_round_finished_has_failed_too() -> None:
@@ -592,7 +593,7 @@ def test_a_join_sent_twice_and_refused_once_leaves_no_unwanted_member() -> None:
     cluster.join(2, "votes", 1, serial=2)  # sends all requests again
     cluster.deliver(2, 1, 2)
     cluster.settle()
-    assert "2 refused members have all 1 slots of gfs:home; let one leave first" in cluster.told()
+    assert "2 refused members have all 1 slots of gfs:home; let one leave first" + JADD in cluster.told()
     cluster.step(1, LocalLeave(first, "gfs:home"))
     cluster.settle()
     cluster.late.clear()
