@@ -77,6 +77,7 @@ nav:
       - Membership from another cluster: docs/guide/membership.md
       - Timeouts and polling: docs/guide/timing.md
       - Snapshots, backups and rescue: docs/guide/copies.md
+      - Health: docs/guide/health.md
       - Status and logs: docs/guide/status-and-logs.md
       - Monitoring: docs/guide/monitoring.md
       - Why does a program wait?: docs/guide/explain.md

@@ -40,7 +40,7 @@ MESSAGES = [
     *ipc_wire.FROM_LOCK_SERVICE.types,
 ]
 HELD = {View: "View", Round: "Round", Peer: "Peer", Request: "Request", Completion: "Completion"}
-HELD |= {WaitInfo: "WaitInfo", Cause: "Cause", BlockerInfo: "BlockerInfo"}
+HELD |= {WaitInfo: "WaitInfo", Cause: "Cause", BlockerInfo: "BlockerInfo", ipc_wire.MountRequest: "MountRequest"}
 HELD |= {ResourceInfo: "ResourceInfo", LockInfo: "LockInfo", LockWaits: "LockWaits", ResourceUse: "ResourceUse"}
 
 

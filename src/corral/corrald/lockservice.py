@@ -31,6 +31,7 @@ from corral.ipc.control import (
     CompletedBatch,
     Opened,
     OpenSpace,
+    ParticipantKind,
     Released,
     ReleaseSpace,
     SpaceGone,
@@ -441,7 +442,8 @@ async def serve(
 ) -> str:
     """Runs until this participant may no longer act; returns the reason. `loop_figures`: the delays of its event loop,
     which only its world can measure."""
-    participant = Participant(world, socket, participants, native_endpoint, purpose=LOCK_SERVICE)
+    kind = ParticipantKind.LOCK_SERVICE
+    participant = Participant(world, socket, participants, native_endpoint, purpose=LOCK_SERVICE, kind=kind)
     participant.figures["loop"] = loop_figures
     await participant.open()
     service = LockService(world, participant)

@@ -23,16 +23,20 @@ from typing import Final, NoReturn
 
 from corral.base.arguments import encoded_length
 from corral.base.errors import ClusterError, ConfigurationError
-from corral.base.text import printable
+from corral.base.text import encodable, printable
 from corral.base.world import ProcessId
+from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.presence import provider_of
 from corral.corrald.reporting import keep_alive, report
+from corral.ipc.condition import Installation
 from corral.node.config import ClusterConfig, load
 from corral.node.names import find
 from corral.node.node import Ended, Node, Paths
 from corral.real import systemd
-from corral.real.certificate import load_certificate
+from corral.real.certificate import ends_of, load_certificate
 from corral.real.hostfiles import RealHostFiles
+from corral.real.identity import NodeCertificate
+from corral.real.installation import local_node_of
 from corral.real.process import machine_id, start_time
 from corral.real.run import Stopped, run
 from corral.real.world import RealWorld
@@ -102,6 +106,18 @@ def paths_of(state: Path, socket: Path | None, certificates: Path) -> Paths:
     )
 
 
+def installation_of(paths: Paths, certificate: NodeCertificate) -> Installation:
+    local = local_node_of(paths.socket)
+    certificate_ends, authority_ends = ends_of(certificate)
+    return Installation(
+        socket=encodable(os.path.abspath(paths.socket)),
+        local_cluster="" if local is None else encodable(str(local.cluster)),
+        certificates=encodable(os.path.abspath(paths.certificates)),
+        certificate_ends=certificate_ends,
+        authority_ends=authority_ends,
+    )
+
+
 def join(group: str) -> bool:
     """Makes `group` the group of this process, and so of the sockets that this process and the lock service create. The
     cluster is more important than the locks of other users, so a missing group is logged and does not stop the node."""
@@ -124,10 +140,12 @@ async def serve(
     lock_service: list[str] | None,
     *,
     guests: bool = False,
+    installation: Installation,
 ) -> Ended:
     """Runs one incarnation after another, until one ends for good."""
     world.spawn(keep_alive(), "the watchdog of systemd")
     files = RealHostFiles()
+    mounts = RealHostMounts(paths.socket, Path(paths.participants).with_name("notes.json"))
     while True:
         presence = provider_of(config, node_id, log.info)
         node = Node(
@@ -143,6 +161,8 @@ async def serve(
             loop_statistics=world.loop_figures,
             presence=presence,
             files=files,
+            mounts=mounts,
+            installation=installation,
         )
         try:
             ended = await _run_incarnation(node, lock_service, paths.lock_socket)
@@ -249,6 +269,8 @@ def main(argv: list[str] | None = None) -> None:
         for path in (arguments.state, arguments.socket or "", certificates):  # programs receive them in messages
             encoded_length(str(path), "a path of corrald")
         certificate = load_certificate(certificates, number)
+        paths = paths_of(arguments.state, arguments.socket, certificates)
+        installation = installation_of(paths, certificate)
         arguments.state.mkdir(mode=0o700, parents=True, exist_ok=True)
     except ClusterError as error:
         fail(str(error), 3)
@@ -257,7 +279,6 @@ def main(argv: list[str] | None = None) -> None:
     raise_limits()
     systemd.start_logging("corrald", cluster=config.name, node=number)
     guests = arguments.group is not None and join(arguments.group)
-    paths = paths_of(arguments.state, arguments.socket, certificates)
     lock_service = None
     if not arguments.no_lock_service:
         lock_service = [
@@ -269,7 +290,7 @@ def main(argv: list[str] | None = None) -> None:
         ]  # fmt: skip
     try:
         ended = run(
-            lambda world: serve(world, config, number, paths, lock_service, guests=guests),
+            lambda world: serve(world, config, number, paths, lock_service, guests=guests, installation=installation),
             state_directory=str(arguments.state),
             certificate=certificate,
             signals=(signal.SIGINT, signal.SIGTERM),

@@ -7,12 +7,15 @@ of mode 0600.
 
 import datetime
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from corral.base.errors import ConfigurationError
@@ -55,12 +58,7 @@ def create_node(directory: str | Path, node: NodeId, *, replace: bool = False) -
     home = Path(directory)
     if not 1 <= node <= NODE_MAX:
         raise ConfigurationError(f"node id {node} is not between 1 and {NODE_MAX}")
-    authority = read_certificate(home / "ca.crt", "the certificate of the cluster's CA")
-    ca_key = read_key(home / "ca.key", "the key of the cluster's CA")
-    if ca_key.public_key() != authority.public_key():
-        raise ConfigurationError(
-            f"{home / 'ca.key'} is not the key of {home / 'ca.crt'}: restore the pair from a backup"
-        )
+    authority, ca_key = _read_authority(home)
     if not replace:
         for path in (home / f"node-{node}.key", home / f"node-{node}.crt"):
             if path.exists():
@@ -87,6 +85,36 @@ def create_node(directory: str | Path, node: NodeId, *, replace: bool = False) -
     _write(home / f"node-{node}.crt", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
 
 
+def renew(home: Path, nodes: Iterable[NodeId]) -> None:
+    """Signs the certificates of the authority and of these nodes again, with the same keys and new dates. Raises
+    ConfigurationError before it writes, if one is missing or is of another authority."""
+    authority, ca_key = _read_authority(home)
+    paths = {home / "ca.crt": CA_YEARS} | {home / f"node-{node}.crt": NODE_YEARS for node in nodes}
+    renewed = {}
+    for path, years in paths.items():
+        old = read_certificate(path, "a certificate of the cluster")
+        try:
+            old.verify_directly_issued_by(authority)
+        except (ValueError, TypeError, InvalidSignature):
+            raise ConfigurationError(f"{path} was not signed by this CA: restore it from its node") from None
+        builder = _builder(old.subject, old.issuer, old.public_key(), years)
+        for extension in old.extensions:
+            builder = builder.add_extension(extension.value, extension.critical)
+        renewed[path] = builder.sign(ca_key, hashes.SHA256())
+    for path, certificate in renewed.items():
+        _write(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+
+
+def _read_authority(home: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    authority = read_certificate(home / "ca.crt", "the certificate of the cluster's CA")
+    ca_key = read_key(home / "ca.key", "the key of the cluster's CA")
+    if ca_key.public_key() != authority.public_key():
+        raise ConfigurationError(
+            f"{home / 'ca.key'} is not the key of {home / 'ca.crt'}: restore the pair from a backup"
+        )
+    return authority, ca_key
+
+
 def check_cluster_name(cluster: str) -> None:
     if not cluster or not cluster.isprintable() or len(cluster.encode()) > NAME_MAX:
         raise ConfigurationError(f"cluster name {quoted(cluster)} must be 1 to {NAME_MAX} bytes of printable text")
@@ -102,7 +130,7 @@ def _subject(cluster: str, common_name: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, years: int
+    subject: x509.Name, issuer: x509.Name, key: CertificatePublicKeyTypes, years: int
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
     return (

@@ -15,6 +15,7 @@ from corral.api.dlm import Cause, ResourceUse, WaitInfo
 from corral.api.gfs import FileUse, FileWait
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
+from corral.ipc.condition import NodeCondition
 
 T = TypeVar("T")
 PackedCause = dict[str, Any] | None  # for `base.causes.unpacked`, which also copes with the codes of later versions
@@ -23,7 +24,7 @@ PackedCause = dict[str, Any] | None  # for `base.causes.unpacked`, which also co
 class Askable(Protocol):
     """A connection to corrald: `CorraldClient`, `asking.Corrald` or `Cluster`."""
 
-    def ask(self, what: str, /, **arguments: Any) -> Awaitable[Any]: ...
+    def ask(self, what: str, **arguments: Any) -> Awaitable[Any]: ...
 
 
 @final
@@ -280,6 +281,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     deadlocks: list[StandingDeadlock] = []
     lock_waits: list[LongLockWait] = []  # the longest first
     disk_waits: list[DiskWait] = []
+    condition: NodeCondition | None = None
 
 
 # The causes for which the answer of a node is not known.

@@ -4,10 +4,13 @@ Times are seconds since 1970 by the clock of that node; 0 stands for a time that
 """
 
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
 from corral.base.ids import Incarnation, NodeId
+
+MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount for its MountReport
 
 
 class MountState(StrEnum):
@@ -34,12 +37,20 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""  # why it has ended
     size_bytes: int | None = None
     free_bytes: int | None = None  # without the changes of other nodes in the last 30 s
-    waited_seconds: float = 0  # by its oldest waiting operation, apart from requests for flock and fcntl locks
+    waited_seconds: float = 0  # by its oldest waiting operation
 
     @property
     def served(self) -> bool:
         """Whether a process serves this mount."""
         return self.state in (MountState.MOUNTED, MountState.NOT_ANSWERING)
+
+
+class MountReport(msgspec.Struct, frozen=True):
+    """The part of a MountCondition that the process of the mount reports."""
+
+    size_bytes: int | None = None
+    free_bytes: int | None = None
+    waited_seconds: float = 0
 
 
 class Absence(msgspec.Struct, frozen=True):
@@ -50,6 +61,10 @@ class Absence(msgspec.Struct, frozen=True):
     incarnation: Incarnation
     stopped: bool
     since: int
+
+    def weight(self) -> tuple[int, bool, bool]:
+        """Orders the reports about one node. A clean leave outweighs a failure, which may have been a lost contact."""
+        return self.incarnation, self.stopped, self.since != 0
 
 
 class Installation(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,4 +85,5 @@ class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     absences: tuple[Absence, ...] = ()
     # A digest for each part of cluster.toml. [fence] has passwords, so only the result of its comparison is reported.
     config_digests: dict[str, str] = {}
+    fence_problems: tuple[str, ...] = ()  # those of the fence agents on this node
     stopped_seconds: float = 0  # for how long a service of this node has been stopped for a recovery

@@ -5,7 +5,8 @@ messages of the lock service start at 64. Tags and fields are append-only.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from enum import StrEnum
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -20,19 +21,49 @@ PARTICIPANT: Final = "participant"
 CLIENT: Final = "client"
 MOUNT: Final = "mount "  # the beginning of the purpose of each participant that serves a mount
 LOCK_SERVICE: Final = "lock service"  # the purpose of the one that runs the lockspaces of light clients
+WITHDRAWN: Final = "withdrawn"  # the topic of the notice with which a mount gives up
+MOUNT_TEXT_MAX: Final = 4096  # characters; Linux has no longer path
+
+MountText = Annotated[str, msgspec.Meta(max_length=MOUNT_TEXT_MAX)]
+
+
+class ParticipantKind(StrEnum):
+    MOUNT = "mount"
+    LOCK_SERVICE = "lock service"
+    PROGRAM = "program"  # an application, also one that opens a filesystem
 
 
 # --- to corrald ------------------------------------------------------------------------------------------------------
 
 
+class MountRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of `corral gfs mount`."""
+
+    mountpoint: MountText
+    device: MountText = ""
+    options: MountText = ""
+
+
 class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The first message. `role`: PARTICIPANT (receives a serial and a line of the page) or CLIENT. `purpose` is for
-    operators. `answers`: this participant answers Inquire."""
+    operators. `answers`: this participant answers Inquire. `kind`: a ParticipantKind; a mount also sends `mount`."""
 
     version: int
     role: str
     purpose: str = ""
     answers: bool = False
+    kind: str = ""
+    mount: MountRequest | None = None
+
+    def described(self) -> tuple[ParticipantKind, MountRequest | None]:
+        """Returns the kind and the mount. An earlier version sends only its purpose, in which a path may be cut."""
+        if self.kind == ParticipantKind.MOUNT and self.mount is not None:
+            return ParticipantKind.MOUNT, self.mount
+        if not self.kind and self.purpose.startswith(MOUNT):
+            return ParticipantKind.MOUNT, MountRequest(self.purpose.removeprefix(MOUNT)[:MOUNT_TEXT_MAX])
+        if self.kind == ParticipantKind.LOCK_SERVICE or (not self.kind and self.purpose == LOCK_SERVICE):
+            return ParticipantKind.LOCK_SERVICE, None
+        return ParticipantKind.PROGRAM, None
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

@@ -1,4 +1,4 @@
-"""The verdict about a cluster: its status, and the checks that have failed.
+"""The verdict about a cluster: its status, and the checks that have failed (docs/guide/health.md).
 
 `health.py` makes it from a snapshot. Codes and the keys of `--json` never change; sentences may.
 """
@@ -42,6 +42,7 @@ class CheckCode(StrEnum):
     NODE_NOT_KNOWN = "NODE_NOT_KNOWN"
     NODE_STOPPED = "NODE_STOPPED"
     NODE_ABSENT = "NODE_ABSENT"
+    SUSPENDED = "SUSPENDED"
     MOUNT_MISSING = "MOUNT_MISSING"
     FENCE_MAY_FAIL = "FENCE_MAY_FAIL"
     CONFIG_DIFFERS = "CONFIG_DIFFERS"
@@ -98,3 +99,10 @@ class Verdict(msgspec.Struct, frozen=True):
             return status
         more = f" (and {count(len(self.checks) - 1, 'more check')})" if self.checks[1:] else ""
         return f"{status}: {self.checks[0].cause}{more}"
+
+    def lines(self) -> list[str]:
+        """The headline, and two lines for each check."""
+        lines = [self.headline()]
+        for check in self.checks:
+            lines += [f"[{check.severity}] {check.code}: {check.cause}", f"    what to do: {check.next_step}"]
+        return lines

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, final
 
 from corral.base.errors import ClusterError, PeerError
 from corral.base.ids import MemberId
-from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, PURPOSE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
+from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
 from corral.base.text import excerpt, quoted, shortened
 from corral.base.time import SECOND, Instant
 from corral.base.world import Connection, World
@@ -21,6 +21,7 @@ from corral.ipc.control import (
     IPC_VERSION,
     PARTICIPANT,
     TO_CORRALD,
+    WITHDRAWN,
     Answer,
     Ask,
     Attach,
@@ -224,13 +225,11 @@ class Caller:
         if process is None:
             self.refuse("the calling process has ended")
             return
-        purpose = excerpt(message.purpose, PURPOSE_MAX)
-        admitted = self._control.supervisor.admit(self.connection, process, purpose)
+        admitted = self._control.supervisor.admit(self.connection, process, message)
         if isinstance(admitted, str):
             self.refuse(admitted)
             return
         self._local, slot = admitted
-        self._local.answers = message.answers
         self._attached = True
         self.watching = True
         self.send(self._control.identity.attached(self._local.member, slot))
@@ -255,6 +254,8 @@ class Caller:
     def _notice(self, local: Local, message: Notice) -> None:
         """Logs at most NOTICES in NOTICES_NS and then only the number of the others, so that notices cannot displace
         all other entries of the log."""
+        if message.topic == WITHDRAWN:
+            local.withdrawn = excerpt(message.text, NOTICE_MAX)
         now = self._control.world.now()
         if now - self._notices_since > NOTICES_NS:
             if self._notices > NOTICES:

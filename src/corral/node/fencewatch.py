@@ -86,9 +86,14 @@ class FenceWatch:
         return self._findings is not None
 
     @property
+    def agent_problems(self) -> list[str]:
+        """One sentence for each fence device that cannot work on this node."""
+        return [] if self._findings is None else list(self._findings.problems)
+
+    @property
     def problems(self) -> list[str]:
         """One sentence for each cause for which fencing may fail or hit the wrong machine."""
-        problems = [] if self._findings is None else list(self._findings.problems)
+        problems = self.agent_problems
         others = [f"node {self._label(node)}" for node, state in sorted(self._tables.items()) if state == DIFFERENT]
         if others:
             problems.append(

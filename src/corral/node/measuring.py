@@ -69,6 +69,10 @@ class RecoveryTimes:
             number, total = self._finished[level]
             self._finished[level] = number + 1, total + now - since
 
+    def longest(self, now: Instant) -> int:
+        """For how long the service that was stopped first has been stopped, in nanoseconds."""
+        return now - min((since for _, since in self._stopped.values()), default=now)
+
     def keep(self, groups: Collection[str]) -> None:
         """Forgets groups that have ended without another round."""
         self._stopped = {group: since for group, since in self._stopped.items() if group in groups}

@@ -22,6 +22,7 @@ from corral.api.cman import FENCE_GROUP, LEVEL_GFS, PresenceProvider
 from corral.api.event import CLUSTER_CHANNEL
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.hostfiles import HostFiles
+from corral.base.hostmounts import HostMounts
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import Instant
 from corral.base.view import View
@@ -64,9 +65,11 @@ from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.group.events import ViewInstalled
 from corral.ipc import log as logged
+from corral.ipc.condition import Installation
 from corral.ipc.control import Attached, ViewNow
 from corral.ipc.page import PAGE_SIZE, PageWriter
 from corral.node.agreement import Agreement, begin_life
+from corral.node.condition import ConditionWatch
 from corral.node.config import ClusterConfig
 from corral.node.control import ControlSocket
 from corral.node.diskstall import MonitoredStore, StallMonitor
@@ -115,7 +118,8 @@ class Node:
     `ask_to_end(process)` asks a participant to end in good order. Without it, a node that leaves kills its mounts, and
     the data that programs wrote in the last seconds without fsync is lost. `loop_statistics` returns the delays of the
     event loop that runs this node, which only its world can measure. `presence`: the membership of another cluster,
-    which replaces heartbeats. `files` lets fencing watch the programs of its agents and compare disks."""
+    which replaces heartbeats. `files` lets fencing watch the programs of its agents and compare disks.
+    Without `mounts`, this node does not report its condition, of which `installation` is a part."""
 
     def __init__(
         self,
@@ -132,6 +136,8 @@ class Node:
         loop_statistics: Callable[[], dict[str, int]] | None = None,
         presence: PresenceProvider | None = None,
         files: HostFiles | None = None,
+        mounts: HostMounts | None = None,
+        installation: Installation | None = None,
     ) -> None:
         self.world: Final = world
         self.config: Final = config
@@ -160,10 +166,13 @@ class Node:
         self.views = 0  # installed
         self.recovery_times: Final = RecoveryTimes()
         self.measuring: Measuring
+        self.condition: ConditionWatch | None = None
         self._lapsed = False
         self.loop_statistics: Final = loop_statistics or dict
         self._presence = presence
         self._files = files
+        self._mounts = mounts
+        self._installation = installation or Installation()
         self._machine_id = machine_id
         self._uid = uid
         self._guests = guests
@@ -334,6 +343,10 @@ class Node:
         )
         self.relay = Relay(self.world, self.comm, self.config.node_ids, self._answer)
         self.measuring = Measuring(self.world, self.supervisor, self.control.inquiries)
+        if self._mounts is not None:
+            self.condition = ConditionWatch(
+                self.world, self.config, self.supervisor, self.control.inquiries, self._mounts, self._installation
+            )
 
     def _make_group_services(self) -> None:
         """The services for ordered messages and events, which follow the views."""
@@ -374,6 +387,7 @@ class Node:
             control=self.control,
             relay=self.relay,
             measuring=self.measuring,
+            condition=self.condition,
             loop_statistics=self.loop_statistics,
         )
 
@@ -437,6 +451,8 @@ class Node:
         self._closing = True
         if hasattr(self, "supervisor"):
             await self.supervisor.end_all("corrald ends")
+        if self.condition is not None:
+            self.condition.close()
         for listener in self._listeners:
             listener.close()
         if hasattr(self, "control"):
@@ -540,6 +556,8 @@ class Node:
     def _installed(self, event: Installed) -> None:
         self.view = event.view
         self.views += 1
+        if self.condition is not None:
+            self.condition.installed(event.view, event.left)
         self.active = False
         attachments: dict[NodeIncarnation, Attachment] = {}
         for member, data in event.attachments:

@@ -10,6 +10,7 @@ from corral.base.world import World
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.timing import Timing
 from corral.node.agreement import Agreement
+from corral.node.condition import ConditionWatch
 from corral.node.config import ClusterConfig
 from corral.node.control import ControlSocket
 from corral.node.eventlog import EventLog
@@ -72,4 +73,5 @@ class NodeParts(NamedTuple):
     control: ControlSocket
     relay: Relay
     measuring: Measuring
+    condition: ConditionWatch | None
     loop_statistics: Callable[[], dict[str, int]]

@@ -17,6 +17,7 @@ from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
 from corral.ipc import answers
+from corral.ipc.condition import NodeCondition
 from corral.node.causes import cause_of_node, cause_of_participant
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
@@ -77,7 +78,7 @@ class Answers:
 
     async def _state(self, _arguments: Arguments) -> answers.NodeState:
         node = self._node
-        figures = await node.measuring.collect()
+        figures, condition = await asyncio.gather(node.measuring.collect(), self._condition())
         waits = await waits_here(node.supervisor, node.control.inquiries, figures)
         fencing = self._fence({})
         return answers.NodeState(
@@ -85,7 +86,18 @@ class Answers:
             membership=self._cman({}),
             fencing=msgspec.structs.replace(fencing, history=fencing.history[-FENCES_SHOWN:]),
             participants=self._participants({}),
+            condition=condition,
             **waits._asdict(),
+        )
+
+    async def _condition(self) -> NodeCondition | None:
+        node = self._node
+        if node.condition is None:
+            return None
+        return msgspec.structs.replace(
+            await node.condition.condition(node.agreement.membership.state.known),
+            fence_problems=tuple(node.fencing.watch.agent_problems),
+            stopped_seconds=node.recovery_times.longest(node.world.now()) / 1e9,
         )
 
     def _cman(self, _arguments: Arguments) -> answers.MembershipState:

@@ -18,7 +18,7 @@ from typing import Final, Protocol, final
 from corral.api.cman import LEVEL_GFS, Peer
 from corral.base.hostfiles import MountedDisk
 from corral.base.ids import MemberId, NodeIncarnation
-from corral.base.limits import WAITS_MAX
+from corral.base.limits import PURPOSE_MAX, WAITS_MAX
 from corral.base.text import excerpt
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Connection, ProcessId, World
@@ -37,12 +37,13 @@ from corral.cman.recovery_events import (
 )
 from corral.ipc.control import (
     FROM_CORRALD,
-    MOUNT,
+    Attach,
     Deregister,
     FinishRound,
     FromCorrald,
     JoinRefused,
     LeftGroup,
+    ParticipantKind,
     Reach,
     Refusal,
     Register,
@@ -92,27 +93,34 @@ class Local:
         "counter",
         "counter_since",
         "dying",
+        "end_reason",
         "groups",
         "has_files",
         "killed_at",
+        "kind",
         "leaving",
         "member",
+        "mount",
         "process",
         "purpose",
+        "reports",
         "starting",
+        "withdrawn",
     )
 
     def __init__(
         self,
         member: MemberId,
         process: ProcessId,
-        purpose: str,
+        attach: Attach,
         connection: Connection,
         now: Instant,
     ) -> None:
         self.member = member
         self.process = process
-        self.purpose = purpose
+        self.purpose = excerpt(attach.purpose, PURPOSE_MAX)
+        self.kind, self.mount = attach.described()
+        self.reports = attach.mount is not None  # it answers the question for its MountReport
         self.connection = connection
         self.groups: set[str] = set()  # groups that it is in or has asked to join
         self.has_files = False  # it was admitted to a filesystem, so it may have data to write until it is gone
@@ -122,9 +130,11 @@ class Local:
         self.starting: dict[str, Starting] = {}  # by group
         self.counter = 0
         self.counter_since = now
-        self.answers = False  # questions of corrald
+        self.answers = attach.answers  # questions of corrald
         self.dying = False
         self.killed_at: Instant = 0
+        self.end_reason = ""  # once it has disconnected or is evicted
+        self.withdrawn = ""  # the reason that a mount has reported for giving up
 
     def send(self, message: FromCorrald) -> None:
         self.connection.send([FROM_CORRALD.encode(message)])
@@ -169,12 +179,14 @@ class Supervisor:
         self._leaving = False
         self.locals: dict[MemberId, Local] = {}
         self.evictions = 0
+        self.changed: Callable[[Local], None] = lambda local: None
+        """Called twice for each participant: when it has attached, and when it has finished or is evicted."""
         self._look_at = world.now()
         self._look()
 
     # -- arrivals
 
-    def admit(self, connection: Connection, process: ProcessId, purpose: str) -> tuple[Local, int] | str:
+    def admit(self, connection: Connection, process: ProcessId, attach: Attach) -> tuple[Local, int] | str:
         """Registers a participant and returns it with its line of the page, or returns the reason for the refusal."""
         if self._leaving:
             # No code would end it any more, so this node could not leave cleanly.
@@ -186,8 +198,9 @@ class Supervisor:
         if slot is None:
             return "the shared page has no free line; end a participant first"
         member = MemberId(self._me.node, self._me.incarnation, self._serial)
-        local = Local(member, process, purpose, connection, self._world.now())
+        local = Local(member, process, attach, connection, self._world.now())
         self.locals[member] = local
+        self.changed(local)
         return local, slot
 
     # -- messages of a participant
@@ -313,6 +326,7 @@ class Supervisor:
     def disconnected(self, local: Local, reason: str) -> None:
         """Its socket closed. A participant that has nothing of its groups may simply have finished: it had asked to
         leave them, or no round of them was ever started in it. Its process may have other work to do, and lives on."""
+        local.end_reason = "its process has ended without an unmount"
         if local.begun - local.leaving:
             self.evict(local, f"its connection closed ({reason})")
             return
@@ -320,11 +334,14 @@ class Supervisor:
             self.deregister(local, Deregister(group))
         self._page.remove(local.member.serial)
         self.locals.pop(local.member, None)
+        self.changed(local)
 
     def evict(self, local: Local, reason: str) -> None:
         if local.dying:
             return
         local.dying = True
+        local.end_reason = local.end_reason or f"corrald has killed its process: {reason}"
+        self.changed(local)
         self._page.freeze(local.member.serial)
         if local.groups:
             self.evictions += 1
@@ -353,10 +370,10 @@ class Supervisor:
         self._log(f"participant {local.member} ({local.purpose}) waits for {local.waits_for()}")
 
     def _end_mounts(self, local: Local) -> None:
-        if not local.has_files or local.purpose.startswith(MOUNT):
+        if not local.has_files or local.kind is ParticipantKind.MOUNT:
             return  # it waits for no other mount
         for other in self._living():
-            if other.purpose.startswith(MOUNT) and other.groups & local.groups:
+            if other.kind is ParticipantKind.MOUNT and other.groups & local.groups:
                 self.evict(other, f"process {local.process.pid} was killed, and may wait for this mount to end")
 
     def _give_up(self, local: Local) -> None:
@@ -399,6 +416,11 @@ class Supervisor:
         return True
 
     # -- checks of progress
+
+    def is_stalled(self, local: Local, limit_ns: Nanoseconds) -> bool:
+        """Whether its progress counter has not changed for that long."""
+        unchanged = self._page.progress(local.member.serial) == local.counter
+        return unchanged and self._world.now() - local.counter_since > limit_ns
 
     def _living(self) -> Sequence[Local]:
         return [self.locals[member] for member in sorted(self.locals) if not self.locals[member].dying]

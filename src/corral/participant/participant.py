@@ -41,6 +41,7 @@ from corral.ipc.control import (
     Inquired,
     JoinRefused,
     LeftGroup,
+    MountRequest,
     Notice,
     Reach,
     Refusal,
@@ -127,13 +128,22 @@ class Participant:
     """Implements `api.cman.Membership` for one process, on the event loop that opened it."""
 
     def __init__(
-        self, world: World, socket: str, participants: str, make_endpoint: MakeEndpoint, *, purpose: str
+        self,
+        world: World,
+        socket: str,
+        participants: str,
+        make_endpoint: MakeEndpoint,
+        *,
+        purpose: str,
+        kind: str = "",
+        mount: MountRequest | None = None,
     ) -> None:
         self._world = world
         self._socket = socket
         self._participants_path = participants
         self._make_endpoint = make_endpoint
         self.purpose = excerpt(purpose, PURPOSE_MAX)
+        self._attach = Attach(IPC_VERSION, PARTICIPANT, self.purpose, True, kind, mount)
         self.disk = MountedDisk("", 0)
         """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
         # A lost participant leaves its socket open until `close`. Otherwise corrald would kill the process at once,
@@ -177,7 +187,7 @@ class Participant:
         except ClusterError:
             self._registration.release()
             raise
-        self._send(Attach(IPC_VERSION, PARTICIPANT, self.purpose, True))
+        self._send(self._attach)
         self.identity = await self._attached
         if self.lost.done():
             raise ClusterError(self.lost.result())

@@ -9,6 +9,7 @@ import ssl
 from pathlib import Path
 from typing import Any, Final
 
+from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.limits import FILE_MAX
 from corral.real.identity import NodeCertificate, context, names_of
@@ -42,6 +43,17 @@ def _load(home: Path, node: NodeId) -> NodeCertificate | None:
     if len(clusters) != 1 or key.stat().st_mode & 0o077 or names_of(_greet(client, server)) != (clusters[0], node):
         return None
     return NodeCertificate(clusters[0], node, server, client)
+
+
+def ends_of(certificate: NodeCertificate) -> tuple[int, int]:
+    """When a loaded certificate ends, and when that of its authority does, in seconds since 1970."""
+    client = certificate.client_context
+    authorities: list[Any] = client.get_ca_certs()
+    try:
+        own = _greet(client, certificate.server_context)["notAfter"]
+    except (OSError, KeyError) as error:
+        raise ConfigurationError(f"the certificate of this node cannot be used: {error}; make a new one") from None
+    return int(ssl.cert_time_to_seconds(own)), max(int(ssl.cert_time_to_seconds(ca["notAfter"])) for ca in authorities)
 
 
 def _greet(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from corral.base.view import Round, Slotted
 from corral.base.world import ProcessId
 from corral.cman.groups import Entry, Group
 from corral.cman.recovery_events import LocalLeft, StartGroup
-from corral.ipc.control import Deregister, Register
+from corral.ipc.control import PARTICIPANT, Attach, Deregister, Register
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.node.supervisor import Local, Supervisor
 from corral.sim.simulation import Simulation
@@ -49,7 +49,7 @@ class Rig:
             lambda _sentence: None,
         )
         connection: Any = Connection()
-        admitted = self.supervisor.admit(connection, ProcessId(77, 1, "boot"), "test")
+        admitted = self.supervisor.admit(connection, ProcessId(77, 1, "boot"), Attach(1, PARTICIPANT, "test"))
         assert not isinstance(admitted, str)
         self.local: Local = admitted[0]
         self.page = PageReader(memory, admitted[1], self.local.member.serial)
@@ -128,7 +128,7 @@ def test_a_participant_that_attaches_while_the_node_leaves_is_refused(in_order: 
         rig = Rig(sim)
         connection: Any = Connection()
         mount = sim.machines["n1"].attach("mount").world.process.me
-        admitted = rig.supervisor.admit(connection, mount, "mount")
+        admitted = rig.supervisor.admit(connection, mount, Attach(1, PARTICIPANT, "mount"))
         assert not isinstance(admitted, str)
         rig.supervisor.register(admitted[0], Register("gfs:home", LEVEL_GFS, 16, "n1:2", b"ticket"))
 
@@ -141,7 +141,7 @@ def test_a_participant_that_attaches_while_the_node_leaves_is_refused(in_order: 
         await asyncio.sleep(0)
         assert not leaving.done(), "the mount takes a moment to end"
         lock_service = sim.machines["n1"].attach("lock service").world.process.me
-        refusal = rig.supervisor.admit(connection, lock_service, "lock service")
+        refusal = rig.supervisor.admit(connection, lock_service, Attach(1, PARTICIPANT, "lock service"))
         assert await leaving, "a participant that nothing kills makes the node count as failed"
         assert isinstance(refusal, str)
         assert "this node is leaving the cluster" in refusal

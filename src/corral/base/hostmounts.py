@@ -1,0 +1,54 @@
+"""The questions of corrald about the mounts of this machine. `corral.corrald.hostmounts` answers them."""
+
+from collections.abc import Collection
+from typing import NamedTuple, Protocol
+
+
+class Place(NamedTuple):
+    """A mountpoint. `namespace` numbers its mount namespace, and is 0 for that of corrald."""
+
+    namespace: int
+    path: str
+
+
+class KernelMount(NamedTuple):
+    """A filesystem of corral in a mount table. `server` is the pid of the living process that has the name of its
+    connection; 0 if there is none, or if it is of the first release. `visitor` is a process of its namespace."""
+
+    place: Place
+    device: str
+    read_only: bool = False
+    server: int = 0
+    visitor: int = 0
+
+
+class Expected(NamedTuple):
+    """A mountpoint that belongs to this node: a line of /etc/fstab, or the directory of a node in a local cluster.
+    `required`: it is mounted at boot."""
+
+    path: str
+    device: str = ""
+    in_fstab: bool = False
+    required: bool = False
+
+
+class MountTables(NamedTuple):
+    """`namespaces`: those of the given processes that still exist, by pid."""
+
+    mounts: tuple[KernelMount, ...] = ()
+    expected: tuple[Expected, ...] = ()
+    namespaces: dict[int, int] = {}
+
+
+class HostMounts(Protocol):
+    """No method accesses a mount of corral or blocks the event loop."""
+
+    async def look(self, pids: Collection[int], places: Collection[Place]) -> MountTables:
+        """Finds the mounts that these processes serve, and those at these places and at the expected ones. It may take
+        for ever. Raises OSError."""
+
+    async def recall(self) -> bytes:
+        """Returns the data of the last `remember`, also of an earlier corrald. It may be empty or torn."""
+
+    def remember(self, data: bytes) -> None:
+        """Writes in the background and without a flush. Errors are ignored."""

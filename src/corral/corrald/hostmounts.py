@@ -1,0 +1,152 @@
+"""Reads the mount tables and /etc/fstab for corrald (`base/hostmounts.py`).
+
+Several corralds may share one machine. A line of /etc/fstab belongs to the one whose socket it names, or to the one
+with the default socket. The process of a mount is recognized by its name, so no mount is ever accessed.
+"""
+
+import asyncio
+import os
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, final
+
+from corral.base.hostmounts import Expected, KernelMount, MountTables, Place
+from corral.base.limits import FILE_MAX
+from corral.base.text import encodable
+from corral.fuse.mounttable import SUBTYPE, absolute, mounts
+from corral.fuse.mounttable import _unescape as unescape
+from corral.fuse.servername import connection_of
+from corral.real.installation import DEFAULT_SOCKET, local_node_of
+from corral.real.procstat import has_died
+from corral.real.workers import Workers
+
+FSTAB: Final = Path("/etc/fstab")
+TYPES: Final = ("corral", SUBTYPE)
+ON_DEMAND: Final = frozenset({"noauto", "x-systemd.automount"})
+
+
+@final
+class RealHostMounts:
+    """Implements `HostMounts`. Tables and notes have a thread each, because each may meet a disk that hangs."""
+
+    def __init__(self, socket: str, notes: Path, fstab: Path = FSTAB) -> None:
+        loop = asyncio.get_running_loop()
+        self._socket = socket
+        self._notes = notes
+        self._fstab = fstab
+        self._reading = Workers(loop, "mount tables", 1)
+        self._writing = Workers(loop, "notes", 1)
+        self._job: asyncio.Future[None] | None = None  # at most one write is under way
+        self._newest = b""
+
+    async def look(self, pids: Collection[int], places: Collection[Place]) -> MountTables:
+        tables: MountTables = await self._reading.submit(self._look, pids, places)
+        return tables
+
+    async def recall(self) -> bytes:
+        data: bytes = self._newest or await self._writing.submit(self._read)
+        return data
+
+    def remember(self, data: bytes) -> None:
+        self._newest = data
+        if self._job is None:
+            with suppress(OSError):  # there is no thread at the moment
+                self._job = self._writing.submit(self._write, data)
+                self._job.add_done_callback(lambda _: self._written(data))
+
+    def _written(self, data: bytes) -> None:
+        self._job = None
+        if self._newest != data:
+            self.remember(self._newest)
+
+    def _read(self) -> bytes:
+        with suppress(OSError), self._notes.open("rb") as file:
+            return file.read(FILE_MAX)
+        return b""
+
+    def _write(self, data: bytes) -> None:
+        new = self._notes.with_suffix(".new")
+        with suppress(OSError):
+            new.write_bytes(data)
+            new.replace(self._notes)
+
+    def _look(self, pids: Collection[int], places: Collection[Place]) -> MountTables:
+        own = _namespace_of("self")
+        namespaces = {pid: 0 if found == own else found for pid in pids if (found := _namespace_of(pid))}
+        visitors = {namespace: pid for pid, namespace in namespaces.items() if namespace}
+        if lacking := {place.namespace for place in places} - {0, *visitors}:
+            visitors |= {found: pid for pid in _processes() if (found := _namespace_of(pid)) in lacking}
+        tables = {0: mounts()} | {namespace: mounts(f"/proc/{pid}/mountinfo") for namespace, pid in visitors.items()}
+        expected = tuple(self._expected({entry.path for entry in tables[0]}))
+        wanted = {*places, *(Place(0, each.path) for each in expected)}
+        servers = _servers(pids)
+        entries = {
+            place: entry  # of several at one place, the last is on top
+            for namespace, table in tables.items()
+            for entry in table
+            if entry.type == SUBTYPE
+            and ((place := Place(namespace, encodable(entry.path))) in wanted or entry.device in servers)
+        }
+        if any(entry.device not in servers for entry in entries.values()):
+            servers = _servers(_processes())
+        shown = (
+            KernelMount(
+                place, encodable(entry.source), entry.read_only, servers.get(entry.device, 0),
+                visitors.get(place.namespace, 0),
+            )
+            for place, entry in entries.items()
+        )  # fmt: skip
+        return MountTables(tuple(shown), expected, namespaces)
+
+    def _expected(self, mounted: Collection[str]) -> Iterator[Expected]:
+        try:
+            text = os.fsdecode(self._fstab.read_bytes())
+        except FileNotFoundError:
+            text = ""
+        for line in text.split("\n"):
+            fields = [unescape(field) for field in line.replace("\t", " ").split(" ") if field]
+            if len(fields) < 3 or fields[0].startswith("#") or fields[2] not in TYPES or "\0" in line:
+                continue
+            options = fields[3].split(",") if fields[3:] else []
+            if self._uses_this_corrald(options):
+                path = _canonical(fields[1], mounted)
+                yield Expected(encodable(path), encodable(fields[0]), True, not ON_DEMAND.intersection(options))
+        if local := local_node_of(self._socket):
+            yield Expected(encodable(absolute(str(local.mountpoint))))
+
+    def _uses_this_corrald(self, options: list[str]) -> bool:
+        values = dict(option.partition("=")[::2] for option in options)  # the last one applies
+        if values.get("lockproto") == "lock_nolock" or "norecovery" in values:
+            return False
+        return os.path.realpath(values.get("socket") or DEFAULT_SOCKET) == os.path.realpath(self._socket)
+
+
+def _canonical(path: str, mounted: Collection[str]) -> str:
+    """Resolves symbolic links as mount(8) does, without access to a mountpoint, which may hang."""
+    for _ in range(40):  # the kernel's limit for links
+        if path in mounted or (path := absolute(path)) in mounted:
+            break
+        try:
+            path = os.path.join(os.path.dirname(path), os.readlink(path))
+        except OSError:
+            break
+    return path
+
+
+def _processes() -> list[int]:
+    """The lowest pid comes last, because the oldest process of a namespace usually lives longest."""
+    return sorted((int(name) for name in os.listdir("/proc") if name.isdecimal()), reverse=True)
+
+
+def _namespace_of(process: int | str) -> int:
+    """The number of its mount namespace; 0 if it has ended, or belongs to another user."""
+    try:
+        return os.stat(f"/proc/{process}/ns/mnt").st_ino
+    except OSError:
+        return 0
+
+
+def _servers(pids: Collection[int]) -> dict[int, int]:
+    """Those of the processes that serve a mount, by connection."""
+    return {found: pid for pid in pids if (found := connection_of(f"/proc/{pid}")) and not has_died(pid)}

@@ -1,0 +1,307 @@
+"""The facts of each failed check, and the sentences that are made from them. `health.py` decides which checks fail.
+
+The fields of these classes are the `fields` of `corral health --json` (docs/guide/health.md).
+"""
+
+import datetime
+from shlex import quote
+from typing import Literal
+
+import msgspec
+
+from corral.base.causes import unpacked
+from corral.base.ids import NodeId
+from corral.ipc.answers import PackedCause
+from corral.ipc.condition import MountCondition, MountState
+from corral.monitor.remedies import remedy_of
+from corral.monitor.steps import NextStep, Site
+from corral.monitor.verdict import CheckCode
+
+
+class HealthFinding(msgspec.Struct, frozen=True):
+    """`node` is that of the check, and 0 for a check of the whole cluster."""
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        raise NotImplementedError
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        raise NotImplementedError
+
+
+# --- nodes -----------------------------------------------------------------------------------------------------------
+
+
+class CorraldUnreachable(HealthFinding, frozen=True):
+    socket: str
+    error: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"the state of the cluster is not known: {self.error}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if site.local:
+            return NextStep("start the nodes that do not run", f"corral up --dir {quote(site.local)}")
+        return NextStep("see whether corrald runs, and why it has ended", "systemctl status corrald")
+
+
+class QuorumMissing(HealthFinding, frozen=True):
+    absent: list[NodeId]
+    waits_for: str
+    wait: PackedCause
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} has no quorum, so its locks and files wait for {self.waits_for}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.absent:
+            first = self.absent[0]
+            return site.step(first, "repair the network, or start the absent node", site.start(first))
+        return _after_remedy(self.wait, site, node)
+
+
+class NodeAway(HealthFinding, frozen=True):
+    """`since` is in seconds since 1970, or 0. `waits_for` is set if its corrald answers."""
+
+    state: Literal["failed", "stopped", "absent"]
+    since: int = 0
+    waits_for: str | None = None
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        if self.waits_for is not None:
+            return f"{site.node(node)} runs and is not a member" + _clause("; it waits for ", self.waits_for)
+        return {
+            "failed": f"{site.node(node)} failed or lost contact{_at(self.since)}",
+            "stopped": f"{site.node(node)} was stopped on purpose{_at(self.since)}",
+            "absent": f"{site.node(node)} is not a member, and no member knows why",
+        }[self.state]
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.waits_for is not None:
+            return site.step(node, "if it does not join soon, look at its links", site.corral(node, "cman", "status"))
+        text = f"find the cause with `{site.log(node)}`, then start it" if self.state == "failed" else "start it"
+        return site.step(node, text, site.start(node))
+
+
+class StateNotKnown(HealthFinding, frozen=True):
+    """`reason` is the code of `snapshot.NotKnown`."""
+
+    reason: str
+    text: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} is a member, and its state is {self.text}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return site.step(node, "ask that node itself", site.corral(node, "status"))
+
+
+class Unchecked(HealthFinding, frozen=True):
+    what: Literal["version", "mounts", "space", "waits", "fencing"]
+    detail: str = ""
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return {
+            "version": f"corrald of {site.node(node)} has an earlier version, which reports too little for the checks",
+            "mounts": f"the mount table and /etc/fstab of {site.node(node)} are not known: {self.detail}",
+            "space": f"no mount has reported the free space of filesystem {self.detail}",
+            "waits": f"the waits of {self.detail} on {site.node(node)} are not known: it has not answered",
+            "fencing": f"the first check of the fence agents on {site.node(node)} has not ended",
+        }[self.what]
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.what == "version":
+            return site.step(node, "install this version, and restart corrald", site.restart(node))
+        if self.what == "space":
+            return NextStep("ask again; a mount of an earlier version reports it after it was mounted again")
+        return site.step(node, "ask again; if this lasts, read the log", site.log(node))
+
+
+# --- fencing and configuration ---------------------------------------------------------------------------------------
+
+
+class FenceBlocked(HealthFinding, frozen=True):
+    fencer: NodeId
+    failures: int
+    last_error: str
+    waits_for: str
+    wait: PackedCause
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} is not fenced, so its locks and files are not recovered: {self.waits_for}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = f"switch {site.node(node)} off, and confirm it only when it certainly is off"
+        return NextStep(text, site.corral(site.asked, "fence", "ack", str(node)))
+
+
+class FenceProblem(HealthFinding, frozen=True):
+    problem: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} may be unable to fence a failed node: {self.problem}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return site.step(node, "repair that, and test the devices", site.corral(node, "fence", "check"))
+
+
+class StorageRefusal(FenceProblem, frozen=True):
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} cannot mount: {self.problem}"
+
+
+class ConfigDifference(HealthFinding, frozen=True):
+    """`groups` are the sets of nodes that agree about this part, the largest first."""
+
+    part: str
+    groups: list[list[NodeId]]
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        sides = " and ".join(f"node {', '.join(map(site.names.label, group))}" for group in self.groups)
+        return f"{self.part} in cluster.toml differs between {sides}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        other = self.groups[-1][0]
+        text = "give all nodes the same file, and restart corrald where it has changed, one node at a time"
+        return site.step(other, text, site.restart(other))
+
+
+class CertificateEnd(HealthFinding, frozen=True):
+    certificate: Literal["node", "authority"]
+    ends: int  # seconds since 1970
+    seconds_left: int
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        whose = "of" if self.certificate == "node" else "of the authority on"
+        if self.seconds_left <= 0:
+            return f"the certificate {whose} {site.node(node)} ended{_at(self.ends)}, so new connections fail"
+        return f"the certificate {whose} {site.node(node)} ends{_at(self.ends)}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if site.local:
+            return NextStep("renew it, and restart", f"corral renew {quote(site.local)} && {site.restart(node)}")
+        return NextStep(
+            f"run `corral renew DIRECTORY` for the directory of `corral init`, copy pki/ca.crt and pki/node-{node}.crt "
+            f"to {site.installations[node].certificates} on {site.node(node)}, and restart corrald there",
+            site.restart(node),
+        )
+
+
+# --- mounts and filesystems ------------------------------------------------------------------------------------------
+
+MOUNT_CODES = {
+    MountState.DEAD: CheckCode.MOUNT_DEAD,
+    MountState.WITHDRAWN: CheckCode.MOUNT_WITHDRAWN,
+    MountState.NOT_ANSWERING: CheckCode.MOUNT_NOT_ANSWERING,
+    MountState.MISSING: CheckCode.MOUNT_MISSING,
+}
+
+
+class MountFault(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        mount = self.mount
+        if mount.state is MountState.MISSING:
+            return f"{mount.mountpoint} is in /etc/fstab of {site.node(node)} and is not mounted"
+        named = f"the mount {mount.mountpoint} on {site.node(node)}"
+        if mount.state is MountState.NOT_ANSWERING:
+            return f"{named} does not answer: process {mount.pid} is stopped or stalled"
+        since = _clause(" since", _at(mount.since).removeprefix(" at"))
+        return f"{named} is {mount.state}{since}, and programs get errors there: {mount.reason}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        mount = self.mount
+        if mount.state is MountState.NOT_ANSWERING:
+            text = "corrald kills it unless it continues soon; if it is stopped, continue it"
+            return site.step(node, text, f"kill -CONT {mount.pid}")
+        texts = {MountState.MISSING: "mount it", MountState.WITHDRAWN: "repair that cause, and mount it again"}
+        return site.step(node, texts.get(mount.state, "mount it again"), site.mount(node, mount))
+
+
+class LowSpace(HealthFinding, frozen=True):
+    """`mountpoint` is that on the node `seen_by`."""
+
+    filesystem: str
+    size_bytes: int
+    free_bytes: int
+    seen_by: NodeId
+    mountpoint: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        used = 100 * (self.size_bytes - self.free_bytes) // self.size_bytes
+        free, size = self.free_bytes >> 20, self.size_bytes >> 20
+        return f"filesystem {self.filesystem} is {used} % full: {free:,} of {size:,} MiB are free"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        command = f"du -xhd 1 {quote(self.mountpoint)} | sort -h"
+        return site.step(self.seen_by, "delete files; this lists the largest directories last", command)
+
+
+# --- waits -----------------------------------------------------------------------------------------------------------
+
+
+class LongWait(HealthFinding, frozen=True):
+    """The longest wait of one kind. `name` is that of the lockspace or the filesystem."""
+
+    kind: Literal["lock", "disk", "operation", "mount"]
+    name: str
+    seconds: float
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        waited = f"on {site.node(node)} has waited {self.seconds:.0f} s"
+        return {
+            "lock": f"a request {waited} for a lock of {self.name}",
+            "disk": f"a write {waited} for the disk of filesystem {self.name}",
+            "operation": f"a program {waited} in filesystem {self.name}",
+            "mount": f"the mount {self.name} {waited} to start",
+        }[self.kind]
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.kind == "mount":
+            return site.step(node, "see for what it waits", site.corral(node, "status"))
+        if self.kind == "disk":
+            return site.step(node, "find the files that are written most", site.corral(node, "top"))
+        return NextStep("find the process that causes the wait", site.corral(site.asked, "explain"))
+
+
+class ServicesWait(HealthFinding, frozen=True):
+    """Services of a node with quorum are suspended, or recover."""
+
+    seconds: float
+    waits_for: str
+    wait: PackedCause
+    kind: Literal["recovery"] = "recovery"
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        waited = f"have waited {self.seconds:.0f} s" if self.seconds >= 1 else "wait"
+        return f"services on {site.node(node)} {waited} for {self.waits_for}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return _after_remedy(self.wait, site, node)
+
+
+class DeadlockFound(HealthFinding, frozen=True):
+    text: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return self.text
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return NextStep("end one of these programs; this shows their locks", site.corral(site.asked, "explain"))
+
+
+def _after_remedy(wait: PackedCause, site: Site, node: NodeId) -> NextStep:
+    remedy = remedy_of(unpacked(wait, "")) or "wait"
+    return site.step(node, f"{remedy}; this shows the steps so far", site.corral(node, "cman", "history"))
+
+
+def _at(seconds: int) -> str:
+    """The words for a time in seconds since 1970; none for a time that is not known."""
+    try:
+        return f" at {datetime.datetime.fromtimestamp(seconds, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC" if seconds else ""
+    except (OverflowError, ValueError, OSError):
+        return ""
+
+
+def _clause(beginning: str, text: str) -> str:
+    return beginning + text if text else ""

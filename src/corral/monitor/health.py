@@ -1,0 +1,259 @@
+"""The checks of `corral health`: pure functions from a snapshot to a verdict (docs/guide/health.md).
+
+A fact that is not known fails a check, so the verdict is `ok` only if every member has answered every question.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from corral.api.cman import LOCKSPACE_PREFIX
+from corral.base import causes
+from corral.base.ids import NodeId
+from corral.base.time import SECOND
+from corral.ipc.answers import NodeState
+from corral.ipc.condition import Absence, Installation, MountCondition, MountState, NodeCondition
+from corral.monitor import findings
+from corral.monitor.findings import HealthFinding
+from corral.monitor.snapshot import NotKnown, Snapshot
+from corral.monitor.steps import Site
+from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
+from corral.node.names import NodeNames
+
+FULL_PERCENT: Final = 99
+DAY: Final = 24 * 3600
+CLUSTER: Final = 0  # in place of a node
+
+
+class Thresholds(NamedTuple):
+    wait_seconds: int = 5  # from which the log reports a wait for a lock, too
+    used_percent: int = 90
+    certificate_days: int = 30
+
+
+DEFAULTS: Final = Thresholds()
+Failed = Iterator[tuple[CheckCode, NodeId, HealthFinding]]
+
+
+def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict:
+    failed = [
+        *_quorum(snapshot),
+        *_nodes(snapshot),
+        *_victims(snapshot),
+        *_configurations(snapshot),
+        *_space(snapshot, thresholds),
+        *_services(snapshot, thresholds),
+        *_deadlocks(snapshot),
+    ]
+    for node, state in snapshot.known.items():
+        failed += [*_mounts(node, state), *_fencing(node, state), *_not_checked(node, state)]
+        failed += [*_waits(node, state, thresholds), *_certificates(node, _condition(state), thresholds)]
+    installations = {node: _condition(state).installation for node, state in snapshot.known.items()}
+    local = installations[snapshot.asked].local_cluster
+    return _verdict(failed, Site(snapshot.names, snapshot.asked, installations, local))
+
+
+def unreachable(socket: str, error: str, local_cluster: str = "") -> Verdict:
+    """The verdict when no snapshot could be taken. `local_cluster`: the directory of `corral up`, if it is one."""
+    site = Site(NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster)
+    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, findings.CorraldUnreachable(socket, error))], site)
+
+
+def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Site) -> Verdict:
+    checks = []
+    for code, node, finding in sorted(failed, key=lambda each: (list(CheckCode).index(each[0]), each[1])):
+        step = finding.next_step(site, node)
+        checks.append(
+            HealthCheck(
+                code=code, severity=code.severity, node=node or None, fields=finding,
+                cause=finding.cause(site, node), next_step=str(step), command=step.command,
+            )
+        )  # fmt: skip
+    return Verdict(checks[0].severity if checks else Health.OK, tuple(checks))
+
+
+def _condition(state: NodeState) -> NodeCondition:
+    """An earlier corrald has an empty one, which `_not_checked` reports."""
+    return state.condition or NodeCondition()
+
+
+# --- the cluster -----------------------------------------------------------------------------------------------------
+
+
+def _quorum(snapshot: Snapshot) -> Failed:
+    view = snapshot.membership
+    if not view.quorate:
+        absent = [node for node in snapshot.not_known if node not in view.members]
+        yield CheckCode.NO_QUORUM, snapshot.asked, findings.QuorumMissing(absent, view.waits_for, view.cause)
+
+
+def _nodes(snapshot: Snapshot) -> Failed:
+    members = {snapshot.asked, *snapshot.membership.members}
+    reports = [absence for state in snapshot.known.values() for absence in _condition(state).absences]
+    for node, state in snapshot.nodes.items():
+        if node in members:
+            if isinstance(state, NotKnown):
+                yield CheckCode.NODE_NOT_KNOWN, node, findings.StateNotKnown(state.code, str(state))
+        elif isinstance(state, NodeState):
+            yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent", waits_for=state.membership.waits_for)
+        elif (
+            absence := max((each for each in reports if each.node == node), key=Absence.weight, default=None)
+        ) is None:
+            yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent")
+        elif absence.stopped:
+            yield CheckCode.NODE_STOPPED, node, findings.NodeAway("stopped", absence.since)
+        else:
+            yield CheckCode.NODE_FAILED, node, findings.NodeAway("failed", absence.since)
+
+
+def _victims(snapshot: Snapshot) -> Failed:
+    """The member that runs the agent knows most about a failure, so the reports of all members count."""
+    blocked = {}
+    victims = [victim for state in snapshot.known.values() for victim in state.fencing.victims]
+    for victim in sorted(victims, key=lambda each: each.failures):
+        needs_operator = isinstance(causes.unpacked(victim.cause, ""), causes.FenceOperator | causes.AbsentNode)
+        if victim.failures or needs_operator:
+            blocked[victim.node] = victim
+    for node, each in blocked.items():
+        finding = findings.FenceBlocked(each.fencer, each.failures, each.last_error, each.waits_for, each.cause)
+        yield CheckCode.FENCE_BLOCKED, node, finding
+
+
+def _configurations(snapshot: Snapshot) -> Failed:
+    parts: dict[str, dict[object, list[NodeId]]] = {}  # the nodes, by part and value
+    for node, state in snapshot.known.items():
+        for part, digest in _condition(state).config_digests.items():
+            parts.setdefault(part, {}).setdefault(digest, []).append(node)
+    for node, same in _fence_tables(snapshot).items():
+        parts.setdefault("[fence]", {}).setdefault(same, []).append(node)
+    for part, values in parts.items():
+        groups = sorted(values.values(), key=lambda group: (-len(group), group))
+        if len(groups) > 1:
+            odd = [node for group in groups[1:] for node in group]
+            node = odd[0] if len(odd) == 1 and len(groups[0]) > 1 else CLUSTER
+            yield CheckCode.CONFIG_DIFFERS, node, findings.ConfigDifference(part, groups)
+
+
+def _fence_tables(snapshot: Snapshot) -> dict[NodeId, NodeId]:
+    """Maps each member to a member with the same table. The digest of a table is secret, so members only compare."""
+    found: dict[NodeId, NodeId] = {}
+    setup = snapshot.membership.fence_setup
+    compared = [] if setup is None else [each.node for each in setup.tables if each.table != "unknown"]
+    for node in sorted(compared, key=lambda node: node != snapshot.asked):
+        state = snapshot.known.get(node)
+        own = state.membership.fence_setup if state is not None else None
+        found.setdefault(node, node)
+        for each in own.tables if own is not None else ():
+            if each.table == "same" and each.node in compared:
+                found.setdefault(each.node, found[node])
+    return dict(sorted(found.items()))
+
+
+def _space(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
+    """A node knows its own changes before the others do, so the least free space counts."""
+    filesystems: dict[str, list[findings.LowSpace]] = {}
+    for node, state in snapshot.known.items():
+        for mount in _condition(state).mounts:
+            if mount.state is MountState.MOUNTED:
+                known = filesystems.setdefault(mount.filesystem, [])
+                if mount.size_bytes and mount.free_bytes is not None:
+                    space = mount.size_bytes, mount.free_bytes
+                    known.append(findings.LowSpace(mount.filesystem, *space, node, mount.mountpoint))
+    for name, known in sorted(filesystems.items()):
+        if not known:
+            yield CheckCode.NOT_CHECKED, CLUSTER, findings.Unchecked("space", name)
+            continue
+        least = min(known, key=lambda each: (each.free_bytes, each.seen_by != snapshot.asked))
+        used = 100 * (least.size_bytes - least.free_bytes) / least.size_bytes
+        if used >= FULL_PERCENT:
+            yield CheckCode.FILESYSTEM_FULL, CLUSTER, least
+        elif used >= thresholds.used_percent:
+            yield CheckCode.FILESYSTEM_NEARLY_FULL, CLUSTER, least
+
+
+def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
+    """All members wait for the same recovery, so it is reported once, for the node that knows the most exact cause."""
+    waiting = {
+        node: findings.ServicesWait(_condition(state).stopped_seconds, view.waits_for, view.cause)
+        for node, state in snapshot.known.items()
+        if (view := state.membership).quorate and view.waits_for
+    }
+
+    def is_cause(node: NodeId) -> bool:
+        cause = causes.unpacked(waiting[node].wait, "")
+        return not isinstance(cause, causes.RecoveryPending) or cause.here is not None
+
+    long = [node for node, wait in waiting.items() if wait.seconds >= thresholds.wait_seconds]
+    suspended = [node for node in waiting if not (view := snapshot.known[node].membership).active or not view.lease]
+    if long or suspended:
+        node = max(long or suspended, key=lambda node: (is_cause(node), node == snapshot.asked))
+        yield CheckCode.LONG_WAIT if long else CheckCode.SUSPENDED, node, waiting[node]
+
+
+def _deadlocks(snapshot: Snapshot) -> Failed:
+    for text in sorted({each.text for state in snapshot.known.values() for each in state.deadlocks}):
+        yield CheckCode.DEADLOCK, CLUSTER, findings.DeadlockFound(text)
+
+
+# --- one node --------------------------------------------------------------------------------------------------------
+
+
+def _mounts(node: NodeId, state: NodeState) -> Failed:
+    for mount in _condition(state).mounts:
+        if mount.state in findings.MOUNT_CODES:
+            yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount)
+
+
+def _fencing(node: NodeId, state: NodeState) -> Failed:
+    if state.fencing.storage:
+        yield CheckCode.STORAGE_REFUSED, node, findings.StorageRefusal(state.fencing.storage)
+    for problem in _condition(state).fence_problems:
+        yield CheckCode.FENCE_MAY_FAIL, node, findings.FenceProblem(problem)
+
+
+def _certificates(node: NodeId, condition: NodeCondition, thresholds: Thresholds) -> Failed:
+    installation = condition.installation
+    for finding in (
+        findings.CertificateEnd("node", installation.certificate_ends, installation.certificate_ends - condition.now),
+        findings.CertificateEnd("authority", installation.authority_ends, installation.authority_ends - condition.now),
+    ):
+        if finding.ends and finding.seconds_left <= thresholds.certificate_days * DAY:
+            ended = finding.seconds_left <= 0
+            yield CheckCode.CERTIFICATE_ENDED if ended else CheckCode.CERTIFICATE_ENDS_SOON, node, finding
+
+
+def _waits(node: NodeId, state: NodeState, thresholds: Thresholds) -> Failed:
+    """One check for each lockspace or filesystem. A wait for a lock or the disk also delays an operation, and is the
+    more exact report."""
+    condition = _condition(state)
+    waits = [
+        *(findings.LongWait("disk", each.filesystem, each.waited_ns / SECOND) for each in state.disk_waits),
+        *(
+            findings.LongWait("lock", each.group.removeprefix(LOCKSPACE_PREFIX), each.wait.waited_ns / SECOND)
+            for each in state.lock_waits
+        ),
+        *(_wait_of(mount, condition.now) for mount in condition.mounts),
+    ]
+    long = {wait.name: wait for wait in reversed(waits) if wait.seconds >= thresholds.wait_seconds}
+    for name in sorted(long):
+        yield CheckCode.LONG_WAIT, node, long[name]
+
+
+def _wait_of(mount: MountCondition, now: int) -> findings.LongWait:
+    if mount.state is MountState.STARTING:
+        return findings.LongWait("mount", mount.mountpoint, now - mount.since)
+    return findings.LongWait("operation", mount.filesystem, mount.waited_seconds)
+
+
+def _not_checked(node: NodeId, state: NodeState) -> Failed:
+    condition, setup = state.condition, state.fencing.fence_setup
+    if condition is None:
+        yield CheckCode.NOT_CHECKED, node, findings.Unchecked("version")
+        return
+    if condition.mounts_error:
+        yield CheckCode.NOT_CHECKED, node, findings.Unchecked("mounts", condition.mounts_error)
+    if setup is not None and not setup.checked:
+        yield CheckCode.NOT_CHECKED, node, findings.Unchecked("fencing")
+    reported = {mount.pid for mount in condition.mounts if mount.state in findings.MOUNT_CODES}
+    for each in state.participants:
+        if each.pid in {*state.silent, *state.older} - reported:
+            yield CheckCode.NOT_CHECKED, node, findings.Unchecked("waits", f"process {each.pid} ({each.purpose})")

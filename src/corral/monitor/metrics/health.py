@@ -1,0 +1,28 @@
+"""Makes metrics from the verdict about the whole cluster (docs/guide/health.md). Every node exports the same ones."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from corral.base.text import printable
+from corral.monitor.verdict import CheckCode, Verdict
+
+STEPS_MAX: Final = 100  # series of corral_health_step, the worst first
+
+
+def health_families(verdict: Verdict) -> Iterator[Metric]:
+    text = "The verdict of `corral health`: 0 ok, 1 warning, 2 error, 3 not known."
+    yield GaugeMetricFamily("corral_health_status", text, verdict.status.number)
+    failed = Counter(check.code for check in verdict.checks)
+    checks = GaugeMetricFamily("corral_health_check", "Failed checks with this code.", labels=["code", "severity"])
+    for code in CheckCode:
+        checks.add_metric([code.value, code.severity.value], failed[code])
+    yield checks
+    text = "Always 1; the labels name a failed check, the id of its node, and the command of its next step."
+    steps = GaugeMetricFamily("corral_health_step", text, labels=["code", "node", "command"])
+    labels = ((check.code.value, str(check.node or ""), printable(check.command)) for check in verdict.checks)
+    for each in list(dict.fromkeys(labels))[:STEPS_MAX]:
+        steps.add_metric(each, 1)
+    yield steps

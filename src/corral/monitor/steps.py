@@ -1,0 +1,68 @@
+"""The commands that an operator runs on one cluster. They differ between a local cluster and a cluster of machines."""
+
+import os
+from collections.abc import Mapping
+from shlex import join, quote
+from typing import NamedTuple
+
+from corral.base.ids import NodeId
+from corral.ipc.condition import Installation, MountCondition
+from corral.node.names import NodeNames
+from corral.real.installation import DEFAULT_SOCKET, LocalNode
+
+
+class NextStep(NamedTuple):
+    text: str
+    command: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.text}: {self.command}" if self.command else self.text
+
+
+class Site(NamedTuple):
+    """`asked` is the node on which the operator works, and 0 if that is not known. `local` is the directory of a local
+    cluster, and empty for a cluster of machines."""
+
+    names: NodeNames
+    asked: NodeId
+    installations: Mapping[NodeId, Installation]
+    local: str = ""
+
+    def node(self, node: NodeId) -> str:
+        return f"node {self.names.label(node)}" if node else "this node"
+
+    def step(self, node: NodeId, text: str, command: str) -> NextStep:
+        """A step whose command must run on that node. Any shell reaches all nodes of a local cluster."""
+        return NextStep(text if self.local or node == self.asked else f"on {self.node(node)}, {text}", command)
+
+    def corral(self, node: NodeId, *words: str) -> str:
+        """A command for the corrald of that node."""
+        socket = self.installations.get(node, Installation()).socket
+        if self.local:
+            socket = str(LocalNode.of(self.local, node).socket)
+        return join(["corral", *(["--socket", socket] if socket not in ("", DEFAULT_SOCKET) else []), *words])
+
+    def start(self, node: NodeId) -> str:
+        return self._local("start", node) if self.local else "systemctl start corrald"
+
+    def restart(self, node: NodeId) -> str:
+        return f"{self._local('stop', node)} && {self.start(node)}" if self.local else "systemctl restart corrald"
+
+    def log(self, node: NodeId) -> str:
+        return f"tail {quote(str(LocalNode.of(self.local, node).log))}" if self.local else "journalctl -e -u corrald"
+
+    def mount(self, node: NodeId, mount: MountCondition) -> str:
+        """The new mount replaces a dead one, so no `umount` comes first."""
+        if mount.in_fstab:
+            return f"mount {quote(mount.mountpoint)}"
+        if self._is_own_directory(node, mount) and not mount.namespace_pid:
+            return f"{self.start(node)} --mount"
+        options = ["-o", mount.options] if mount.options else []
+        enter = f"nsenter --mount --target {mount.namespace_pid} " if mount.namespace_pid else ""
+        return enter + self.corral(node, "gfs", "mount", mount.device, mount.mountpoint, *options)
+
+    def _is_own_directory(self, node: NodeId, mount: MountCondition) -> bool:
+        return bool(self.local) and mount.mountpoint == os.fspath(LocalNode.of(self.local, node).mountpoint)
+
+    def _local(self, verb: str, node: NodeId) -> str:
+        return f"corral node {verb} {node} --dir {quote(self.local)}"

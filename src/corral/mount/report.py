@@ -1,0 +1,57 @@
+"""Answers corrald's question about this mount: its space, and its longest wait."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final, final
+
+import msgspec
+
+from corral.api.gfs import Filesystem, FilesystemUsage
+from corral.base.errors import ClusterError
+from corral.base.time import FOREVER, SECOND, Instant
+from corral.base.world import World
+from corral.fuse.session import Session
+from corral.gfs.disk.format import BlockDamaged
+from corral.ipc.condition import MountReport
+
+FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
+READ_SECONDS: Final = 0.25  # for which an answer waits for the space
+
+
+@final
+class MountReporter:
+    """The space is read only on demand, by one task at a time. Its lock usually is cached. If it is not, the answer has
+    the space of the last reading."""
+
+    def __init__(self, world: World, filesystem: Filesystem, session: Session) -> None:
+        self._world = world
+        self._filesystem = filesystem
+        self._session = session
+        self._usage: FilesystemUsage | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._stale_at: Instant = 0
+        session.unmounted.add_done_callback(self._stop)
+        session.closed.add_done_callback(self._stop)
+
+    def _stop(self, _ended: object) -> None:
+        """The end of the filesystem must not wait for the lock of a reading."""
+        self._stale_at = FOREVER
+        if self._reading is not None:
+            self._reading.cancel()
+
+    async def __call__(self, _what: str, _arguments: dict[str, Any]) -> Any:
+        if self._world.now() >= self._stale_at and (self._reading is None or self._reading.done()):
+            self._reading = self._world.spawn(self._read(), "read the free space")
+            await asyncio.wait((self._reading,), timeout=READ_SECONDS)
+        return msgspec.to_builtins(self._report())
+
+    async def _read(self) -> None:
+        with suppress(OSError, ClusterError, BlockDamaged):
+            self._usage = await self._filesystem.statfs()
+        self._stale_at = self._world.now() + FRESH_NS
+
+    def _report(self) -> MountReport:
+        usage, waited = self._usage, max((each.waited_ns for each in self._session.waiting()), default=0) / SECOND
+        if usage is None:
+            return MountReport(waited_seconds=waited)
+        return MountReport(usage.blocks * usage.block_size, usage.blocks_available * usage.block_size, waited)

@@ -1,0 +1,120 @@
+"""Collects the condition of this node for the checks of `corral health` (`ipc/condition.py`).
+
+Dead mounts and absent nodes outlast a restart of corrald in its notes. These are not flushed, because they decide
+nothing, and a flush would compete with the promises of a recovery.
+"""
+
+import hmac
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Final, final
+
+import msgspec
+
+from corral.base.hostmounts import HostMounts
+from corral.base.ids import Incarnation, NodeId, NodeIncarnation
+from corral.base.view import View
+from corral.base.world import World
+from corral.ipc.condition import Absence, Installation, NodeCondition
+from corral.node.config import ClusterConfig
+from corral.node.inquiries import Inquiries
+from corral.node.mounts import KnownMount, MountWatch
+from corral.node.supervisor import Supervisor
+
+
+class Notes(msgspec.Struct, frozen=True):
+    mounts: list[KnownMount] = []
+    absences: list[Absence] = []
+
+
+def config_digests(config: ClusterConfig) -> dict[str, str]:
+    """One digest for each part but [fence] (`fencewatch.py`). Files with the same meaning have the same digests."""
+    parts = {
+        "[cluster] detect": config.detect_ns,
+        "[cluster] recover": config.recover_ns,
+        "[cluster] poll": config.polls,
+        "[[node]]": [(node.id, node.address, node.name) for node in config.nodes],
+        "[cman]": (config.cman.provider, config.cman.program, config.cman.two_node),
+    }
+    key = config.uuid.lower().encode()
+    return {name: hmac.digest(key, msgspec.json.encode(part), "sha256")[:8].hex() for name, part in parts.items()}
+
+
+@final
+class Absences:
+    """Why the nodes outside the view are absent, as far as this node has seen it."""
+
+    def __init__(self) -> None:
+        self._view: View | None = None
+        self.known: dict[NodeId, Absence] = {}
+
+    def installed(self, view: View, left: Collection[NodeIncarnation], now: int) -> None:
+        """`left`: members that have left cleanly, perhaps before this node started."""
+        before = () if self._view is None else self._view.members
+        self._view = view
+        for member in sorted({*before, *left}):
+            self.add(Absence(member.node, member.incarnation, member in left, now if member in before else 0))
+        for node in view.nodes:
+            self.known.pop(node, None)
+
+    def add(self, absence: Absence) -> None:
+        if self._view is None or absence.node not in self._view.nodes:
+            self.known[absence.node] = max(self.known.get(absence.node, absence), absence, key=Absence.weight)
+
+
+@final
+class ConditionWatch:
+    def __init__(
+        self,
+        world: World,
+        config: ClusterConfig,
+        supervisor: Supervisor,
+        inquiries: Inquiries,
+        host: HostMounts,
+        installation: Installation,
+    ) -> None:
+        self._world: Final = world
+        self._host: Final = host
+        self._installation: Final = installation
+        self._digests: Final = config_digests(config)
+        self._absences: Final = Absences()
+        self._mounts: Final = MountWatch(world, supervisor, inquiries, host, config.detect_ns, self._remember)
+        self._remembered: bytes | None = None  # None until the notes of the earlier corrald are read
+        self._recalling: Final = world.spawn(self._recall(), "read the notes of the earlier corrald")
+        supervisor.changed = self._mounts.participant_changed
+
+    def close(self) -> None:
+        self._recalling.cancel()
+        self._mounts.close()
+
+    def installed(self, view: View, left: Collection[NodeIncarnation]) -> None:
+        self._absences.installed(view, left, self._world.wall_seconds())
+        self._remember()
+
+    async def condition(self, newest: Mapping[NodeId, Incarnation]) -> NodeCondition:
+        """`newest`: the last incarnation of each node that this node has accepted in a view. The caller adds the
+        fields about fencing and recovery."""
+        mounts, error = await self._mounts.conditions()
+        absences = sorted(self._absences.known.items())
+        return NodeCondition(
+            now=self._world.wall_seconds(),
+            installation=self._installation,
+            mounts=mounts,
+            mounts_error=error or ("" if self._recalling.done() else "the disk with the state has not answered yet"),
+            absences=tuple(each for node, each in absences if each.incarnation >= newest.get(node, 0)),
+            config_digests=self._digests,
+        )
+
+    async def _recall(self) -> None:
+        with suppress(OSError, msgspec.MsgspecError, ValueError):
+            notes = msgspec.json.decode(await self._host.recall(), type=Notes)
+            self._mounts.restore(notes.mounts)
+            for absence in notes.absences:
+                self._absences.add(absence)
+        self._remembered = b""
+
+    def _remember(self) -> None:
+        data = msgspec.json.encode(Notes(self._mounts.notes(), list(self._absences.known.values())))
+        if self._remembered not in (None, data):
+            self._remembered = data
+            self._host.remember(data)

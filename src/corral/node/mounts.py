@@ -1,0 +1,258 @@
+"""Knows the mounts of this node, also those whose process has ended.
+
+    attached -> starting -> mounted <-> not answering
+                               |  its process ends
+                               v
+              still in a mount table without a server?   yes: dead or withdrawn    no: forgotten
+
+So the kernel's table decides, and not the way in which the process ended: an unmount leaves nothing there, and so does
+a mount that failed to start. A dead mount is forgotten when it has left the table, or when a process serves that place
+again. The tables are read for each question, and while a mount starts.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Final, final
+
+import msgspec
+from msgspec.structs import replace
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.errors import ClusterError
+from corral.base.hostmounts import HostMounts, KernelMount, MountTables, Place
+from corral.base.ids import MemberId
+from corral.base.time import MILLISECOND, SECOND, Nanoseconds
+from corral.base.world import World
+from corral.ipc.condition import MOUNT_REPORT, MountCondition, MountReport, MountState
+from corral.node.inquiries import Inquiries
+from corral.node.measuring import ANSWER_NS
+from corral.node.supervisor import Local, Supervisor
+
+LOOK_NS: Final = 500 * MILLISECOND  # between two looks at the tables while a mount starts
+ENDED_MAX: Final = 100  # the oldest dead mounts beyond these are forgotten
+
+
+class KnownMount(msgspec.Struct):
+    """`shown`: it has been found in a mount table, so it counts as dead until a later look shows otherwise."""
+
+    condition: MountCondition
+    namespace: int = 0
+    shown: bool = False
+
+    @property
+    def place(self) -> Place:
+        return Place(self.namespace, self.condition.mountpoint)
+
+
+@final
+class MountWatch:
+    """`changed()` is called when `notes` may have changed."""
+
+    def __init__(
+        self,
+        world: World,
+        supervisor: Supervisor,
+        inquiries: Inquiries,
+        host: HostMounts,
+        stall_ns: Nanoseconds,
+        changed: Callable[[], None],
+    ) -> None:
+        self._world = world
+        self._supervisor = supervisor
+        self._inquiries = inquiries
+        self._host = host
+        self._stall_ns = stall_ns
+        self._changed = changed
+        self._living: dict[MemberId, tuple[Local, KnownMount]] = {}
+        self._ended: dict[Place, KnownMount] = {}
+        self._detached: set[MemberId] = set()  # living ones that were unmounted, and end soon or serve open files
+        self._tables = MountTables()
+        self._error = ""
+        self._closed = False
+        self._looking: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+
+    def close(self) -> None:
+        self._closed = True
+        for task in (self._looking, self._watching):
+            if task is not None:
+                task.cancel()
+
+    # -- notes for the next start
+
+    def notes(self) -> list[KnownMount]:
+        """The dead mounts, and the living ones as the next corrald would find them after a crash of this one."""
+        living = [known for _, known in self._living.values() if known.shown or known.place not in self._ended]
+        lost = [_ended(known, MountState.DEAD, "corrald of its node has ended", 0) for known in living]
+        return [*self._ended.values(), *lost]
+
+    def restore(self, notes: Iterable[KnownMount]) -> None:
+        """Takes the notes of an earlier corrald. The machine may have been started again since then."""
+        self._ended = {known.place: replace(known, shown=False) for known in notes} | self._ended
+
+    # -- participants
+
+    def participant_changed(self, local: Local) -> None:
+        """A participant has attached, has disconnected, or is evicted."""
+        if local.mount is None:
+            return
+        if local.member in self._living:
+            self._end(local, self._living.pop(local.member)[1])
+        else:
+            request = local.mount
+            condition = MountCondition(
+                state=MountState.STARTING, mountpoint=request.mountpoint, device=request.device,
+                options=request.options, pid=local.process.pid, since=self._world.wall_seconds(),
+            )  # fmt: skip
+            self._living[local.member] = local, KnownMount(condition)
+        self._changed()
+        if not self._closed and (self._watching is None or self._watching.done()):
+            self._watching = self._world.spawn(self._watch(), "watch the mounts that start")
+
+    def _end(self, local: Local, known: KnownMount) -> None:
+        _name_filesystem(local, known)
+        if not known.shown and known.place in self._ended:
+            return  # it has failed to replace a dead mount
+        state = MountState.WITHDRAWN if local.withdrawn else MountState.DEAD
+        ended = _ended(known, state, local.withdrawn or local.end_reason, self._world.wall_seconds())
+        ended.shown = local.dying and known.shown and local.member not in self._detached
+        self._detached.discard(local.member)
+        self._ended[ended.place] = ended
+        if len(self._ended) > ENDED_MAX:
+            del self._ended[next(iter(self._ended))]
+
+    # -- the tables
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.wait((self._look(),))
+            if all(known.shown for _, known in self._living.values()):
+                return
+            await self._world.sleep_until(self._world.now() + LOOK_NS)
+
+    def _look(self) -> "asyncio.Task[None]":
+        """Only one look is under way, so a disk that hangs takes one thread."""
+        if self._looking is None or self._looking.done():
+            self._looking = self._world.spawn(self._read_tables(), "read the mount tables")
+        return self._looking
+
+    async def _read_tables(self) -> None:
+        living, ended = dict(self._living), dict(self._ended)
+        places = [*ended, *(known.place for _, known in living.values())]
+        try:
+            tables = await self._host.look([local.process.pid for local, _ in living.values()], places)
+        except OSError as error:
+            self._error = str(error)
+            return
+        self._tables, self._error = tables, ""
+        # The tables may be older than a mount that has attached or ended meanwhile. The next look decides about it.
+        served = {self._find(local, known) for member, (local, known) in living.items() if member in self._living}
+        abandoned = {each.place: each for each in tables.mounts if not each.server and each.place not in served}
+        for place, known in ended.items():
+            if self._ended.get(place) is known:
+                self._confirm(known, abandoned.get(place))
+        self._adopt(abandoned, {known.place for _, known in (*living.values(), *self._living.values())})
+        self._changed()
+
+    def _find(self, local: Local, known: KnownMount) -> Place | None:
+        """Notes where a living mount is, and returns that place."""
+        _name_filesystem(local, known)
+        if not known.shown:
+            known.namespace = self._tables.namespaces.get(local.process.pid, known.namespace)
+        found = [each for each in self._tables.mounts if each.server == local.process.pid]
+        if not local.answers and local.begun:  # the process of the first release has no name
+            found = found or [each for each in self._tables.mounts if each.place == known.place]
+        if known.shown:  # other places are bind mounts, or copies in containers
+            found = [each for each in found if each.place == known.place] or found
+        if not found:
+            if known.shown:
+                self._detached.add(local.member)
+            return None
+        # A mount that has propagated to the namespace of corrald is repaired there.
+        entry = min(found, key=lambda each: (each.place.namespace != 0, each.place.path != known.place.path))
+        self._detached.discard(local.member)
+        known.namespace, known.shown = entry.place.namespace, True
+        known.condition = replace(_at(known.condition, entry), state=MountState.MOUNTED)
+        return entry.place
+
+    def _confirm(self, known: KnownMount, entry: KernelMount | None) -> None:
+        if entry is None:
+            del self._ended[known.place]
+        else:
+            known.condition, known.shown = _at(known.condition, entry), True
+
+    def _adopt(self, abandoned: dict[Place, KernelMount], taken: set[Place]) -> None:
+        """Adds the dead mounts at the mountpoints of this node of which no notes exist, as after an upgrade."""
+        for expected in self._tables.expected:
+            place = Place(0, expected.path)
+            if place in abandoned and place not in taken and place not in self._ended:
+                dead = MountCondition(state=MountState.DEAD, mountpoint=place.path, reason="its process has ended")
+                self._ended[place] = KnownMount(_at(dead, abandoned[place]), shown=True)
+
+    # -- questions
+
+    async def conditions(self) -> tuple[tuple[MountCondition, ...], str]:
+        """Returns the mounts, and the reason why the tables could not be read. It takes at most ANSWER_NS."""
+        looking = self._look()
+        asking = {
+            member: self._world.spawn(self._ask(local, mounted=known.shown), "ask a mount")
+            for member, (local, known) in self._living.items()
+        }
+        await asyncio.wait((looking,), timeout=ANSWER_NS / SECOND)
+        reports = {member: await task for member, task in asking.items()}
+        error = self._error if looking.done() else "reading them takes too long; a disk or a filesystem may hang"
+        return tuple(sorted(self._conditions(reports), key=lambda each: (each.mountpoint, each.pid))), error
+
+    async def _ask(self, local: Local, *, mounted: bool) -> MountReport | None:
+        """Returns None if the process is stalled."""
+        if not local.reports:
+            return None if self._supervisor.is_stalled(local, self._stall_ns) else MountReport()
+        try:
+            return msgspec.convert(await self._inquiries.ask(local, MOUNT_REPORT, "", {}, ANSWER_NS), MountReport)
+        except (ClusterError, msgspec.ValidationError):
+            return None if mounted else MountReport()  # a mount that starts has no report yet
+
+    def _conditions(self, reports: dict[MemberId, MountReport | None]) -> Iterable[MountCondition]:
+        found = {place: known.condition for place, known in self._ended.items() if known.shown}
+        for member, (_, known) in self._living.items():
+            if member not in self._detached and (known.shown or known.place not in found):
+                found[known.place] = _reported(known.condition, reports.get(member, MountReport()))
+        in_table = {each.place for each in self._tables.mounts}
+        for each in self._tables.expected:
+            place = Place(0, each.path)
+            if place in found:
+                found[place] = replace(found[place], in_fstab=found[place].in_fstab or each.in_fstab)
+            elif each.required and place not in in_table:
+                found[place] = MountCondition(
+                    state=MountState.MISSING, mountpoint=each.path, device=each.device, in_fstab=True
+                )
+        return found.values()
+
+
+def _name_filesystem(local: Local, known: KnownMount) -> None:
+    for group in local.groups:
+        if group.startswith(FILESYSTEM_PREFIX):
+            known.condition = replace(known.condition, filesystem=group.removeprefix(FILESYSTEM_PREFIX))
+
+
+def _ended(known: KnownMount, state: MountState, reason: str, since: int) -> KnownMount:
+    return replace(known, condition=replace(known.condition, state=state, reason=reason, since=since))
+
+
+def _at(condition: MountCondition, entry: KernelMount) -> MountCondition:
+    """Adds the facts of the table. A mount of an earlier version has reported neither its device nor its options."""
+    return replace(
+        condition,
+        mountpoint=entry.place.path,
+        device=condition.device or entry.device,
+        options=condition.options or ("ro" if entry.read_only else ""),
+        namespace_pid=entry.visitor,
+    )
+
+
+def _reported(condition: MountCondition, report: MountReport | None) -> MountCondition:
+    if condition.state is MountState.STARTING:
+        return condition
+    if report is None:
+        return replace(condition, state=MountState.NOT_ANSWERING)
+    return replace(condition, **msgspec.structs.asdict(report))

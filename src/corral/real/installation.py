@@ -1,0 +1,31 @@
+"""Recognizes from the path of its socket whether a corrald is a node of a local cluster (`localcluster/layout.py`)."""
+
+import os
+import re
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from corral.base.ids import NodeId
+
+DEFAULT_SOCKET: Final = "/run/corral/corrald.sock"
+
+
+class LocalNode(NamedTuple):
+    cluster: Path  # the directory of `corral up`
+    node: NodeId
+    socket: Path
+    mountpoint: Path
+    log: Path
+
+    @classmethod
+    def of(cls, cluster: str | Path, node: NodeId) -> "LocalNode":
+        home = Path(cluster, f"node{node}")
+        return cls(Path(cluster), node, home / "corrald.sock", home / "mnt", home / "log")
+
+
+def local_node_of(socket: str) -> LocalNode | None:
+    """Returns None for a corrald in a cluster of machines. The socket need not exist."""
+    path = Path(os.path.realpath(socket))
+    number = re.fullmatch(r"node([0-9]{1,4})", path.parent.name)
+    found = None if number is None else LocalNode.of(path.parent.parent, int(number[1]))
+    return found if found and found.socket == path and os.path.exists(found.cluster / "cluster.toml") else None
