@@ -14,8 +14,7 @@ from typing import Final, final
 from corral.base.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
-from corral.fuse.mounttable import SUBTYPE, absolute, mounts
-from corral.fuse.mounttable import _unescape as unescape
+from corral.fuse.mounttable import SUBTYPE, absolute, mounts, unescape
 from corral.fuse.servername import connection_of
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
 from corral.real.procstat import has_died

@@ -40,10 +40,10 @@ def _mountinfo(line: str) -> MountEntry | None:
         return None
     read_only = len(rest) > 2 and "ro" in rest[2].split(",")
     major, minor = map(int, fields[2].split(":"))
-    return MountEntry(major << _MINOR_BITS | minor, _unescape(fields[4]), rest[0], _unescape(rest[1]), read_only)
+    return MountEntry(major << _MINOR_BITS | minor, unescape(fields[4]), rest[0], unescape(rest[1]), read_only)
 
 
-def _unescape(text: str) -> str:
+def unescape(text: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), text)
 
 

@@ -15,15 +15,18 @@ from typing import Any, Final
 from corral.api.gfs import Filesystem, Notifier
 from corral.asking import ask
 from corral.base.errors import ClusterError
-from corral.base.text import encodable
+from corral.base.limits import NOTICE_MAX
+from corral.base.text import encodable, excerpt
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.gfs.volume import VolumeOptions
-from corral.ipc.control import MOUNT
+from corral.ipc.condition import MOUNT_REPORT
+from corral.ipc.control import MOUNT, WITHDRAWN, MountRequest, ParticipantKind
 from corral.mount import standalone
 from corral.mount.openers import openers
 from corral.mount.options import MountOptions
+from corral.mount.report import MountReporter
 from corral.mount.result import MountResult
 from corral.participant.endpoint import native_endpoint
 from corral.participant.localmount import LocalMount, ReadingMount
@@ -65,9 +68,12 @@ async def serve(
 ) -> str:
     """Runs until it is unmounted. Returns "" in that case, and otherwise the reason why this mount cannot continue.
     `shared`: other hosts use the device."""
-    participant = Participant(world, socket, participants, native_endpoint, purpose=f"{MOUNT}{mountpoint}")
+    request = MountRequest(encodable(mountpoint), encodable(device), str(options))
+    purpose, kind = f"{MOUNT}{mountpoint}", ParticipantKind.MOUNT
+    participant = Participant(world, socket, participants, native_endpoint, purpose=purpose, kind=kind, mount=request)
     await participant.open()
     withdrawn: asyncio.Future[str] = world.future()
+    withdrawn.add_done_callback(lambda why: participant.notice(WITHDRAWN, excerpt(why.result(), NOTICE_MAX)))
     disk = await world.disk(device, shared=shared)
     participant.disk = mounted_disk(device)
     native = NativeMount(world, participant, disk, _volume_options(options, withdrawn))
@@ -163,6 +169,8 @@ def _report(mounted: Mount, mountpoint: str, world: RealWorld, native: NativeMou
     answers.file_uses, answers.requests = session.file_uses, session.waiting
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
+    assert native.filesystem is not None
+    participant.answers[MOUNT_REPORT] = MountReporter(world, native.filesystem, mounted.session)
     participant.figures["loop"] = world.loop_figures
 
 

@@ -43,6 +43,7 @@ from corral.ipc.control import (
     LeftGroup,
     MountRequest,
     Notice,
+    ParticipantKind,
     Reach,
     Refusal,
     Register,
@@ -135,7 +136,7 @@ class Participant:
         make_endpoint: MakeEndpoint,
         *,
         purpose: str,
-        kind: str = "",
+        kind: ParticipantKind = ParticipantKind.PROGRAM,
         mount: MountRequest | None = None,
     ) -> None:
         self._world = world
