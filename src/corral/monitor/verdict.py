@@ -101,8 +101,13 @@ class Verdict(msgspec.Struct, frozen=True):
         return f"{status}: {self.checks[0].cause}{more}"
 
     def lines(self) -> list[str]:
-        """The headline, and two lines for each check."""
-        lines = [self.headline()]
+        """The status with the failed codes and their nodes, and then two lines for each check."""
+        nodes: dict[CheckCode, dict[NodeId | None, None]] = {}
+        for check in self.checks:
+            nodes.setdefault(check.code, {})[check.node] = None
+        named = ((code, ", ".join(str(node) for node in each if node)) for code, each in nodes.items())
+        failed = "; ".join(f"{code} (node {where})" if where else code for code, where in named)
+        lines = [f"HEALTH_{self.status.name}" + (f": {failed}" if failed else "")]
         for check in self.checks:
             lines += [f"[{check.severity}] {check.code}: {check.cause}", f"    what to do: {check.next_step}"]
         return lines
