@@ -17,7 +17,7 @@ import uvloop
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import FUSERMOUNT, Options, unmount
 from corral.fuse.mounttable import mounted_at
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 from tests.support.models.memfs import MemoryFilesystem
 
 ROOT_DIRECTORY = Path(__file__).parents[2]
@@ -93,7 +93,7 @@ def serve(
     entry_valid_ns: int = 0,
     attr_valid_ns: int = 0,
     may_reply: Callable[[], bool] | None = None,
-    limits: Limits | None = None,
+    limits: FuseLimits | None = None,
 ) -> None:
     """Mounts in this process and runs the story beside the server; system calls of the story go through threads (only
     those that let go of the interpreter) or through another process (`python`)."""
@@ -105,7 +105,7 @@ def serve(
             made.append(MemoryFilesystem(notifier, entry_valid_ns=entry_valid_ns, attr_valid_ns=attr_valid_ns))
             return made[0]
 
-        options = Options(limits=limits or Limits())
+        options = Options(limits=limits or FuseLimits())
         async with await mount(make, str(mountpoint), options, may_reply=may_reply) as mounted:
             await asyncio.wait_for(story(mounted, made[0]), 120)
         assert made[0].destroyed

@@ -14,7 +14,7 @@ import uvloop
 from corral.api.gfs import Filesystem, Notifier
 from corral.fuse.mount import mount as serve
 from corral.fuse.mounting import Options
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import check as fsck
@@ -35,7 +35,7 @@ async def main(path: str, image: str, minor: int | None) -> None:
         await filesystem.go_live()
         return filesystem
 
-    limits = Limits() if minor is None else Limits(minor_max=minor)
+    limits = FuseLimits() if minor is None else FuseLimits(minor_max=minor)
     mounted = await serve(make, path, Options(limits=limits, devices=True, suid=True))
     print("mounted", flush=True)
     await mounted.run()

@@ -8,14 +8,14 @@ import uvloop
 
 from corral.fuse.mount import mount
 from corral.fuse.mounting import Options
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 from tests.support.models.memfs import MemoryFilesystem
 
 SECOND = 1_000_000_000
 
 
 async def main(path: str, minor: int | None, cache: bool) -> None:
-    limits = Limits() if minor is None else Limits(minor_max=minor)
+    limits = FuseLimits() if minor is None else FuseLimits(minor_max=minor)
     valid = 60 * SECOND if cache else 0
     mounted = await mount(
         lambda notifier: MemoryFilesystem(notifier, entry_valid_ns=valid, attr_valid_ns=valid),

@@ -115,7 +115,7 @@ class Check:
 
 
 @final
-class Question:
+class OpenQuestion:
     """A message to `member` that is not answered yet. `wait`: the operation whose blockers it asks for. `links`: the
     waits, each with the lock for whose owner it asks. `listing`: the number of a ListWaits."""
 
@@ -139,7 +139,7 @@ class Deadlocks:
         self._operations = operations
         self._space = operations.space
         self._long = operations.long
-        self._questions: dict[int, Question] = {}
+        self._questions: dict[int, OpenQuestion] = {}
         self._number = 0
         self._here: deque[FindBlockers | FindWaits | Blockers | Waits] = deque()  # to and from this member itself
         self._searches: dict[Alike, Search] = {}
@@ -235,7 +235,7 @@ class Deadlocks:
         for key in [key for key, question in self._questions.items() if question.serves(number)]:
             self._answer_early(self._questions.pop(key))
 
-    def _answer_early(self, question: Question) -> None:
+    def _answer_early(self, question: OpenQuestion) -> None:
         if question.listing:
             self._operations.emit.append(WaitsListed(question.listing, None))
         elif isinstance(question.asker, Search) and question.asker.number:
@@ -270,7 +270,7 @@ class Deadlocks:
     def _ask_blockers(self, asker: Search | Check, wait: WaitInfo) -> None:
         if wait.master is None:
             return
-        question = Question(asker, wait.master)
+        question = OpenQuestion(asker, wait.master)
         question.wait = wait
         number = self._enter(question)
         if number:
@@ -282,13 +282,13 @@ class Deadlocks:
         for link in links:
             members.setdefault(link[1].member, []).append(link)
         for member, theirs in members.items():
-            question = Question(asker, member)
+            question = OpenQuestion(asker, member)
             question.links = theirs
             number = self._enter(question)
             if number:
                 self._send(member, FindWaits(number, [blocker.lock for _, blocker in theirs]))
 
-    def _enter(self, question: Question) -> int:
+    def _enter(self, question: OpenQuestion) -> int:
         """Returns the question's number, or 0 if that member cannot answer."""
         if question.member != self._space.me and question.member not in self._space.tracers:
             return 0
@@ -433,7 +433,7 @@ class Deadlocks:
         for link in links:
             self._ask_waits(check, [link])
 
-    def _confirm(self, now: Instant, check: Check, question: Question, message: Blockers | Waits) -> None:
+    def _confirm(self, now: Instant, check: Check, question: OpenQuestion, message: Blockers | Waits) -> None:
         """One answer of a check. When all have confirmed the circle, it is a deadlock."""
         links = check.links
         if not links:
@@ -547,7 +547,7 @@ class Deadlocks:
     # --- lists -------------------------------------------------------------------------------------------------------
 
     def list_waits(self, now: Instant, event: ListWaits) -> None:
-        question = Question(None, event.member)
+        question = OpenQuestion(None, event.member)
         question.listing = event.number
         number = self._enter(question)
         if number:

@@ -27,7 +27,7 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.fuse.control import open_control, write_control
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 from corral.fuse.users import named, users_of
 
 T = TypeVar("T")
@@ -70,7 +70,7 @@ class Options(msgspec.Struct, frozen=True):
     devices: bool = False  # honour its device nodes
     nonempty: bool = False  # mount over a directory that has entries
     executable: bool = True  # run its programs
-    limits: Limits = Limits()
+    limits: FuseLimits = FuseLimits()
 
 
 DEFAULTS: Final = Options()

@@ -28,7 +28,7 @@ class UnsupportedKernel(ClusterError):
     """The kernel's FUSE protocol is too old."""
 
 
-class Limits(NamedTuple):
+class FuseLimits(NamedTuple):
     """`max_background`: the most requests that read ahead, write back pages or belong to asynchronous I/O at the same
     time; window.py usually allows fewer. `minor_max` forces an older protocol, for tests."""
 
@@ -45,7 +45,7 @@ class Negotiated(NamedTuple):
     payload: bytes
 
 
-def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: Limits) -> Negotiated:
+def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: FuseLimits) -> Negotiated:
     """The first four arguments are those of the kernel's INIT. Raises UnsupportedKernel."""
     if major > p.MAJOR:
         return Negotiated(0, replies.init_out(p.MINOR, flags=0, max_readahead=0, max_background=0, max_write=0))

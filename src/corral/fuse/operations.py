@@ -33,7 +33,7 @@ def _caller(head: p.Head, umask: int = 0) -> Caller:
 
 
 @final
-class Operations:
+class FuseOperations:
     """INIT sets `dated_setattr` and `parallel_writes`, according to the kernel's version."""
 
     def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies) -> None:

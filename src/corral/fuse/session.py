@@ -48,10 +48,10 @@ from corral.fuse.control import write_control
 from corral.fuse.errors import Withdrawn
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
-from corral.fuse.negotiation import Limits, UnsupportedKernel, linux_version, negotiate, unsupported
+from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, unsupported
 from corral.fuse.notify import KernelNotifier
-from corral.fuse.operations import Operations, Payload
-from corral.fuse.window import STALLED_NS, Window
+from corral.fuse.operations import FuseOperations, Payload
+from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # of the 5 ms that one turn of the loop may take
@@ -71,7 +71,7 @@ _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
 _RELEASING: Final = frozenset({p.RELEASE, p.RELEASEDIR, p.FLUSH})
 
 
-class Statistics(NamedTuple):
+class FuseStatistics(NamedTuple):
     requests: dict[str, int]
     inline: int  # requests with an immediate reply
     suspended: int  # requests that had to wait and became tasks
@@ -118,7 +118,7 @@ class Session:
         filesystem: Filesystem,
         notifier: KernelNotifier,
         fd: int,
-        limits: Limits,
+        limits: FuseLimits,
         *,
         may_reply: Callable[[], bool] | None = None,
         abort: Callable[[], object] | None = None,
@@ -136,7 +136,7 @@ class Session:
         self._abort = abort
         self._polling = polling or Polling(loop)
         self._device = dev.FuseDevice(fd, limits.max_write)
-        self._operations = Operations(filesystem, notifier.setattrs)
+        self._operations = FuseOperations(filesystem, notifier.setattrs)
         notifier.setattrs.asking = self._asking
         notifier.setattrs.is_held = self._holds_setattr
         notifier.all_received = self._all_received
@@ -146,7 +146,7 @@ class Session:
         self._reading = False
         self._paused = False  # the window is full
         self._max_background = max_background
-        self._window = Window(limits, self._set_background)
+        self._window = TransferWindow(limits, self._set_background)
         self._stall_timer: asyncio.TimerHandle | None = None
         self._minor = 0
         self._failure: BaseException | None = None
@@ -198,8 +198,8 @@ class Session:
         take CACHE_DROP_S, and then the connection is aborted."""
         self._end(Withdrawn(reason))
 
-    def statistics(self) -> Statistics:
-        return Statistics(
+    def statistics(self) -> FuseStatistics:
+        return FuseStatistics(
             requests={p.OPCODE_NAMES.get(code, str(code)): count for code, count in enumerate(self._counts) if count},
             inline=self._inline,
             suspended=self._suspended,

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from corral.base.time import SECOND, Instant
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 
 WINDOW: Final = 64 << 20  # bytes of the waiting reads and writes
 REQUEST_MIN: Final = 64 << 10  # a smaller request counts as so many bytes, because it takes the disk as long
@@ -40,11 +40,11 @@ class Transfer:
 
 
 @final
-class Window:
+class TransferWindow:
     """The waiting reads and writes, by the kernel's numbers of the requests. `set_background(number)` passes a new
     `max_background` to the kernel."""
 
-    def __init__(self, limits: Limits, set_background: Callable[[int], object]) -> None:
+    def __init__(self, limits: FuseLimits, set_background: Callable[[int], object]) -> None:
         self.transfers: Final[dict[int, Transfer]] = {}  # the oldest first
         self.payload = 0
         self._limits: Final = limits

@@ -48,7 +48,7 @@ from corral.gfs.locking.posix.filelocks import FileLocks
 from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
-from corral.gfs.ops.files import Files
+from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.jadd import Journals
 from corral.gfs.ops.listing import Listing
@@ -86,7 +86,7 @@ class GfsFilesystem:
         self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
-        self.files = Files(self.names, self.content)
+        self.files = FileOperations(self.names, self.content)
         self.records = RecordLocks(world, volume.locks, slot)
         self.flocks = Flocks(world, lockspace)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)

@@ -10,7 +10,7 @@ from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.kernel.view import KernelView, Place
 from corral.gfs.locking.glock import INODE, IOPEN
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glocks import Glocks
 
 INODES_MAX: Final = 20_000  # above this number, an inode stays only while it is in use
 DEPTH_MAX: Final = 64  # directories in a path
@@ -21,7 +21,7 @@ SHED_STEP: Final = 4  # inodes examined for each new one above INODES_MAX
 class InodeTable:
     """`blocks`: the size of the filesystem; no inode lies behind it."""
 
-    def __init__(self, locks: Locks, kernel: KernelCaches, blocks: int) -> None:
+    def __init__(self, locks: Glocks, kernel: KernelCaches, blocks: int) -> None:
         self.by_number: OrderedDict[int, Inode] = OrderedDict()  # the inode to be examined next comes first
         self._by_name: Final[dict[Place, Inode]] = {}  # the files that the kernel has found by these names last
         self._locks: Final = locks

@@ -28,7 +28,7 @@ from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
 from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, RGRP, SH, SYNCING, Glock
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glocks import Glocks
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
@@ -82,7 +82,7 @@ class Volume:
         self.slot = slot
         self.root = superblock.root
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
-        self.locks = Locks(world, lockspace, **settings)
+        self.locks = Glocks(world, lockspace, **settings)
         self.kernel = KernelCaches(world, self.locks, notifier, self.root)
         self.inodes = InodeTable(self.locks, self.kernel, superblock.blocks)
         self.data = DataCache(world, device, self.withdraw)

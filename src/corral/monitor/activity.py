@@ -17,7 +17,7 @@ from corral.ipc.waits import process_of
 from corral.monitor.sampling import Sample, names_of
 
 
-class Lock(msgspec.Struct):
+class BusyLock(msgspec.Struct):
     """Rates are numbers per second. `waited`: seconds for which requests have waited, in one second; so it is also the
     average number of waiting requests. `holders`: names of nodes."""
 
@@ -30,7 +30,7 @@ class Lock(msgspec.Struct):
     holders: list[str]
 
 
-class File(msgspec.Struct):
+class BusyFile(msgspec.Struct):
     """A file or directory of a mount of this node. `read` and `written`: bytes per second."""
 
     space: str
@@ -43,7 +43,7 @@ class File(msgspec.Struct):
     waited: float
 
 
-class Wait(msgspec.Struct):
+class ShownWait(msgspec.Struct):
     """A request that has waited for `waited` seconds, so far. `holders`: the nodes that hold the lock."""
 
     space: str
@@ -71,9 +71,9 @@ class Activity(msgspec.Struct):
     waits_for: str
     links: dict[str, str]
     round_trips: dict[str, float]
-    locks: list[Lock]
-    files: list[File]
-    waits: list[Wait]
+    locks: list[BusyLock]
+    files: list[BusyFile]
+    waits: list[ShownWait]
     notes: list[str]
 
 
@@ -140,14 +140,14 @@ def _rates(before: Any, after: Any, seconds: float, *fields: str) -> list[float]
     return [getattr(after, field) / span for field in fields]
 
 
-def _locks(before: Sample, after: Sample, seconds: float, names: _Names) -> dict[tuple[str, bytes], Lock]:
+def _locks(before: Sample, after: Sample, seconds: float, names: _Names) -> dict[tuple[str, bytes], BusyLock]:
     """One entry for each name: the sum of all its masters. Only the present one has holders and waiting requests."""
-    locks: dict[tuple[str, bytes], Lock] = {}
+    locks: dict[tuple[str, bytes], BusyLock] = {}
     for place, use in after.locks.items():
         space, name, _ = place
         lock = locks.get((space, name))
         if lock is None:
-            lock = locks[space, name] = Lock(space, names.lock(space, name), 0.0, 0, 0.0, "", [])
+            lock = locks[space, name] = BusyLock(space, names.lock(space, name), 0.0, 0, 0.0, "", [])
         requests, waited_ns = _rates(before.locks.get(place), use, seconds, "count", "waited_ns")
         lock.requests += requests
         lock.waited += waited_ns / 1e9
@@ -158,10 +158,10 @@ def _locks(before: Sample, after: Sample, seconds: float, names: _Names) -> dict
     return locks
 
 
-def _file(place: tuple[str, int, int], use: FileUse, before: Sample, seconds: float, names: _Names) -> File:
+def _file(place: tuple[str, int, int], use: FileUse, before: Sample, seconds: float, names: _Names) -> BusyFile:
     fields = ("count", "read_bytes", "write_bytes", "waited_ns")
     requests, read, written, waited_ns = _rates(before.files.get(place), use, seconds, *fields)
-    return File(
+    return BusyFile(
         space=place[0],
         name=names.file(place[0], use.file),
         file=use.file,
@@ -173,11 +173,11 @@ def _file(place: tuple[str, int, int], use: FileUse, before: Sample, seconds: fl
     )
 
 
-def _waits(sample: Sample, locks: dict[tuple[str, bytes], Lock], names: _Names) -> Iterable[Wait]:
+def _waits(sample: Sample, locks: dict[tuple[str, bytes], BusyLock], names: _Names) -> Iterable[ShownWait]:
     for space, wait in sample.waits:
         pid, program = process_of(wait.program)
         lock = locks.get((space, wait.resource))
-        yield Wait(
+        yield ShownWait(
             space=space,
             name=names.lock(space, wait.resource),
             node=names.node(wait.member.node),
@@ -188,7 +188,7 @@ def _waits(sample: Sample, locks: dict[tuple[str, bytes], Lock], names: _Names) 
             holders=lock.holders if lock is not None else [],
         )
     for space, held in sample.file_waits:
-        yield Wait(
+        yield ShownWait(
             space=space,
             name=f"{names.file(space, held.file)} (record lock)",
             node=names.node(sample.status["node"]),

@@ -11,7 +11,16 @@ from corral.base.ids import MemberId
 from corral.base.time import Nanoseconds
 from corral.base.world import World
 from corral.driver import Driver, each
-from corral.gfs.locking.posix.deadlocks import SEARCH_NS, Cause, Deadlocked, Deadlocks, Explain, Explained, Key, key_of
+from corral.gfs.locking.posix.deadlocks import (
+    SEARCH_NS,
+    ExplainRecords,
+    Key,
+    RecordCause,
+    RecordDeadlocked,
+    RecordDeadlocks,
+    RecordsExplained,
+    key_of,
+)
 from corral.gfs.locking.posix.ranges import F_WRLCK
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.locking.posix.wire import CODEC, RecordWait
@@ -31,7 +40,7 @@ class RecordWaits:
         self.rejected = 0
         self._world = world
         self._records = records
-        self._engine = Deadlocks(records, search_ns)
+        self._engine = RecordDeadlocks(records, search_ns)
         self._driver: Driver[Any] = Driver(
             world,
             self._engine,
@@ -40,7 +49,7 @@ class RecordWaits:
             emit=self._emitted,
         )
         self._number = 0
-        self._asked: dict[int, asyncio.Future[dict[Key, Cause]]] = {}
+        self._asked: dict[int, asyncio.Future[dict[Key, RecordCause]]] = {}
         records.began = self._began
 
     def close(self) -> None:
@@ -53,7 +62,7 @@ class RecordWaits:
 
     def listed(self) -> list[FileWait]:
         """The processes of this mount that wait, longest first. It asks no other mount, so it names no holders."""
-        return [_describe(Cause(wait)) for wait in self._records.waits()]
+        return [_describe(RecordCause(wait)) for wait in self._records.waits()]
 
     async def explain(self) -> list[FileWait]:
         """The processes of this mount that wait, each with the processes for which it waits."""
@@ -61,7 +70,7 @@ class RecordWaits:
         number = self._number
         answer = self._asked[number] = self._world.future()
         waits = self._records.waits()
-        self._driver.feed(Explain(number, waits))
+        self._driver.feed(ExplainRecords(number, waits))
         try:
             return list(map(partial(_explain, await answer), waits))
         finally:
@@ -71,19 +80,19 @@ class RecordWaits:
         self._engine.began(self._world.now(), number)
         self._driver.arm()
 
-    def _emitted(self, event: Deadlocked | Explained) -> None:
-        if isinstance(event, Deadlocked):
+    def _emitted(self, event: RecordDeadlocked | RecordsExplained) -> None:
+        if isinstance(event, RecordDeadlocked):
             self._records.refuse(event.number)
         elif event.number in self._asked and not self._asked[event.number].done():
             self._asked[event.number].set_result(event.causes)
 
 
-def _explain(causes: dict[Key, Cause], wait: RecordWait) -> FileWait:
+def _explain(causes: dict[Key, RecordCause], wait: RecordWait) -> FileWait:
     """A wait, and the waits behind it until the cause."""
     chain: dict[Key, FileWait] = {}
     following: RecordWait | None = wait
     while following is not None and key_of(following) not in chain:
-        cause = causes.get(key_of(following), Cause(following))
+        cause = causes.get(key_of(following), RecordCause(following))
         cause.holders.sort(key=lambda entry: not entry[1].waits)  # the path continues with the first one
         chain[key_of(following)] = _describe(cause)
         following = next((other for _, holder in cause.holders for other in holder.waits), None)
@@ -93,7 +102,7 @@ def _explain(causes: dict[Key, Cause], wait: RecordWait) -> FileWait:
     return first
 
 
-def _describe(cause: Cause) -> FileWait:
+def _describe(cause: RecordCause) -> FileWait:
     wait = cause.wait
     here = [holder.pid for member, holder in cause.holders if member == wait.member]
     return FileWait(

@@ -21,8 +21,8 @@ from corral.gfs.journal.journal import Journal, Transaction
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.replay import JournalState
 from corral.gfs.locking.glock import IDLE, Glock, GlockTable
-from corral.gfs.locking.glocks import Locks
-from corral.gfs.locking.posix.deadlocks import Deadlocks
+from corral.gfs.locking.glocks import Glocks
+from corral.gfs.locking.posix.deadlocks import RecordDeadlocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
 from corral.gfs.recovery import JournalRecovery
@@ -174,11 +174,11 @@ def lowered_in_use(patch: pytest.MonkeyPatch) -> None:
         if glock.blocked and glock.phase == IDLE and glock.holders:
             self._demote(now, glock)
 
-    async def wait_drained(self: Locks, glock: Glock) -> None:
+    async def wait_drained(self: Glocks, glock: Glock) -> None:
         return
 
     patch.setattr(GlockTable, "blocking", blocking)
-    patch.setattr(Locks, "wait_drained", wait_drained)
+    patch.setattr(Glocks, "wait_drained", wait_drained)
 
 
 def keep_stale_caches(patch: pytest.MonkeyPatch) -> None:
@@ -277,19 +277,19 @@ def write_over_an_unread_table(patch: pytest.MonkeyPatch) -> None:
 def void_all_after_a_death(patch: pytest.MonkeyPatch) -> None:
     """A survivor's copy of the record locks is ignored."""
 
-    async def keepers(self: Locks, glock: Glock) -> frozenset[MemberId]:
+    async def keepers(self: Glocks, glock: Glock) -> frozenset[MemberId]:
         return frozenset()
 
-    patch.setattr(Locks, "keepers", keepers)
+    patch.setattr(Glocks, "keepers", keepers)
 
 
 def believe_a_survivors_copy(patch: pytest.MonkeyPatch) -> None:
     """A survivor's copy of the record locks is used as it is, however old."""
 
-    async def keepers(self: Locks, glock: Glock) -> None:
+    async def keepers(self: Glocks, glock: Glock) -> None:
         return None
 
-    patch.setattr(Locks, "keepers", keepers)
+    patch.setattr(Glocks, "keepers", keepers)
 
 
 def locks_outlive_their_open_file(patch: pytest.MonkeyPatch) -> None:
@@ -304,10 +304,10 @@ def locks_outlive_their_open_file(patch: pytest.MonkeyPatch) -> None:
 def search_record_locks_once(patch: pytest.MonkeyPatch) -> None:
     """A circle that closes later, or whose first search met a lock in motion, stands for ever."""
 
-    def began(self: Deadlocks, now: Instant, number: int) -> None:
+    def began(self: RecordDeadlocks, now: Instant, number: int) -> None:
         heappush(self._due, (now + self._search_ns, number, FOREVER))
 
-    patch.setattr(Deadlocks, "began", began)
+    patch.setattr(RecordDeadlocks, "began", began)
 
 
 # With what must catch them.

@@ -9,7 +9,7 @@ from typing import Any
 
 from corral.api.gfs import Filesystem
 from corral.fuse import protocol as p
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import Session
 
@@ -32,11 +32,11 @@ class Kernel:
     """In `async with Kernel(filesystem) as kernel` INIT is done. Replies are (errno, payload)."""
 
     def __init__(
-        self, filesystem: Filesystem, *, may_reply: Callable[[], bool] | None = None, limits: Limits | None = None
+        self, filesystem: Filesystem, *, may_reply: Callable[[], bool] | None = None, limits: FuseLimits | None = None
     ) -> None:
         self.filesystem = filesystem
         self._may_reply = may_reply
-        self._limits = limits or Limits()
+        self._limits = limits or FuseLimits()
         self._unique = 10
 
     async def start(self) -> "Kernel":

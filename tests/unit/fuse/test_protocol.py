@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corral.fuse import protocol as p
-from corral.fuse.negotiation import Limits
+from corral.fuse.negotiation import FuseLimits
 
 DATA_SIZE = 8192
 
@@ -54,7 +54,7 @@ def test_batch_forget() -> None:
 
 
 def test_a_batch_forget_may_fill_the_buffer() -> None:
-    room = p.HEADER_BUFFER + Limits().max_write + mmap.PAGESIZE - p.HEADER_SIZE - 8
+    room = p.HEADER_BUFFER + FuseLimits().max_write + mmap.PAGESIZE - p.HEADER_SIZE - 8
     count = room // 16
     assert count == 65_794
     body = struct.pack("=II", count, 0) + b"".join(struct.pack("=QQ", node, 1) for node in range(2, count + 2))

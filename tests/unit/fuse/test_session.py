@@ -18,9 +18,9 @@ from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
 from corral.fuse.heldreplies import POLL_S, HeldReplies
 from corral.fuse.interrupts import LOOKS, Signalled
-from corral.fuse.negotiation import Limits, UnsupportedKernel
+from corral.fuse.negotiation import FuseLimits, UnsupportedKernel
 from corral.fuse.notify import KernelNotifier, _Writers
-from corral.fuse.operations import Operations
+from corral.fuse.operations import FuseOperations
 from corral.fuse.session import FORGETS_A_TURN, Session, Withdrawn
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
 from tests.support.plants.beside import caught_by
@@ -46,7 +46,7 @@ def stepped(story: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None
 )
 def test_the_smaller_minor_is_agreed_on(kernel_minor: int, forced: int, agreed: int) -> None:
     async def story() -> None:
-        kernel = await Kernel(MemoryFilesystem(), limits=Limits(minor_max=forced)).start()
+        kernel = await Kernel(MemoryFilesystem(), limits=FuseLimits(minor_max=forced)).start()
         error, payload = await kernel.ask(p.INIT, init_body(minor=kernel_minor))
         major, minor, _, flags = struct.unpack_from("=IIII", payload)
         assert (error, major, minor) == (0, 7, agreed)
@@ -217,7 +217,7 @@ async def test_a_file_created_on_another_node_in_the_meantime_is_opened_unless_i
 async def test_an_older_kernel_may_not_cache_the_reply_to_a_change_of_attributes() -> None:
     for minor, valid in ((43, 0), (45, 60)):
         filesystem = MemoryFilesystem(attr_valid_ns=60 * SECOND)
-        async with Kernel(filesystem, limits=Limits(minor_max=minor)) as kernel:
+        async with Kernel(filesystem, limits=FuseLimits(minor_max=minor)) as kernel:
             node, _ = await create(kernel, b"file")
             changes = struct.pack("=IIQQQqqqIIIIIIII", p.FATTR_MODE, *[0] * 10, 0o600, *[0] * 4)
             error, payload = await kernel.ask(p.SETATTR, changes, node=node)
@@ -295,7 +295,7 @@ async def test_a_stalled_notification_gets_the_request_behind_a_full_window() ->
 def test_the_kernel_may_send_as_many_requests_as_fit_into_the_window() -> None:
     for size, fit in ((1 << 20, 64), (4096, 1024)):
         allowed: list[int] = []
-        bounded = window.Window(Limits(), allowed.append)
+        bounded = window.TransferWindow(FuseLimits(), allowed.append)
         bounded.adjust()
         while len(bounded.transfers) < allowed[-1]:
             bounded.enter(0, len(bounded.transfers), size, write=True)
@@ -325,7 +325,7 @@ async def test_a_write_of_cached_pages_counts_as_one_without_a_thread() -> None:
 async def test_before_linux_6_16_pages_that_are_being_written_back_are_waited_for() -> None:
     """Such a kernel drops the pages at once, although it has not got the replies to their writes."""
     filesystem = MemoryFilesystem()
-    async with Kernel(filesystem, limits=Limits(minor_max=p.SINCE_WAITING_FOR_WRITES - 1)) as kernel:
+    async with Kernel(filesystem, limits=FuseLimits(minor_max=p.SINCE_WAITING_FOR_WRITES - 1)) as kernel:
         node, handle = await create(kernel, b"file")
         filesystem.gate("write_from_cache")
         kernel.send(p.WRITE, write_body(handle, 0, b"one,", p.WRITE_CACHE), node=node)
@@ -692,7 +692,7 @@ def test_plant_held_answers_leave_at_the_next_look(patch: pytest.MonkeyPatch) ->
 
 @caught_by("FUSE-4", test_the_references_of_a_reply_that_the_kernel_refused_are_returned)
 def test_plant_what_was_not_taken_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Operations, "undo", lambda self, opcode, node, payload: [])
+    patch.setattr(FuseOperations, "undo", lambda self, opcode, node, payload: [])
 
 
 @caught_by("FUSE-5", test_notifications_are_written_by_another_thread_and_complete)

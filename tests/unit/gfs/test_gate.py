@@ -14,8 +14,8 @@ from tests.support.plants.gfs_plants import no_gate
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal
-from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, Holder
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, GlockHolder
+from corral.gfs.locking.glocks import Glocks
 
 CALLER = Caller(0, 0, 1)
 
@@ -182,15 +182,15 @@ def test_plant_no_gate_is_closed(patch: pytest.MonkeyPatch) -> None:
 @caught_by("GFS-13", test_looking_for_unlinked_files_waits_for_the_replay_of_another_death)
 def test_plant_bitmaps_pass_the_gate(patch: pytest.MonkeyPatch) -> None:
     """As if looking for unlinked files were part of the recovery, and nothing asserted that it is not."""
-    right = Locks.hold
+    right = Glocks.hold
 
-    async def hold(self: Locks, glock: Glock, state: int, flags: int = 0) -> bool:
+    async def hold(self: Glocks, glock: Glock, state: int, flags: int = 0) -> bool:
         if glock.kind != RGRP:
             return await right(self, glock, state, flags)
-        holder = Holder(state, flags | NOEXP, self.world.future())
+        holder = GlockHolder(state, flags | NOEXP, self.world.future())
         self.table.enqueue(self.world.now(), glock, holder)
         self.pump()
         await holder.future
         return True
 
-    patch.setattr(Locks, "hold", hold)
+    patch.setattr(Glocks, "hold", hold)

@@ -21,8 +21,8 @@ from corral.gfs.locking.glock import (
     TRY_CALLBACK,
     UN,
     Glock,
+    GlockHolder,
     GlockTable,
-    Holder,
 )
 
 AT_ONCE = NOQUEUE | NOQUEUEBAST
@@ -38,8 +38,8 @@ class Stepped:
         self.now = 1000
         self.glock = self.table.get(INODE, 7)
 
-    def want(self, state: int, flags: int = 0) -> Holder:
-        holder = Holder(state, flags)
+    def want(self, state: int, flags: int = 0) -> GlockHolder:
+        holder = GlockHolder(state, flags)
         self.table.enqueue(self.now, self.glock, holder)
         return holder
 
@@ -396,7 +396,7 @@ def test_a_local_table_grants_at_once_and_sends_nothing() -> None:
     glock: Glock = table.get(INODE, 1)
     assert table.try_hold(glock, SH)
     assert not table.try_hold(glock, EX)
-    waiting: Any = Holder(EX, 0)
+    waiting: Any = GlockHolder(EX, 0)
     table.enqueue(0, glock, waiting)
     table.release(0, glock, SH)
     assert waiting.granted

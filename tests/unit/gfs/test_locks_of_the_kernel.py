@@ -14,7 +14,7 @@ from tests.support.gfs.world import World
 
 from corral.api.gfs import LockRange
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.posix.locktable import RecordTable
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.locking.posix.recordlocks import RecordLocks
@@ -28,7 +28,7 @@ class Ours:
 
     def __init__(self):
         self.world = World()
-        self.records = RecordLocks(self.world, Locks(self.world, None), 0)
+        self.records = RecordLocks(self.world, Glocks(self.world, None), 0)
         self.ended = {}
 
     def _settled(self):

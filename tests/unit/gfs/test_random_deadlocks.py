@@ -10,7 +10,7 @@ from random import Random
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs.locking.posix.deadlocks import Deadlocked, Deadlocks
+from corral.gfs.locking.posix.deadlocks import RecordDeadlocked, RecordDeadlocks
 from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
 
 MEMBERS = [MemberId(node, 1, 1) for node in (1, 2, 3)]
@@ -63,7 +63,7 @@ class Model:
         self.now = self.number = self.deadlocks = 0
         self.held: dict[int, tuple[Owner, int]] = {}  # by file, with the number of the change
         self.waits: dict[Owner, Waiting] = {}
-        self.engines = {member: Deadlocks(Records(self, member)) for member in MEMBERS}
+        self.engines = {member: RecordDeadlocks(Records(self, member)) for member in MEMBERS}
         self.ahead = {member: self.rng.choice((0, 0, 40 * MILLISECOND)) for member in MEMBERS}
         self.delay = self.rng.choice((1, 20, 100)) * MILLISECOND
         self.pause = self.rng.choice((5, 60)) * MILLISECOND
@@ -132,7 +132,7 @@ class Model:
             when = self.now + self.rng.randrange(self.delay)
             heappush(self.messages, (when, self.next(), peer, me, message))
         for event in ready.emit:
-            assert isinstance(event, Deadlocked)
+            assert isinstance(event, RecordDeadlocked)
             waiting = next((waiting for waiting in self.waits.values() if waiting.number == event.number), None)
             if waiting is not None:
                 since = self.now - 2 * self.delay  # when the last questions were sent, or later

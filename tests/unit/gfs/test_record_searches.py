@@ -6,7 +6,15 @@ from tests.support.plants.beside import caught_by
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
 from corral.gfs.locking.posix import deadlocks
-from corral.gfs.locking.posix.deadlocks import AGAIN, SEARCH_NS, VISITED_MAX, Deadlocked, Deadlocks, Explain, Explained
+from corral.gfs.locking.posix.deadlocks import (
+    AGAIN,
+    SEARCH_NS,
+    VISITED_MAX,
+    ExplainRecords,
+    RecordDeadlocked,
+    RecordDeadlocks,
+    RecordsExplained,
+)
 from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
 
 ONE, TWO = MemberId(1, 1, 1), MemberId(2, 1, 1)
@@ -41,7 +49,7 @@ class OneWait:
 class Rig:
     def __init__(self) -> None:
         self.records = OneWait()
-        self.engine = Deadlocks(self.records)
+        self.engine = RecordDeadlocks(self.records)
         self.now = 0
         self.engine.began(self.now, self.records.own.number)
 
@@ -71,7 +79,7 @@ def test_a_circle_is_found_when_all_of_it_is_confirmed() -> None:
     (check,), found = rig.answer(question, holder(5, wait(TWO, 6, [ONE])))
     assert found == []
     _, (deadlocked,) = rig.answer(check, holder(5, wait(TWO, 6, [ONE])))
-    assert isinstance(deadlocked, Deadlocked)
+    assert isinstance(deadlocked, RecordDeadlocked)
     assert deadlocked.number == 7
 
 
@@ -117,13 +125,13 @@ def test_a_search_is_bounded_and_ends_without_answers() -> None:
 
 def test_an_explanation_ends_with_what_is_known() -> None:
     rig = Rig()
-    rig.engine.step(0, Explain(3, [rig.records.own]))
+    rig.engine.step(0, ExplainRecords(3, [rig.records.own]))
     assert len(rig.engine.ready().send) == 1
     while not (emitted := rig.engine.ready().emit):
         rig.now = rig.engine.deadline
         rig.engine.step(rig.now, TICK)
     (explained,) = emitted
-    assert isinstance(explained, Explained)
+    assert isinstance(explained, RecordsExplained)
     assert rig.now == AGAIN * SEARCH_NS
     assert [(cause.wait.number, cause.holders) for cause in explained.causes.values()] == [(7, [])]
 

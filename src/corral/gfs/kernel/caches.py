@@ -26,7 +26,7 @@ from corral.gfs.kernel.keptnames import KeptNames
 from corral.gfs.kernel.sweep import Sweep
 from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INVALIDATING
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glocks import Glocks
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
 REPLY_PAUSE: Final = MILLISECOND  # before the second invalidation of an inode that a reply has just named
@@ -41,7 +41,7 @@ class KernelCaches:
     """`notifier` None: the kernel cannot be notified, and may cache attributes only if no other node can mount this
     filesystem. `root`: the block of the root directory, which the kernel knows by another number."""
 
-    def __init__(self, world: World, locks: Locks, notifier: Notifier | None, root: int) -> None:
+    def __init__(self, world: World, locks: Glocks, notifier: Notifier | None, root: int) -> None:
         self.notifier = notifier
         self.names: Final = KeptNames(world, self._runnable)
         self.sweeps: Final[dict[int, Sweep]] = {}  # under way, by the number of the inode

@@ -81,7 +81,7 @@ COST_SHARE: Final = 8  # the cost of one demotion changes the average by one par
 
 
 @final
-class Holder:
+class GlockHolder:
     """A local request for a glock. `granted` or `failed` is set once; `future` belongs to glocks.py."""
 
     __slots__ = ("failed", "flags", "future", "granted", "state")
@@ -135,7 +135,7 @@ class Glock:
         self.state = UN  # the mode that this node has
         self.phase = IDLE
         self.holders = 0  # -1: one in EX; n: that many in SH
-        self.queue: list[Holder] = []  # local requests that wait
+        self.queue: list[GlockHolder] = []  # local requests that wait
         # A change of the mode.
         self.handle = 0  # of the lock in the lock manager; 0: it has none
         self.target = UN  # the mode that is being requested, or to which the glock is being lowered
@@ -208,7 +208,7 @@ class GlockTable:
         self.at_gate: dict[tuple[int, int], Glock] = {}  # used while the gate was closed: holders may wait
         self.requests: list[tuple[Glock, Request]] = []
         self.demotions: list[tuple[Glock, int]] = []  # to begin, each with its target
-        self.finished: list[Holder] = []  # granted or failed
+        self.finished: list[GlockHolder] = []  # granted or failed
         self.kept_for_now: dict[tuple[int, int], Glock] = {}  # other nodes wait until their `hold_until`
         self.deadline: Instant = FOREVER  # the first `hold_until` of these
         self.counts = {"requests": 0, "demotions": 0, "blocking": 0, "waits": 0}
@@ -257,14 +257,14 @@ class GlockTable:
         glock.io_served += 1
         return True
 
-    def enqueue(self, now: Instant, glock: Glock, holder: Holder) -> None:
+    def enqueue(self, now: Instant, glock: Glock, holder: GlockHolder) -> None:
         self.counts["waits"] += 1
         if glock.phase in (INVALIDATING, SYNCING):
             glock.reused = True  # this node needs the lock again already, so it should keep it longer next time
         glock.queue.append(holder)
         self.run(now, glock)
 
-    def cancel(self, now: Instant, glock: Glock, holder: Holder) -> None:
+    def cancel(self, now: Instant, glock: Glock, holder: GlockHolder) -> None:
         """The holder ends, whether it was granted or not."""
         if holder.granted:
             self.release(now, glock, holder.state)
@@ -510,7 +510,7 @@ class GlockTable:
         overwrite what they wrote."""
         if glock.gated:
             return
-        waiting: list[Holder] = []
+        waiting: list[GlockHolder] = []
         for holder in glock.queue:
             busy = glock.holders != 0 if holder.state == EX else glock.holders < 0
             if busy or not holder.flags & IO or not COVERS[glock.state][holder.state]:
@@ -522,7 +522,7 @@ class GlockTable:
             self.finished.append(holder)
         glock.queue[:] = waiting
 
-    def _promote(self, glock: Glock, head: Holder) -> None:
+    def _promote(self, glock: Glock, head: GlockHolder) -> None:
         if glock.holders:
             return  # a mode that is in use is not converted: the holders finish first
         if self.local:
@@ -570,7 +570,7 @@ def may_lower(glock: Glock, target: int) -> bool:
     return glock.holders == 0 or (glock.kind == IOPEN and glock.holders > 0 and target == SH)
 
 
-def _recovery_first(queue: list[Holder]) -> None:
+def _recovery_first(queue: list[GlockHolder]) -> None:
     """Holders that wait for the gate wait for recovery, so the holders of recovery come first."""
     if queue and not queue[0].flags & NOEXP:
         at = next((at for at, holder in enumerate(queue) if holder.flags & NOEXP), 0)

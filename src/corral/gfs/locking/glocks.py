@@ -20,16 +20,16 @@ from corral.gfs.locking.glock import (
     TRY,
     UN,
     Glock,
+    GlockHolder,
     GlockTable,
-    Holder,
 )
 
-# demote(glock, target): writes back and drops what the glock protects, then calls `Locks.synced` (demotion.py).
+# demote(glock, target): writes back and drops what the glock protects, then calls `Glocks.synced` (demotion.py).
 Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
 
 
 @final
-class Locks:
+class Glocks:
     """The glocks of a mount. `lockspace` None: no other node can mount the filesystem, so every mode is granted at once
     (table.local). `demote`, `removed` and `withdraw` must be set before the first lock is requested."""
 
@@ -79,7 +79,7 @@ class Locks:
             return True
         if flags & TRY and glock.holders and (state == EX or glock.holders < 0):
             return False
-        holder = Holder(state, flags, self.world.future())
+        holder = GlockHolder(state, flags, self.world.future())
         table.enqueue(self.world.now(), glock, holder)
         self.pump()
         if flags & NOEXP:
@@ -108,7 +108,7 @@ class Locks:
         glocks while it waits for others could cause a circle of waits. `pump` sends the requests."""
         if self.table.is_cached(glock, state):
             return None
-        holder = Holder(state, 0, self.world.future())
+        holder = GlockHolder(state, 0, self.world.future())
 
         def ended(_future: Any) -> None:
             if holder.granted:
@@ -214,7 +214,7 @@ class Locks:
         if table.deadline < self._armed_at:
             self._arm()
 
-    def _wake(self, holder: Holder) -> None:
+    def _wake(self, holder: GlockHolder) -> None:
         if not holder.future.done():
             holder.future.set_result(None)
 

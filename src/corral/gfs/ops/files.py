@@ -18,7 +18,7 @@ TIME_MAX: Final = (1 << 63) - 1  # April 2262
 
 
 @final
-class Files:
+class FileOperations:
     def __init__(self, names: Names, content: Content) -> None:
         self.names: Final = names
         self.content: Final = content

@@ -67,8 +67,8 @@ class Records(Protocol):
 
 
 @final
-class Explain:
-    """Requests the causes of these waits. The answer is `Explained`, at the latest after the time for one search."""
+class ExplainRecords:
+    """Requests the causes of these waits. `RecordsExplained` answers, at the latest after the time for one search."""
 
     __slots__ = ("number", "waits")
 
@@ -78,7 +78,7 @@ class Explain:
 
 
 @final
-class Cause:
+class RecordCause:
     """A wait, and the owners on each member that block it, as far as they are known."""
 
     __slots__ = ("holders", "wait")
@@ -89,16 +89,16 @@ class Cause:
 
 
 @final
-class Explained:
+class RecordsExplained:
     __slots__ = ("causes", "number")
 
-    def __init__(self, number: int, causes: dict[Key, Cause]) -> None:
+    def __init__(self, number: int, causes: dict[Key, RecordCause]) -> None:
         self.number = number
         self.causes = causes
 
 
 @final
-class Deadlocked:
+class RecordDeadlocked:
     """This wait would never end, so it fails with EDEADLK."""
 
     __slots__ = ("number",)
@@ -117,7 +117,7 @@ class BlockedBy(NamedTuple):
 
 @final
 class RecordSearch:
-    """Follows the waits from `origin`, or from those of an Explain with this number."""
+    """Follows the waits from `origin`, or from those of an ExplainRecords with this number."""
 
     __slots__ = ("causes", "checks", "explains", "limit", "number", "origin", "parents", "questions", "until")
 
@@ -127,7 +127,7 @@ class RecordSearch:
         self.origin = origin
         self.explains = explains
         self.limit = VISITED_MAX if origin is not None else EXPLAINED_MAX
-        self.causes: dict[Key, Cause] = {}
+        self.causes: dict[Key, RecordCause] = {}
         self.parents: dict[Key, BlockedBy] = {}  # by wait: the link that led to it
         self.questions: set[int] = set()  # without an answer
         self.checks = 0
@@ -175,7 +175,7 @@ class HolderQuestion:
 
 
 @final
-class Deadlocks:
+class RecordDeadlocks:
     """Implements `base.engine.Engine`."""
 
     def __init__(self, records: Records, search_ns: Nanoseconds = SEARCH_NS) -> None:
@@ -204,13 +204,13 @@ class Deadlocks:
         ready, self._ready = self._ready, Ready()
         return ready
 
-    def step(self, now: Instant, event: Tick | Explain | Received[FindHolders | Holders]) -> None:
+    def step(self, now: Instant, event: Tick | ExplainRecords | Received[FindHolders | Holders]) -> None:
         if isinstance(event, Received):
             if isinstance(event.message, FindHolders):
                 self._ready.send.append((event.peer, self._answer(event.message)))
             else:
                 self._answered(event.peer, event.message)
-        elif isinstance(event, Explain):
+        elif isinstance(event, ExplainRecords):
             self._explain(now, event)
         else:
             self._tick(now)
@@ -235,7 +235,7 @@ class Deadlocks:
                     self._visit(search, wait)
                     self._end_if_done(search)
 
-    def _explain(self, now: Instant, event: Explain) -> None:
+    def _explain(self, now: Instant, event: ExplainRecords) -> None:
         search = self._begin(now + AGAIN * self._search_ns, None, event.number)
         for wait in event.waits:
             self._visit(search, wait)
@@ -249,7 +249,7 @@ class Deadlocks:
 
     def _visit(self, search: RecordSearch, wait: RecordWait) -> None:
         if len(search.causes) < search.limit:
-            search.causes[key_of(wait)] = Cause(wait)
+            search.causes[key_of(wait)] = RecordCause(wait)
             for member in wait.holders:
                 self._ask(search, None, member, wait)
 
@@ -316,7 +316,7 @@ class Deadlocks:
         for number in search.questions:
             del self._questions[number]
         if search.explains:
-            self._ready.emit.append(Explained(search.explains, search.causes))
+            self._ready.emit.append(RecordsExplained(search.explains, search.causes))
 
     # --- circles -----------------------------------------------------------------------------------------------------
 
@@ -337,4 +337,4 @@ class Deadlocks:
         check.missing -= 1
         if not check.missing:
             assert search.origin is not None, "an explanation checks no circles"
-            self._ready.emit.append(Deadlocked(search.origin.number))
+            self._ready.emit.append(RecordDeadlocked(search.origin.number))

@@ -31,7 +31,7 @@ from corral.base.ids import MemberId
 from corral.base.view import Round
 from corral.base.world import World
 from corral.gfs.locking.glock import EX, PLOCK, SH, UN, Glock
-from corral.gfs.locking.glocks import Locks
+from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, RecordRequest, RecordTable, decode
 from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
 from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
@@ -45,7 +45,7 @@ class RecordLocks:
     """The record locks of one mount. The kind and number of its glock identify a file. `began(number)` is called when a
     request begins to wait."""
 
-    def __init__(self, world: World, locks: Locks, slot: int) -> None:
+    def __init__(self, world: World, locks: Glocks, slot: int) -> None:
         self.tables_max = TABLES_MAX
         self.me = MemberId(0, 0, 0)
         self.members: frozenset[MemberId] = frozenset()
