@@ -29,9 +29,9 @@ async def a_table_is_edited_on_one_node(sim):
     await cluster.keep_running(10 * SECOND)
     assert cluster.settled(), "a difference stops no node"
     problems = cluster.problems()
-    assert "differs from that of node 3:" in problems[1]
-    assert "differs from that of node 3:" in problems[2]
-    assert "differs from that of node 1, node 2:" in problems[3]
+    assert "differs from that of node 3 (n3):" in problems[1]
+    assert "differs from that of node 3 (n3):" in problems[2]
+    assert "differs from that of node 1 (n1), node 2 (n2):" in problems[3]
     cluster.edited = frozenset()
     sim.machines["n3"].running("corrald").kill()
     while not cluster.settled() or any(cluster.problems().values()):

@@ -76,6 +76,13 @@ class StateDisk(LogEvent, frozen=True, tag="node.state_disk"):
         )
 
 
+class WrongConfiguration(LogEvent, frozen=True, tag="node.configuration"):
+    error: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"this node will refuse its next start: {self.error}"
+
+
 class PeerRefused(LogEvent, frozen=True, tag="comm.refused"):
     node: NodeId | None
     mistake: str
@@ -222,6 +229,18 @@ class FencingProblem(LogEvent, frozen=True, tag="node.fence_setup"):
 
     def sentence(self, label: Label = str) -> str:
         return f"fencing may fail: {self.problem}" if self.problem else "the problems of fencing on this node are gone"
+
+
+class MountRefused(LogEvent, frozen=True, tag="node.mount_refused"):
+    error: str
+
+    def sentence(self, label: Label = str) -> str:
+        return f"a mount is refused: {self.error}"
+
+
+class DiskNotNamed(LogEvent, frozen=True, tag="node.disk_unknown"):
+    def sentence(self, label: Label = str) -> str:
+        return "a program of an earlier version opens a filesystem; it is not known whether keys guard its disk"
 
 
 # --- service groups and participants -------------------------------------------------------------------------------

@@ -207,4 +207,4 @@ class Agreement:
         try:
             check_record(record, self._lease_ns, self._pair)
         except ConfigurationError as error:
-            self._event_log.note("node", f"this node will refuse its next start: {error}")
+            self._event_log.add(log.WrongConfiguration(str(error)))

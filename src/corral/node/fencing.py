@@ -181,8 +181,7 @@ class Fencing:
         can bar it from `disk`; otherwise calls `refuse` with a sentence. The call is immediate if no device has to be
         asked. A program of an earlier version names no disk."""
         if disk is None and self._disks is not None:
-            sentence = "a program of an earlier version opens a filesystem; it is not known whether keys guard its disk"
-            self._event_log.note("node", sentence)
+            self._event_log.add(log.DiskNotNamed())
         self._ask_devices(use, refuse, disk)
 
     def _ask_devices(self, use: Callable[[], None], refuse: Callable[[str], None], disk: MountedDisk | None) -> None:
@@ -199,7 +198,7 @@ class Fencing:
             try:
                 await self._disks.check(disk)
             except FenceError as error:
-                self._event_log.note("node", f"a mount is refused: {error}")
+                self._event_log.add(log.MountRefused(str(error)))
                 refuse(str(error))
                 return
         try:

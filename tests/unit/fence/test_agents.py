@@ -197,8 +197,11 @@ def test_a_victim_that_came_back_is_left_alone() -> None:
     assert service.run(("a",)).text == "node 3 has joined again: not fenced any more"
 
 
-def test_manual_describes_the_next_step() -> None:
-    assert "`corral fence ack 3`" in Service([Device("a", "manual")]).run(("a",)).text
+def test_manual_waits_for_an_operator_and_describes_the_next_step() -> None:
+    done = Service([Device("a", "manual")]).run(("a",))
+    assert (done.ok, done.operator) == (False, True)
+    assert "`corral fence ack 3`" in done.text
+    assert done.text.startswith("waiting for "), "released members recognize it by these words"
 
 
 def test_process_needs_a_list_of_the_processes() -> None:
