@@ -60,9 +60,8 @@ test-engines: $(STAMP)
 test-nodes: $(STAMP)
 	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES)
 
-test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing, new seeds
+test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing
 	$(PYTEST) -n 2 --dist worksteal -m slow $(ENGINES)
-	$(BIN)/python -m tests.sim.campaign --fresh --seconds 15 $(foreach body,cman recovery dlm fence comm gfs.crash gfs.power nodes.locks,--body $(body))
 
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
 	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)

@@ -3,7 +3,6 @@
 A short round here; `make linear MINUTES=10` runs for that time.
 """
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,8 +27,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def test_histories_of_real_clients_under_kill_and_pause_are_linearizable(cluster: Cluster, tmp_path: Path) -> None:
     directory = tmp_path / "records"
     directory.mkdir()
-    seed = time.time_ns() % 1_000_000_000
-    result = one_round(cluster, directory, seed, ROUND_SECONDS)
+    result = one_round(cluster, directory, 1, ROUND_SECONDS)
     print(result)
     assert result["faults"]
     for kind in ("lock", "counter", "semaphore", "queue"):

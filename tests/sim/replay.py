@@ -8,6 +8,7 @@ all events. Engines and scenarios use one notation (`tests/support/engines/notat
 """
 
 import argparse
+import os
 import re
 import subprocess
 import sys
@@ -103,9 +104,15 @@ def outputs_by_hash_seed(code: str) -> set[str]:
     }
 
 
-def run_seeds(name: str, *, fresh: int, kept: Path = SEEDS) -> Iterator[Run]:
-    """For tests: runs the seeds that failed once, and then new ones."""
-    for seed in [*harness.kept_seeds(kept, name), *harness.fresh_seeds(fresh)]:
+def seeds_of(name: str, count: int, kept: Path = SEEDS) -> list[int]:
+    """The seeds that a test runs: those that failed once, and the first `count`, or SEED of the environment in their
+    place. So the result of a test depends only on the code. The campaign searches the other seeds."""
+    chosen = os.environ.get("SEED")
+    return [*harness.kept_seeds(kept, name), *([int(chosen)] if chosen else range(count))]
+
+
+def run_seeds(name: str, *, count: int, kept: Path = SEEDS) -> Iterator[Run]:
+    for seed in seeds_of(name, count, kept):
         yield run_seed(name, seed, kept=kept)
 
 

@@ -1,18 +1,12 @@
-"""Cman's simulation: fresh seeds hold, kept seeds hold, a seed replays, every planted bug is caught within 50 seeds."""
-
-import os
-import time
-from random import SystemRandom
+"""Cman's simulation: its seeds hold, a seed replays, every planted bug is caught within 50 seeds."""
 
 import pytest
 
 from corral.base.time import MILLISECOND, SECOND
-from tests.sim.replay import explained
+from tests.sim.replay import explained, seeds_of
 from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Violation, run
 from tests.support.engines.notation import Story
 from tests.support.plants.cman_plants import PLANTS, Plant
-
-FRESH_SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "4"))
 
 # Seeds that failed once, with what they showed. The engines have changed since, so they are stories no more, but each
 # stands for a kind of run that found something.
@@ -37,15 +31,10 @@ NARROWED = {
 }
 
 
-def test_fresh_seeds_hold_every_invariant() -> None:
-    first = SystemRandom().randrange(1 << 40)
-    end = time.process_time() + FRESH_SECONDS
-    seed = first
-    while time.process_time() < end:
+def test_no_invariant_is_violated() -> None:
+    for seed in seeds_of("cman", 60):
         with explained("cman", seed):
             run(seed)
-        seed += 1
-    assert seed > first
 
 
 @pytest.mark.parametrize("seed", sorted(KEPT), ids=lambda seed: f"{seed}")

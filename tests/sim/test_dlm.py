@@ -1,33 +1,29 @@
-"""Lockspaces under faults: fresh seeds for a few seconds, and for each checker the bug it exists for."""
+"""Lockspaces under faults: some seeds of each workload, and for each checker the bug it exists for."""
 
-import os
-import time
+from collections import Counter
 
 import pytest
 
-from tests.sim.replay import explained
+from tests.sim.replay import explained, seeds_of
 from tests.support.engines import dlm_deadlocks, dlm_departures, dlm_values
 from tests.support.engines.dlm_cluster import run
 from tests.support.plants.dlm_plants import FOUND_BY, PLANT_FIRST, PLANT_SEEDS
 
 pytestmark = pytest.mark.slow
 
-SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "4"))
+
+def run_all(name, body, count, happens):
+    """Runs the seeds of a body. Each kind of event in `happens` must occur in one of them."""
+    total = Counter()
+    for seed in seeds_of(name, count):
+        with explained(name, seed):
+            total.update(body(seed))
+    assert all(total[kind] for kind in happens), f"these runs tested too little: {total}"
 
 
-def test_fresh_seeds():
-    first = seed = time.time_ns() & 0xFFFFFFFF
-    total = dict.fromkeys(
-        ("granted", "increments", "invalid", "abandoned", "adopted", "purges", "queries", "spoiled"), 0
-    )
-    deadline = time.monotonic() + SECONDS
-    while time.monotonic() < deadline or (seed < first + 100 and not all(total.values())):
-        with explained("dlm", seed):
-            summary = run(seed)
-        for key in total:
-            total[key] += summary[key]
-        seed += 1
-    assert all(total.values()), f"these runs tested too little: {total}"
+def test_no_invariant_is_violated():
+    happens = ("granted", "increments", "invalid", "abandoned", "adopted", "purges", "queries", "spoiled")
+    run_all("dlm", run, 50, happens)
 
 
 def test_a_seed_is_one_run():
@@ -35,42 +31,15 @@ def test_a_seed_is_one_run():
 
 
 def test_no_acknowledged_write_is_missed():
-    first = seed = time.time_ns() & 0xFFFFFFFF
-    total = dict.fromkeys(("writes", "reads", "alternatives", "abandoned"), 0)
-    deadline = time.monotonic() + SECONDS
-    while time.monotonic() < deadline or (seed < first + 100 and not all(total.values())):
-        with explained("dlm.values", seed):
-            summary = dlm_values.run(seed)
-        for key in total:
-            total[key] += summary[key]
-        seed += 1
-    assert all(total.values()), f"these runs tested too little: {total}"
+    run_all("dlm.values", dlm_values.run, 15, ("writes", "reads", "alternatives", "abandoned"))
 
 
 def test_members_that_leave_in_good_order_lose_no_value():
-    first = seed = time.time_ns() & 0xFFFFFFFF
-    total = dict.fromkeys(("writes", "departures", "abandoned"), 0)
-    deadline = time.monotonic() + SECONDS
-    while time.monotonic() < deadline or (seed < first + 100 and not all(total.values())):
-        with explained("dlm.departures", seed):
-            summary = dlm_departures.run(seed)
-        for key in total:
-            total[key] += summary[key]
-        seed += 1
-    assert all(total.values()), f"these runs tested too little: {total}"
+    run_all("dlm.departures", dlm_departures.run, 30, ("writes", "departures", "abandoned"))
 
 
 def test_deadlocks_are_found_and_no_others():
-    first = seed = time.time_ns() & 0xFFFFFFFF
-    total = dict.fromkeys(("circles", "victims", "crossing", "abandoned"), 0)
-    deadline = time.monotonic() + SECONDS
-    while time.monotonic() < deadline or (seed < first + 100 and not all(total.values())):
-        with explained("dlm.deadlocks", seed):
-            summary = dlm_deadlocks.run(seed)
-        for key in total:
-            total[key] += summary[key]
-        seed += 1
-    assert all(total.values()), f"these runs tested too little: {total}"
+    run_all("dlm.deadlocks", dlm_deadlocks.run, 25, ("circles", "victims", "crossing", "abandoned"))
 
 
 # --- the checkers, checked -------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Whole nodes in virtual time: the seeds that once failed, a few fresh ones, and that a seed replays."""
+"""Whole nodes in virtual time: the seeds that once failed, a few others, and that a seed replays."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -34,12 +34,12 @@ def test_a_calm_cluster_forms_and_works() -> None:
 
 
 def test_lock_workers_under_faults() -> None:
-    for run in run_seeds("nodes.locks", fresh=1):
+    for run in run_seeds("nodes.locks", count=1):
         assert run.operations > 100
 
 
 def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> None:
-    assert all(run.operations for run in run_seeds("nodes.visits", fresh=3))
+    assert all(run.operations for run in run_seeds("nodes.visits", count=3))
 
 
 def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
@@ -74,7 +74,7 @@ def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
 
 
 def test_a_whole_cluster_replays() -> None:
-    harness.replay(harness.fresh_seeds(1)[0], nodes.calm)
+    harness.replay(1, nodes.calm)
 
 
 def test_a_node_whose_configuration_is_not_what_its_state_promised_refuses_to_start() -> None:

@@ -26,12 +26,12 @@ pytestmark = pytest.mark.slow
 
 
 def test_lock_workers_under_faults() -> None:
-    for run in run_seeds("nodes.pair", fresh=1):
+    for run in run_seeds("nodes.pair", count=1):
         assert run.operations > 100
 
 
 def test_whichever_node_an_operator_lets_continue() -> None:
-    for run in run_seeds("nodes.confirmed", fresh=2):
+    for run in run_seeds("nodes.confirmed", count=2):
         assert run.operations > 100
 
 

@@ -1,8 +1,4 @@
-"""Membership over another cluster's: fresh seeds hold every invariant of cman, and planted bugs are caught."""
-
-import os
-import time
-from random import SystemRandom
+"""Membership over another cluster's: the first seeds hold every invariant of cman, and planted bugs are caught."""
 
 import msgspec
 import pytest
@@ -11,24 +7,17 @@ from corral.base.time import SECOND
 from corral.node.config import CmanTable
 from corral.sim import harness
 from corral.sim.simulation import Simulation
-from tests.sim.replay import explained
+from tests.sim.replay import explained, seeds_of
 from tests.support.engines.presence_cluster import ReleasedCluster, run
 from tests.support.nodes import nodes, provided
 from tests.support.plants.cman_plants import Plant
 from tests.support.plants.presence_plants import PLANTS
 
-FRESH_SECONDS = float(os.environ.get("CORRAL_SIM_SECONDS", "3"))
 
-
-def test_fresh_seeds_hold_every_invariant() -> None:
-    first = SystemRandom().randrange(1 << 40)
-    end = time.process_time() + FRESH_SECONDS
-    seed = first
-    while time.process_time() < end:
+def test_no_invariant_is_violated() -> None:
+    for seed in seeds_of("presence", 40):
         with explained("presence", seed):
             run(seed)
-        seed += 1
-    assert seed > first
 
 
 def test_a_view_forms_again_after_members_had_seemed_to_make_no_progress() -> None:

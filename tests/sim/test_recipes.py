@@ -1,4 +1,4 @@
-"""Recipes on simulated nodes, a fault after the other: a few fresh seeds, and those that once failed."""
+"""Recipes on simulated nodes, a fault after the other: a few seeds, and those that once failed."""
 
 import pytest
 
@@ -8,5 +8,5 @@ pytestmark = pytest.mark.slow
 
 
 def test_what_members_saw_is_as_if_one_had_done_it_all() -> None:
-    for run in run_seeds("recipes.shared", fresh=1):
+    for run in run_seeds("recipes.shared", count=1):
         assert run.operations > 1000

@@ -133,5 +133,5 @@ def test_a_new_seed_that_fails_is_kept_and_explained(tmp_path: Path, monkeypatch
     monkeypatch.setenv("SEED", str(seed))
     kept = tmp_path / "seeds.txt"
     with pytest.raises(AssertionError, match="FENCE-1 of docs"):
-        list(replay.run_seeds("fence", fresh=1, kept=kept))
+        list(replay.run_seeds("fence", count=1, kept=kept))
     assert kept.read_text() == f"fence {seed}\n"

@@ -1,8 +1,5 @@
 """Some of the stories of `make dlm-model`; and whether they find a wrong rule, with a short story."""
 
-import os
-import time
-
 import pytest
 from tests.unit.dlm.against_dumb import check, difference, shrunk, story
 
@@ -10,16 +7,11 @@ import corral.dlm.resource as resource
 from corral.dlm.modes import COMPATIBLE
 from corral.dlm.resource import Resource
 
-SECONDS = float(os.environ.get("CORRAL_DLM_SECONDS", "2"))
-
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_random_stories_have_the_same_outcome_in_the_simple_lockspace(members):
-    first = seed = time.time_ns() & 0xFFFFFFFF
-    until = time.monotonic() + SECONDS
-    while time.monotonic() < until or seed < first + 50:
+    for seed in range(60):
         check(seed, members)
-        seed += 1
 
 
 def test_a_seed_is_one_story():
