@@ -58,6 +58,8 @@ class ParticipantWaits(msgspec.Struct):
     member: MemberId
     pid: int
     purpose: str
+    kind: str = ""  # a ParticipantKind
+    mountpoint: str = ""
     silent: bool = False
     locks: dict[str, list[WaitInfo]] = {}  # by service group, longest first
     mounts: dict[str, MountWaits] = {}  # by service group

@@ -23,6 +23,7 @@ from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
 from corral.node.parts import NodeParts
 from corral.node.supervisor import Local
+from corral.node.waitanswers import WaitAnswers
 from corral.node.waits import waits_here
 
 Arguments = dict[str, Any]
@@ -59,6 +60,7 @@ class Answers:
             "participants": self._participants,
             "paths": self._paths,
             "statistics": self._statistics,
+            **WaitAnswers(node.world, node.supervisor, node.control.inquiries).table,
         }
 
     async def __call__(self, what: str, arguments: Arguments) -> Any:
@@ -283,10 +285,11 @@ class Answers:
         return [answers.StandingDeadlock(text) for text in sorted(found)]
 
     async def _inquire(self, what: str, arguments: Arguments) -> Any:
-        """A question to a process of this node that takes part in the service group `group`."""
+        """A question to a process of this node that takes part in the service group `group`. The one whose serial is
+        `participant` is preferred."""
         asked = dict(arguments)
-        group = asked.pop("group", None)
-        for _, local in sorted(self._node.supervisor.locals.items()):
+        group, serial = asked.pop("group", None), asked.pop("participant", None)
+        for local in sorted(self._node.supervisor.locals.values(), key=lambda each: each.member.serial != serial):
             if local.answers and not local.dying and isinstance(group, str) and group in local.groups:
                 return await self._node.control.inquiries.ask(local, group, what, asked)
         raise ClusterError(f"no process of this node can answer for {quoted(group)}; ask on a node that uses it")
