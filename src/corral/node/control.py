@@ -9,7 +9,7 @@ decoded, or which comes before `Attach`, receives the reason in one sentence and
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
-from corral.base.errors import ClusterError, PeerError
+from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
 from corral.base.text import excerpt, quoted, shortened
@@ -27,7 +27,6 @@ from corral.ipc.control import (
     Attach,
     Attached,
     Deregister,
-    FromCorrald,
     Inquired,
     Notice,
     Reach,
@@ -39,6 +38,7 @@ from corral.ipc.control import (
     Waits,
     Watch,
 )
+from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.questions import check_question
 from corral.node.inquiries import Inquiries
 from corral.node.supervisor import PARTICIPANTS_MAX, Local, Supervisor
@@ -121,51 +121,31 @@ class Caller:
         self.watching = False
         self._control = control
         self._attached = False
-        self._closed = False
         self._local: Local | None = None
         self._asking = 0
         self._hasty = 0  # questions beyond ASKING_MAX in a row
         self._notices = 0  # since `_notices_since`
         self._notices_since: Instant = 0
+        self._end = SocketEnd(
+            peer_of(connection), TO_CORRALD, FROM_CORRALD, self._handle, self._ended, refusal=self._refusal
+        )
+        self._end.attach(connection, UNREAD_MAX, self._overflowed)
+        self.received: Final = self._end.received
+        self.send: Final = self._end.send
+        self.refuse: Final = self._end.refuse
 
-    def send(self, message: FromCorrald) -> None:
-        if self._closed:
-            return
-        if self.connection.pending > UNREAD_MAX:
-            self._control.note(
-                "participant",
-                f"a local caller has not read {UNREAD_MAX} bytes of its answers; it is disconnected",
-            )
-            self._close()
-            return
-        self.connection.send([FROM_CORRALD.encode(message)])
-
-    def refuse(self, reason: str) -> None:
+    def _refusal(self, reason: str) -> Refusal:
         self._control.refused += 1
-        self.send(Refusal(shortened(reason, SENTENCE_MAX)))
-        self._close()
+        return Refusal(reason)
 
-    def _close(self) -> None:
-        self._closed = True
+    def _overflowed(self, reason: str) -> None:
+        self._control.note("participant", f"{reason}; it is disconnected")
+
+    def _ended(self, _reason: str) -> None:
         self._control.callers.discard(self)
-        self.connection.close()
-
-    # -- ConnectionHandler
-
-    def received(self, messages: list[bytes]) -> None:
-        for payload in messages:
-            if self._closed:
-                return
-            try:
-                message = TO_CORRALD.decode(payload)
-            except PeerError as error:
-                self.refuse(f"this is not a message for corrald ({error}); use the same version of both programs")
-                return
-            self._handle(message)
 
     def broken(self, reason: str) -> None:
-        self._closed = True
-        self._control.callers.discard(self)
+        self._end.broken(reason)
         if self._local is not None and not self._local.dying:
             self._control.supervisor.disconnected(self._local, reason)
 

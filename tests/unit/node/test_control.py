@@ -27,7 +27,7 @@ class Line:
     """A connection of the process with that uid."""
 
     def __init__(self, uid):
-        self.credentials = SimpleNamespace(uid=uid)
+        self.credentials = SimpleNamespace(pid=77, uid=uid)
         self.pending = 0
         self.sent = []
 
