@@ -48,13 +48,20 @@ def named(requirements: Iterable[str]) -> set[str]:
 
 def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
-    extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in ("families", "serving")}
+    extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in ("families", "health", "serving")}
     extras["otel"] = {SOURCE / "locks" / "tracing.py"}
     extras["web"] = {SOURCE / "monitor" / "web" / f"{name}.py" for name in ("access", "serving")}
     assert named(PROJECT["dependencies"]) == imported(set(SOURCE.rglob("*.py")).difference(*extras.values()))
     for extra, paths in extras.items():
         # The package opentelemetry-api has the module opentelemetry.
         assert imported(paths) == {name.removesuffix("_api") for name in named(PROJECT["optional-dependencies"][extra])}
+
+
+def test_the_import_rule_for_click_covers_every_package_but_cli() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (rule,) = [contract for contract in contracts if contract.get("forbidden_modules") == ["click"]]
+    modules = {path.relative_to(SOURCE).parts[0].removesuffix(".py") for path in SOURCE.rglob("*.py")}
+    assert set(rule["source_modules"]) == {f"corral.{name}" for name in modules - {"cli", "__init__"}}
 
 
 def test_a_wheel_is_compiled_with_versions_that_corral_accepts() -> None:
