@@ -38,7 +38,7 @@ PARTS = [
     Slotted,
     Round,
     wire.Carried,
-    groups.Group,
+    groups.ServiceGroup,
     groups.Entry,
     recovery_wire.Attachment,
     recovery_wire.RecoveryState,

@@ -15,7 +15,7 @@ from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.view import Round, Slotted, View
 from corral.cman import group_table
-from corral.cman.groups import Group, free_number, groups_of, stack_above, stack_below
+from corral.cman.groups import ServiceGroup, free_number, groups_of, stack_above, stack_below
 from corral.cman.recovery_events import NewView
 from corral.cman.recovery_wire import (
     Begin,
@@ -58,7 +58,7 @@ class RecoveryCoordinator:
         me: NodeIncarnation,
         recover_ns: Nanoseconds,
         view: View,
-        announced: Mapping[str, Group],
+        announced: Mapping[str, ServiceGroup],
         last_round: int,
         last_number: int,
         *,
@@ -74,7 +74,7 @@ class RecoveryCoordinator:
         self._last_number = last_number
         self._announce = announce
         self._send = send
-        self._plan: dict[str, Group] = {}
+        self._plan: dict[str, ServiceGroup] = {}
         self._sequence = 0  # sequence of the newest Begin
         self._running: dict[str, _Running] = {}
         self._finished: dict[str, int] = {}  # group -> id of the round that finished in this view
@@ -146,7 +146,7 @@ class RecoveryCoordinator:
             self._arm()
         self._advance()
 
-    def _change(self, group: Group) -> None:
+    def _change(self, group: ServiceGroup) -> None:
         """Puts a changed group into the plan; `_advance` begins its round."""
         self._plan[group.name] = group
         self._running.pop(group.name, None)
@@ -165,7 +165,7 @@ class RecoveryCoordinator:
                 self._finished.pop(above.name, None)
             self._begin(group)
 
-    def _begin(self, group: Group) -> None:
+    def _begin(self, group: ServiceGroup) -> None:
         assert self.ordering, "RECOVERY-4"
         assert all(below.name in self._finished for below in stack_below(self._plan, group)), "RECOVERY-5"
         round = group.round(self._next_round())
@@ -190,7 +190,7 @@ class RecoveryCoordinator:
                 self._refuse(message, f"the cluster has its {GROUPS_MAX} service groups; leave one first")
                 return
             self._last_number = free_number(self._plan, self._last_number)
-            group = Group(message.group, message.level, self._last_number, message.slots, (), (), ())
+            group = ServiceGroup(message.group, message.level, self._last_number, message.slots, (), (), ())
         if group.entry(message.member) is not None:
             return
         if group.level != message.level:

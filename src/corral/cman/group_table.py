@@ -13,7 +13,7 @@ from corral.base.errors import PeerError
 from corral.base.ids import MemberId
 from corral.base.view import Slotted
 from corral.base.world import ProcessId
-from corral.cman.groups import Entry, Group
+from corral.cman.groups import Entry, ServiceGroup
 from corral.wire.codec import Codec
 
 TABLE_MAX: Final = 48 << 10  # bytes: half of an attachment; the rest is for the processes of nodes and for victims
@@ -52,7 +52,7 @@ class PackedTable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 CODEC: Final[Codec[PackedTable]] = Codec((PackedTable,))
 
 
-def pack(groups: Iterable[Group]) -> bytes:
+def pack(groups: Iterable[ServiceGroup]) -> bytes:
     participants: dict[Participant, int] = {}
     names: dict[MemberId, int] = {}
     rows: list[PackedGroup] = []
@@ -71,11 +71,11 @@ def pack(groups: Iterable[Group]) -> bytes:
     return CODEC.encode(PackedTable(tuple(participants), tuple(names), tuple(rows)))
 
 
-def unpack(packed: bytes) -> tuple[Group, ...]:
+def unpack(packed: bytes) -> tuple[ServiceGroup, ...]:
     """Raises PeerError."""
     table = CODEC.decode(packed)
     participants, names = table.participants, table.names
-    groups: list[Group] = []
+    groups: list[ServiceGroup] = []
     try:
         for row in table.rows:
             members = tuple(
@@ -86,7 +86,7 @@ def unpack(packed: bytes) -> tuple[Group, ...]:
                 Slotted(names[place], slot) for place, slot in zip(row.baseline[::2], row.baseline[1::2], strict=True)
             )
             left = tuple(names[place] for place in row.left)
-            groups.append(Group(row.name, row.level, row.number, row.slots, members, baseline, left))
+            groups.append(ServiceGroup(row.name, row.level, row.number, row.slots, members, baseline, left))
     except (IndexError, ValueError):
         raise PeerError("a table of groups refers to members that it does not name") from None
     return tuple(groups)

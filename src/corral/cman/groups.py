@@ -31,7 +31,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     process: ProcessId
 
 
-class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ServiceGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One service group. `number` is its port on the wire. `baseline` holds, with their slots, the members of its last
     finished round and those that have joined and failed since; `failed`, `joined` and `left` of the next round are
     counted from it. `left` holds the members that have left cleanly since."""
@@ -85,7 +85,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return NoSlot(self.name, tuple((entry.slot, entry.member) for entry in failed))
         return None
 
-    def with_member(self, member: MemberId, address: str, ticket: bytes, process: ProcessId) -> "Group | None":
+    def with_member(self, member: MemberId, address: str, ticket: bytes, process: ProcessId) -> "ServiceGroup | None":
         """The group with this member in the lowest free slot; None when every slot is taken."""
         assert member not in self.left, "RECOVERY-8"
         slot = self.free_slot()
@@ -97,7 +97,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
         group.check()
         return group
 
-    def without(self, gone: frozenset[MemberId], *, clean: bool) -> "Group":
+    def without(self, gone: frozenset[MemberId], *, clean: bool) -> "ServiceGroup":
         members = tuple(entry for entry in self.members if entry.member not in gone)
         known = {entry.member for entry in self.baseline}
         baseline, left = self.baseline, self.left
@@ -109,7 +109,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
             baseline = tuple(sorted((*baseline, *new), key=_by_member))
         return msgspec.structs.replace(self, members=members, baseline=baseline, left=left)
 
-    def of_nodes(self, nodes: frozenset[NodeIncarnation]) -> "Group":
+    def of_nodes(self, nodes: frozenset[NodeIncarnation]) -> "ServiceGroup":
         """The group without the members on nodes outside the view, which have failed with their nodes."""
         gone = frozenset(
             entry.member
@@ -118,7 +118,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
         return self.without(gone, clean=False) if gone else self
 
-    def finished(self, round: Round) -> "Group":
+    def finished(self, round: Round) -> "ServiceGroup":
         """The group after that round.
         Members may have changed since the round began, so the baseline is that of the round."""
         left = tuple(member for member in self.left if member not in round.left)
@@ -137,7 +137,7 @@ def _by_member(entry: Slotted) -> MemberId:
     return entry.member
 
 
-def free_number(groups: "dict[str, Group]", last: int) -> int:
+def free_number(groups: "dict[str, ServiceGroup]", last: int) -> int:
     """The next free port number after `last`. A number is used again only after all others."""
     taken = {group.number for group in groups.values()}
     span = PORT_MAX - GROUP_PORT_MIN + 1
@@ -148,14 +148,14 @@ def free_number(groups: "dict[str, Group]", last: int) -> int:
     raise AssertionError("fewer groups than ports")
 
 
-def groups_of(table: Mapping[str, Group], member: MemberId) -> list[Group]:
+def groups_of(table: Mapping[str, ServiceGroup], member: MemberId) -> list[ServiceGroup]:
     return [table[name] for name in sorted(table) if table[name].entry(member) is not None]
 
 
-def stack_below(table: dict[str, Group], group: Group) -> list[Group]:
+def stack_below(table: dict[str, ServiceGroup], group: ServiceGroup) -> list[ServiceGroup]:
     return [g for g in table.values() if g.stack == group.stack and g.stack and g.level < group.level]
 
 
-def stack_above(table: dict[str, Group], group: Group) -> list[Group]:
+def stack_above(table: dict[str, ServiceGroup], group: ServiceGroup) -> list[ServiceGroup]:
     above = [g for g in table.values() if g.stack == group.stack and g.stack and g.level > group.level]
     return sorted(above, key=lambda g: (-g.level, g.name))

@@ -49,7 +49,7 @@ from corral.base.view import Round, View
 from corral.base.world import ProcessId
 from corral.cman import group_table
 from corral.cman.coordinator import JOIN_WAIT, RecoveryCoordinator
-from corral.cman.groups import Group, groups_of, stack_above
+from corral.cman.groups import ServiceGroup, groups_of, stack_above
 from corral.cman.identities import keep_identities, merge_identities, without_departed
 from corral.cman.recovery_events import (
     EvictLocal,
@@ -105,7 +105,7 @@ class RecoveryEngine:
         self.me: Final = me
         self.view: View | None = None
         self.active = False
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, ServiceGroup] = {}
         self.rounds: dict[str, Round] = {}  # the newest round begun here, by group
         self.dropped = 0  # messages that are invalid in the present state
         self._process = process
@@ -451,7 +451,7 @@ class RecoveryEngine:
             return
         self._begun_group(message, message.group, round)
 
-    def _begun_group(self, message: Begin, group: Group, round: Round) -> None:
+    def _begun_group(self, message: Begin, group: ServiceGroup, round: Round) -> None:
         before = self.groups.get(group.name)
         self.groups[group.name] = group
         self._table_view, self._table_sequence = message.view, message.sequence
@@ -475,7 +475,7 @@ class RecoveryEngine:
         if not local:
             self._report(Done(message.view, round.id, group.name))
 
-    def _settle(self, group: Group, before: Group | None) -> None:
+    def _settle(self, group: ServiceGroup, before: ServiceGroup | None) -> None:
         """Removes the requests of local participants that the table now fulfils."""
         for entry in group.members:
             key = (entry.member, group.name)

@@ -6,7 +6,7 @@ from corral.base.engine import Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.view import Round, View
 from corral.base.world import ProcessId
-from corral.cman.groups import Group
+from corral.cman.groups import ServiceGroup
 from corral.cman.recovery_wire import Attachment, RecoveryMessage
 
 # --- events ----------------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class StartGroup:
 
     __slots__ = ("group", "local", "round", "stops")
 
-    def __init__(self, group: Group, round: Round, local: tuple[MemberId, ...], stops: tuple[str, ...]) -> None:
+    def __init__(self, group: ServiceGroup, round: Round, local: tuple[MemberId, ...], stops: tuple[str, ...]) -> None:
         self.group = group
         self.round = round
         self.local = local

@@ -9,7 +9,7 @@ from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.limits import ADDRESS_MAX, SERVICE_GROUP_MAX
 from corral.base.view import Round
 from corral.base.world import ProcessId
-from corral.cman.groups import Group
+from corral.cman.groups import ServiceGroup
 from corral.wire.codec import Codec
 
 
@@ -20,7 +20,7 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     view: ViewId
     sequence: int
     round: Round
-    group: Group | None
+    group: ServiceGroup | None
     clean: tuple[NodeIncarnation, ...] = ()
     startup: bool = False
     absent: tuple[NodeId, ...] = ()

@@ -31,14 +31,14 @@ from corral.corrald.reporting import keep_alive, report
 from corral.ipc.condition import Installation
 from corral.node.config import ClusterConfig, load
 from corral.node.names import find
-from corral.node.node import Ended, Node, Paths
+from corral.node.node import Node, NodeExit, Paths
 from corral.real import systemd
 from corral.real.certificate import ends_of, load_certificate
 from corral.real.hostfiles import RealHostFiles
 from corral.real.identity import NodeCertificate
 from corral.real.installation import local_node_of
 from corral.real.process import machine_id, start_time
-from corral.real.run import Stopped, run
+from corral.real.run import StoppedByBug, run
 from corral.real.world import RealWorld
 
 RESTART_SECONDS: Final = 0.5  # between the end of a lock service and the start of the next
@@ -141,7 +141,7 @@ async def serve(
     *,
     guests: bool = False,
     installation: Installation,
-) -> Ended:
+) -> NodeExit:
     """Runs one incarnation after another, until one ends for good."""
     world.spawn(keep_alive(), "the watchdog of systemd")
     files = RealHostFiles()
@@ -190,7 +190,7 @@ def log_event(kind: str, text: str) -> None:
     log.info("%s", text, extra={"event": kind})
 
 
-async def _run_incarnation(node: Node, lock_service: list[str] | None, lock_socket: str) -> Ended:
+async def _run_incarnation(node: Node, lock_service: list[str] | None, lock_socket: str) -> NodeExit:
     await node.start()
     supervisor = asyncio.ensure_future(_supervise(lock_service)) if lock_service else None
     reporting = None
@@ -208,7 +208,7 @@ async def _run_incarnation(node: Node, lock_service: list[str] | None, lock_sock
             async with asyncio.timeout(2 * node.config.recover_ns / 1e9):
                 return await asyncio.shield(node.ended)
         except TimeoutError:
-            return Ended("leaving took too long, so this node counts as failed until it is fenced", again=False)
+            return NodeExit("leaving took too long, so this node counts as failed until it is fenced", again=False)
     finally:
         if reporting is not None:
             reporting.cancel()
@@ -297,7 +297,7 @@ def main(argv: list[str] | None = None) -> None:
         )
     except ClusterError as error:
         fail(str(error), 3 if isinstance(error, ConfigurationError) else 1)
-    except Stopped as error:
+    except StoppedByBug as error:
         fail(f"{error}; the log has the details", 1)
     except asyncio.CancelledError:
         fail("stopped", 1)

@@ -35,7 +35,7 @@ from corral.participant.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
 from corral.real.hostfiles import mounted_disk
-from corral.real.run import Stopped, run
+from corral.real.run import StoppedByBug, run
 from corral.real.world import RealWorld
 
 UNMOUNT_SECONDS: Final = 30.0
@@ -252,7 +252,7 @@ def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> No
         reason = run(body, state_directory="/nonexistent", certificate=certificate)
     except OSError as error:
         raise ClusterError(f"{device} cannot be mounted: {error.strerror or error}") from None
-    except Stopped as error:
+    except StoppedByBug as error:
         raise ClusterError(f"{error}; the log has the details") from None
     except asyncio.CancelledError:
         sys.exit(1)

@@ -93,7 +93,7 @@ EVERYWHERE: Final = frozenset({"view", "round", "active", "fence"})  # kinds of 
 EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
-class Ended(NamedTuple):
+class NodeExit(NamedTuple):
     """Why a node has ended. `again`: start another incarnation."""
 
     reason: str
@@ -146,7 +146,7 @@ class Node:
         self.names: Final = NodeNames((entry.id, entry.name) for entry in config.nodes)
         self.event_log: Final = EventLog(world.now, log, self.names.label)
         self.timing: Final = Timing(config.detect_ns, config.recover_ns)
-        self.ended: asyncio.Future[Ended] = world.future()
+        self.ended: asyncio.Future[NodeExit] = world.future()
         self.me: NodeIncarnation
         self.comm: NativeComm
         self.agreement: Agreement
@@ -468,7 +468,7 @@ class Node:
     def end(self, reason: str, *, again: bool = False, clean: bool = False) -> None:
         if not self.ended.done():
             self.event_log.add(logged.NodeEnded(reason, again, clean))
-            self.ended.set_result(Ended(reason, again, clean))
+            self.ended.set_result(NodeExit(reason, again, clean))
 
     def _cannot_persist(self, error: OSError) -> None:
         self.end(f"the state of this node cannot be kept ({error}): it stops, and the others fence it")
@@ -720,4 +720,4 @@ async def _read_recovery(store: Store) -> RecoveryState:
     return state
 
 
-__all__ = ["ConfigurationError", "Ended", "Node", "Paths"]
+__all__ = ["ConfigurationError", "Node", "NodeExit", "Paths"]

@@ -17,7 +17,7 @@ T = TypeVar("T")
 log = logging.getLogger("corral.real")
 
 
-class Stopped(Exception):
+class StoppedByBug(Exception):
     """A bug in corral stopped the process. The cause is chained, and has been logged."""
 
 
@@ -31,7 +31,7 @@ def run(
     """Runs `main(world)` to its end, closes the world and returns what main returned.
 
     The signals cancel `main`. Then `run` raises asyncio.CancelledError, unless `main` returns normally. A bug anywhere
-    (in a spawned coroutine, in a callback) cancels `main` too, and `run` raises Stopped.
+    (in a spawned coroutine, in a callback) cancels `main` too, and `run` raises StoppedByBug.
     """
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_main(main, state_directory, certificate, signals))
@@ -67,4 +67,4 @@ async def _main(
             loop.remove_signal_handler(number)
         if bugs:
             error, where = bugs[0]
-            raise Stopped(f"a bug in {where}: {error}") from error
+            raise StoppedByBug(f"a bug in {where}: {error}") from error

@@ -15,7 +15,7 @@ from corral.base.view import Round
 from corral.base.world import ProcessId
 from corral.cman import coordinator
 from corral.cman.coordinator import RecoveryCoordinator
-from corral.cman.groups import Entry, Group
+from corral.cman.groups import Entry, ServiceGroup
 from corral.cman.identities import merge_identities
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.recovery_events import NewView, Promised, RecoveryEvent
@@ -27,22 +27,22 @@ Patch = Callable[[Any, str, Any], None]
 def gives_a_slot_of_the_dead_away(patch: Patch) -> None:
     """A joiner gets the slot of a member whose failure is not recovered."""
 
-    def free_slot(self: Group) -> int | None:
+    def free_slot(self: ServiceGroup) -> int | None:
         taken = {entry.slot for entry in self.members}
         return next((slot for slot in range(self.slots) if slot not in taken), None)
 
-    patch(Group, "free_slot", free_slot)
-    patch(Group, "check", lambda self: None)
+    patch(ServiceGroup, "free_slot", free_slot)
+    patch(ServiceGroup, "check", lambda self: None)
 
 
 def forgets_a_joiner_that_died(patch: Patch) -> None:
     """`failed` counts members of the last finished round only."""
-    right = Group.without
+    right = ServiceGroup.without
 
-    def without(self: Group, gone: frozenset[MemberId], *, clean: bool) -> Group:
+    def without(self: ServiceGroup, gone: frozenset[MemberId], *, clean: bool) -> ServiceGroup:
         return msgspec.structs.replace(right(self, gone, clean=clean), baseline=self.baseline)
 
-    patch(Group, "without", without)
+    patch(ServiceGroup, "without", without)
 
 
 def owes_the_last_view_only(patch: Patch) -> None:
@@ -118,7 +118,7 @@ def gets_its_own_rounds_late(patch: Patch) -> None:
 
     right = RecoveryEngine._begun_group
 
-    def begun_group(self: RecoveryEngine, message: Begin, group: Group, round: Round) -> None:
+    def begun_group(self: RecoveryEngine, message: Begin, group: ServiceGroup, round: Round) -> None:
         right(self, message, group, round)
         if self._coordinator is not None:
             self._coordinator._plan[group.name] = group
@@ -131,7 +131,9 @@ def lets_a_member_return_at_once(patch: Patch) -> None:
     """A participant that leaves and joins again is a member before a round with its departure has finished, and cannot
     fail."""
 
-    def with_member(self: Group, member: MemberId, address: str, ticket: bytes, process: ProcessId) -> Group | None:
+    def with_member(
+        self: ServiceGroup, member: MemberId, address: str, ticket: bytes, process: ProcessId
+    ) -> ServiceGroup | None:
         slot = self.free_slot()
         if slot is None:
             return None
@@ -149,7 +151,7 @@ def lets_a_member_return_at_once(patch: Patch) -> None:
             self._advance()
 
     right = RecoveryCoordinator.join
-    patch(Group, "with_member", with_member)
+    patch(ServiceGroup, "with_member", with_member)
     patch(RecoveryCoordinator, "join", join)
 
 

@@ -10,7 +10,7 @@ from corral.base.view import Round, Slotted, View
 from corral.base.world import ProcessId
 from corral.cman import group_table
 from corral.cman.coordinator import JOINS_MAX
-from corral.cman.groups import Entry, Group
+from corral.cman.groups import Entry, ServiceGroup
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.recovery_events import (
     EvictLocal,
@@ -648,7 +648,7 @@ def test_a_promise_can_carry_every_lockspace_of_the_largest_cluster() -> None:
     baseline = tuple(Slotted(entry.member, entry.slot) for entry in members)
     for number in range(1, 257):
         name = f"dlm:space{number}"
-        recovery.groups[name] = Group(name, 1, 1000 + number, 4096, tuple(members), baseline, ())
+        recovery.groups[name] = ServiceGroup(name, 1, 1000 + number, 4096, tuple(members), baseline, ())
     attachment = recovery.attachment()
     assert len(ATTACHMENT_CODEC.encode(attachment)) < ATTACHMENT_MAX
     assert group_table.unpack(attachment.table) == tuple(recovery.groups[name] for name in sorted(recovery.groups))

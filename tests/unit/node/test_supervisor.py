@@ -10,7 +10,7 @@ from corral.base.ids import MemberId, NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.view import Round, Slotted
 from corral.base.world import ProcessId
-from corral.cman.groups import Entry, Group
+from corral.cman.groups import Entry, ServiceGroup
 from corral.cman.recovery_events import LocalLeft, StartGroup
 from corral.ipc.control import PARTICIPANT, Attach, Deregister, Register
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
@@ -60,7 +60,7 @@ class Rig:
         member = self.local.member
         entry = Entry(member, 0, "n1:1", b"ticket", self.local.process)
         other = Entry(MemberId(2, 100, 1), 1, "n2:1", b"ticket", ProcessId(78, 1, "boot"))
-        group = Group(GROUP, 1, 1000, 16, (entry, other), (), ())
+        group = ServiceGroup(GROUP, 1, 1000, 16, (entry, other), (), ())
         round = Round(number, GROUP, (Slotted(member, 0), Slotted(other.member, 1)), (), (), ())
         self.supervisor.start_group(StartGroup(group, round, (member,), ()))
 

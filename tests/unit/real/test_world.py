@@ -17,7 +17,7 @@ import pytest
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.real import world as worlds
-from corral.real.run import Stopped, run
+from corral.real.run import StoppedByBug, run
 from corral.real.workers import Workers
 from corral.real.world import STATUS_FATAL, RealWorld
 from tests.support.real.worlds import Bench, eventually, on_loop
@@ -201,7 +201,7 @@ def test_run_ends_main_when_there_is_a_bug(tmp_path: Path, caplog: pytest.LogCap
             cancelled.append(True)
             raise
 
-    with pytest.raises(Stopped, match=f"{where}.*: planted"):
+    with pytest.raises(StoppedByBug, match=f"{where}.*: planted"):
         run(main, state_directory=str(tmp_path))
     assert cancelled == [True]
     assert "stopped by a bug in" in caplog.text
