@@ -5,12 +5,13 @@ from pathlib import Path
 
 import click
 
-from corral.asking import ask, connected
+from corral.asking import answer_to, ask, connected
 from corral.base.errors import ClusterError
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table
+from corral.ipc.answers import MEMBERSHIP, SERVICE_GROUPS, TIMING
 from corral.real.clock import local_time, since_boot, timestamp
 
 
@@ -24,22 +25,15 @@ def cman() -> None:
 @click.pass_obj
 def status(socket: str, as_json: bool) -> None:
     """Show members and quorum. Also shows the cause for which this node waits. Exit status 1 when not quorate."""
-    answer = asyncio.run(ask(socket, "cman.status"))
+    answer = answer_to(MEMBERSHIP, socket)
     if as_json:
         print_json(answer)
     else:
-        rows = [
-            (node["id"], node["name"], node["address"], yes(node["member"]), node["link"], node.get("why", ""))
-            for node in answer["nodes"]
-        ]
-        print_table(
-            nodes.summary(answer),
-            ("node", "name", "address", "member", "link", ""),
-            rows,
-        )
-        if answer["waits_for"]:
-            print_lines(f"waiting for {answer['waits_for']}")
-    if not answer["quorate"]:
+        rows = [(node.id, node.name, node.address, yes(node.member), node.link, node.why) for node in answer.nodes]
+        print_table(nodes.summary(answer), ("node", "name", "address", "member", "link", ""), rows)
+        if answer.waits_for:
+            print_lines(f"waiting for {answer.waits_for}")
+    if not answer.quorate:
         raise SystemExit(1)
 
 
@@ -50,13 +44,13 @@ def list_nodes(socket: str, as_json: bool) -> None:
     """List the state of every node: NEVERUP, COMINGUP, UP, GOINGDOWN or DOWN.
 
     A last column has the words of the cluster from which the membership comes, if it has any."""
-    answer = asyncio.run(ask(socket, "cman.status"))
-    found = [{key: node.get(key, "") for key in ("id", "name", "state", "reported")} for node in answer["nodes"]]
+    answer = answer_to(MEMBERSHIP, socket)
     if as_json:
-        print_json({"provider": answer.get("provider", "native"), "nodes": found})
+        found = [{"id": n.id, "name": n.name, "state": n.state, "reported": n.reported} for n in answer.nodes]
+        print_json({"provider": answer.provider or "native", "nodes": found})
         return
-    words = (answer.get("provider", ""),) if any(node["reported"] for node in found) else ()
-    rows = [(node["id"], node["name"], node["state"], *([node["reported"]] if words else [])) for node in found]
+    words = (answer.provider,) if any(node.reported for node in answer.nodes) else ()
+    rows = [(node.id, node.name, node.state, *([node.reported] if words else [])) for node in answer.nodes]
     print_table("", ("node", "name", "state", *words), rows)
 
 
@@ -84,18 +78,18 @@ def check_provider(program: tuple[str, ...], config: Path | None, node: str, sec
 @click.pass_obj
 def groups(socket: str, as_json: bool) -> None:
     """List the service groups: level, round, members with their slots."""
-    answer = asyncio.run(ask(socket, "groups"))
+    answer = answer_to(SERVICE_GROUPS, socket)
     if as_json:
         print_json(answer)
         return
     names = nodes.names_at(socket)
     rows = [
         (
-            group["name"],
-            group["level"],
-            group["round"],
-            ", ".join(f"{names.member(member['member'])} in slot {member['slot']}" for member in group["members"]),
-            ", ".join(map(names.member, group["failed"])) or "-",
+            group.name,
+            group.level,
+            group.round,
+            ", ".join(f"{names.member(member.member)} in slot {member.slot}" for member in group.members),
+            ", ".join(map(names.member, group.failed)) or "-",
         )
         for group in answer
     ]
@@ -107,11 +101,11 @@ def groups(socket: str, as_json: bool) -> None:
 @click.pass_obj
 def timing(socket: str, as_json: bool) -> None:
     """List every timer, derived from `detect` and `recover`."""
-    answer = asyncio.run(ask(socket, "timing"))
+    answer = answer_to(TIMING, socket)
     if as_json:
         print_json(answer)
         return
-    print_table("", ("timer", "seconds", "meaning"), [(t["name"], f"{t['seconds']:g}", t["meaning"]) for t in answer])
+    print_table("", ("timer", "seconds", "meaning"), [(t.name, f"{t.seconds:g}", t.meaning) for t in answer])
 
 
 @cman.command()

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from corral.api.cman import LOCKSPACE_PREFIX
 from corral.api.dlm import (
     MODE_NAMES,
     QUERY_ALL,
@@ -31,8 +32,8 @@ from corral.cli.output import json_option, print_json, print_lines, print_table,
 from corral.cluster import connect
 from corral.dlm.modes import ENOTCONN
 from corral.dlm.replay import Malformed, Mismatch, Parting, replay, runs
+from corral.ipc.answers import PARTICIPANTS, SERVICE_GROUPS
 from corral.ipc.control import LOCK_SERVICE
-from corral.participant.lockspace import group_of
 
 
 @click.group(cls=Commands)
@@ -109,9 +110,9 @@ async def _submitted(socket: str, space: str, value_size: int, request: Request)
     """Opens the lockspace, which this node joins if necessary, and sends the request. Raises ClusterError, also if
     there is no lockspace of that name, because opening it would create one."""
     async with connect(socket) as cluster:
-        groups = [group["name"] for group in await cluster.ask("groups") if group["members"]]
-        if group_of(space) not in groups:
-            known = [name.removeprefix(group_of("")) for name in groups if name.startswith(group_of(""))]
+        groups = [group.name for group in await SERVICE_GROUPS.ask(cluster) if group.members]
+        if LOCKSPACE_PREFIX + space not in groups:
+            known = [name.removeprefix(LOCKSPACE_PREFIX) for name in groups if name.startswith(LOCKSPACE_PREFIX)]
             raise ClusterError(
                 f"there is no lockspace {quoted(space)}; "
                 + (f"there are: {', '.join(known)}" if known else "there is none yet")
@@ -194,8 +195,8 @@ def release(socket: str, space: str, force: bool, value_size: int) -> None:
 async def _release(socket: str, name: str, value_size: int, force: int) -> None:
     async with connect(socket) as cluster:
         if not any(
-            process["purpose"] == LOCK_SERVICE and group_of(name) in process["groups"]
-            for process in await cluster.ask("participants")
+            process.purpose == LOCK_SERVICE and LOCKSPACE_PREFIX + name in process.groups
+            for process in await PARTICIPANTS.ask(cluster)
         ):
             raise ClusterError(
                 f"no program has opened a lockspace {quoted(name)} on this node; "

@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from corral.api.event import CLUSTER_CHANNEL, DATA_MAX, NORMAL, PRIORITIES, RETAIN_MAX, Event, Lost
+from corral.asking import answer_to
 from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
 from corral.cli.output import (
@@ -23,7 +24,7 @@ from corral.cli.output import (
     print_table,
 )
 from corral.cluster import connect
-from corral.localcluster.cluster import ask
+from corral.ipc.answers import CHANNELS
 from corral.real.clock import timestamp
 
 
@@ -124,11 +125,11 @@ def _print(item: Event | Lost, as_json: bool) -> None:
 @click.pass_obj
 def channels_command(socket: str, as_json: bool) -> None:
     """List the channels. Shows the newest event, retained events, and subscribers on this node."""
-    answer = asyncio.run(ask(socket, "event.channels"))
+    answer = answer_to(CHANNELS, socket)
     if as_json:
         print_json(answer)
         return
-    rows = [(entry["channel"], entry["last"], entry["retained"], entry["subscribers"]) for entry in answer]
+    rows = [(entry.channel, entry.last, entry.retained, entry.subscribers) for entry in answer]
     if rows:
         print_table("", ("channel", "newest", "retained", "subscribers here"), rows)
     else:
@@ -168,7 +169,7 @@ def _entry(event: Event) -> Entry:
 async def _watch(socket: str, everything: bool, as_json: bool) -> None:
     async with connect(socket) as cluster:
         channel = await cluster.channel(CLUSTER_CHANNEL)
-        newest = next((c["last"] for c in await cluster.ask("event.channels") if c["channel"] == CLUSTER_CHANNEL), 0)
+        newest = next((c.last for c in await CHANNELS.ask(cluster) if c.channel == CLUSTER_CHANNEL), 0)
         async for item in channel.subscribe(after=None if everything else newest):
             if isinstance(item, Lost):
                 _print(item, as_json)

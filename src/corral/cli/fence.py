@@ -6,13 +6,14 @@ import time
 
 import click
 
-from corral.asking import ask
+from corral.asking import answer_to, ask
 from corral.base.limits import REASON_MAX
 from corral.base.text import encodable
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.ipc.answers import FENCE_CHECK, FENCING, plain
 from corral.monitor.fencesetup import warnings_of
 from corral.real.clock import timestamp
 
@@ -27,35 +28,30 @@ def fence() -> None:
 @click.pass_obj
 def status(socket: str, as_json: bool) -> None:
     """List victims and latest fencings. Each victim has the cause for which it waits."""
-    answer = asyncio.run(ask(socket, "fence.status"))
+    answer = answer_to(FENCING, socket)
     if as_json:
-        for fact in answer["history"]:
-            fact["time"] = timestamp(fact["at"])
-        print_json(answer)
+        history = [{**plain(fact), "time": timestamp(fact.at)} for fact in answer.history]
+        print_json({**plain(answer), "history": history})
         return
-    for sentence in (answer["waits_for"], answer.get("storage", "")):  # an older corrald does not report the storage
-        if sentence:
-            print_lines(sentence)
-    print_lines(*warnings_of(answer))
+    print_lines(*filter(None, (answer.waits_for, answer.storage)), *warnings_of(plain(answer)))
     names = nodes.names_at(socket)
     victims = [
-        (names.label(v["node"]), v["incarnation"], v["method"], yes(v["running"]), v["failures"], v["waits_for"])
-        for v in answer["victims"]
+        (names.label(v.node), v.incarnation, v.method, yes(v.running), v.failures, v.waits_for) for v in answer.victims
     ]
     if victims:
         print_table("victims", ("node", "incarnation", "method", "running", "failures", "waits for"), victims)
-    history = [
+    rows = [
         (
-            time.strftime("%F %T", time.localtime(fact["at"])) if fact["at"] else "-",  # no agent had to act
-            names.label(fact["node"]),
-            fact["how"],
-            fact["proof"],
-            fact["method"] or "-",
-            f"{fact['seconds'] * 1000:.0f} ms",
+            time.strftime("%F %T", time.localtime(fact.at)) if fact.at else "-",  # no agent had to act
+            names.label(fact.node),
+            fact.how,
+            fact.proof,
+            fact.method or "-",
+            f"{fact.seconds * 1000:.0f} ms",
         )
-        for fact in answer["history"]
+        for fact in answer.history
     ]
-    print_table("history", ("when", "node", "how", "proof", "method", "took"), history)
+    print_table("history", ("when", "node", "how", "proof", "method", "took"), rows)
 
 
 @fence.command()
@@ -64,12 +60,12 @@ def status(socket: str, as_json: bool) -> None:
 def check(socket: str, as_json: bool) -> None:
     """List the fence methods of every node. First asks the agents' programs whether they accept the parameters, and
     Pacemaker for its devices. Fails if fencing may fail, or if the members have different [fence] tables."""
-    answer = asyncio.run(ask(socket, "fence.check"))
+    answer = answer_to(FENCE_CHECK, socket)
     if as_json:
         print_json(answer)
         return
     names = nodes.names_at(socket)
-    rows = [(names.label(m["node"]), m["method"], m["action"], ", ".join(m["devices"]), m["proof"]) for m in answer]
+    rows = [(names.label(m.node), m.method, m.action, ", ".join(m.devices), m.proof) for m in answer]
     print_table("", ("node", "method", "action", "devices", "proof"), rows)
 
 

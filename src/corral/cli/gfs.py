@@ -1,6 +1,5 @@
 """`corral gfs`: creates, mounts and checks filesystems."""
 
-import asyncio
 import os
 import signal
 import sys
@@ -9,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from corral.asking import ask
+from corral.asking import answer_to
 from corral.cli.commands import Commands
 from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.local import Size
@@ -17,6 +16,7 @@ from corral.cli.output import confirm, json_option, print_json, print_lines, tel
 from corral.cli.tune import tune
 from corral.fuse.mounting import remount
 from corral.gfs.disk.superblock import lock_table
+from corral.ipc.answers import SETTINGS
 from corral.mount import callers
 from corral.mount.options import parse
 
@@ -113,7 +113,7 @@ def mount(
         if standalone.is_standalone(str(device), chosen):
             socket, participants = "", standalone.log_directory() / "participants"  # a file that never exists
         else:
-            participants = Path(asyncio.run(ask(socket, "paths"))["participants"])
+            participants = Path(answer_to(SETTINGS, socket).participants)
         mounts.mount_in_background(socket, device.absolute(), Path(where), participants, str(chosen), tell)
         if not unrecorded and "_netdev" not in ",".join(options).split(","):  # with _netdev, mount(8) records it
             mounts.record(device.absolute(), Path(where), chosen.flags)

@@ -26,7 +26,9 @@ from corral.cli.output import (
 )
 from corral.client.groups.group import Group
 from corral.cluster import Cluster, connect
+from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.limits import check_text
+from corral.monitor.snapshot import named_nodes
 
 LONG_LINE: Final = f"a line has more than {MESSAGE_MAX} bytes, the limit of a message"
 
@@ -215,8 +217,7 @@ def bench_command(socket: str, size: int, count: int, safe: bool, as_json: bool)
 
 
 async def _names(cluster: Cluster) -> dict[int, str]:
-    status = await cluster.ask("cman.status")
-    return {entry["id"]: entry["name"] for entry in status["nodes"]}
+    return dict(named_nodes(await MEMBERSHIP.ask(cluster)))
 
 
 def _member(member: GroupMember) -> dict[str, int]:

@@ -2,34 +2,36 @@
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 import click
 
-from corral.asking import ask
+from corral.asking import answer_to, ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
+from corral.ipc.answers import MEMBERSHIP, MembershipState
+from corral.monitor.snapshot import named_nodes, names_in
 from corral.node.names import NodeNames, find
 
-__all__ = ["ask_for", "complete", "find", "matching", "names_at", "names_in", "summary"]
+__all__ = ["ask_for", "complete", "find", "matching", "names_at", "summary"]
 
 COMPLETE_SECONDS: Final = 1.0
 
 
 def ask_for(socket: str, text: str) -> NodeId:
     """Finds the node in the configuration of the corrald at that socket."""
-    return find(text, ((node["id"], node["name"]) for node in asyncio.run(ask(socket, "cman.status"))["nodes"]))
+    return find(text, named_nodes(answer_to(MEMBERSHIP, socket)))
 
 
 def complete(context: click.Context, _parameter: click.Parameter, beginning: str) -> list[str]:
     """For the shell: the nodes that a word can become. None if corrald does not answer at once."""
     socket = context.find_root().params["socket"]
     try:
-        status = asyncio.run(asyncio.wait_for(ask(socket, "cman.status"), COMPLETE_SECONDS))
+        status = MEMBERSHIP.read(asyncio.run(asyncio.wait_for(ask(socket, MEMBERSHIP.what), COMPLETE_SECONDS)))
     except (ClusterError, TimeoutError):
         return []
-    return matching(((node["id"], node["name"]) for node in status["nodes"]), beginning)
+    return matching(named_nodes(status), beginning)
 
 
 def matching(nodes: Iterable[tuple[NodeId, str]], beginning: str) -> list[str]:
@@ -39,17 +41,12 @@ def matching(nodes: Iterable[tuple[NodeId, str]], beginning: str) -> list[str]:
 
 def names_at(socket: str) -> NodeNames:
     """The names in the configuration of the corrald at that socket."""
-    return names_in(asyncio.run(ask(socket, "cman.status")))
+    return names_in(answer_to(MEMBERSHIP, socket))
 
 
-def names_in(status: dict[str, Any]) -> NodeNames:
-    """The names in an answer to `cman.status`."""
-    return NodeNames((node["id"], node["name"]) for node in status["nodes"])
-
-
-def summary(status: dict[str, Any]) -> str:
+def summary(status: MembershipState) -> str:
     """The first line of a status: where it comes from, and the state of the cluster there."""
-    return names_in(status).explain(
-        f"cluster {status['cluster']}, node {status['node']}: view {status['epoch']}.{status['coordinator']}, "
-        f"quorate {yes(status['quorate'])}, active {yes(status['active'])}"
+    return (
+        f"cluster {status.cluster}, node {names_in(status).label(status.node)}: "
+        f"view {status.epoch}.{status.coordinator}, quorate {yes(status.quorate)}, active {yes(status.active)}"
     )

@@ -7,6 +7,7 @@ from typing import Any
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.output import print_json, print_lines, print_table
+from corral.ipc.answers import MEMBERSHIP
 from corral.monitor.fencesetup import warnings_of
 from corral.monitor.gathering import collect
 
@@ -35,7 +36,7 @@ def _mount_again(device: str, path: str, fstab: Path = Path("/etc/fstab")) -> st
 
 def _print(answer: dict[str, Any]) -> None:
     print_table(
-        nodes.summary(answer),
+        nodes.summary(MEMBERSHIP.read(answer)),
         ("node", "name", "member", "link", ""),
         [(node["id"], node["name"], yes(node["member"]), node["link"], node["why"]) for node in answer["nodes"]],
     )

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 
 from corral.base.text import printable
 from corral.base.troubles import lines_of
@@ -40,7 +41,8 @@ def print_payload(label: str, data: bytes) -> None:
 
 
 def print_json(document: Any) -> None:
-    click.echo(json.dumps(document, indent=2, sort_keys=True))
+    """The document may contain Structs."""
+    click.echo(json.dumps(document, indent=2, sort_keys=True, default=msgspec.to_builtins))
 
 
 def print_json_line(document: Any) -> None:

@@ -24,6 +24,7 @@ from corral.files.gate import Gate
 from corral.files.paths import Files
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
+from corral.ipc.answers import SETTINGS
 from corral.participant.endpoint import native_endpoint
 from corral.participant.mount import NativeMount
 from corral.participant.participant import Participant
@@ -60,19 +61,19 @@ class Opening:
 
     async def __aenter__(self) -> Files:
         async with connect(self._socket) as cluster:
-            paths: dict[str, Any] = await cluster.ask("paths")
-        credentials = load_certificate(paths["certificates"], paths["node"])
+            paths = await SETTINGS.ask(cluster)
+        credentials = load_certificate(paths.certificates, paths.node)
         self._loop = asyncio.get_running_loop()
         # It keeps no state. Its tasks outlast those of the program, so that it can be closed after them.
         self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True, loop_ends=self._loop_ends)
         self._participant = Participant(
-            self._world, self._socket, paths["participants"], native_endpoint, purpose=f"files of {self._device}"
+            self._world, self._socket, paths.participants, native_endpoint, purpose=f"files of {self._device}"
         )
         _openings.add(self)
         try:
             await self._participant.open()
             # A cancelled opening would continue in its thread, and leave a disk that the world does not close.
-            opening = asyncio.create_task(self._world.disk(self._device, shared=not paths.get("one_host", True)))
+            opening = asyncio.create_task(self._world.disk(self._device, shared=not paths.one_host))
             try:
                 self._disk = await asyncio.shield(opening)
             finally:

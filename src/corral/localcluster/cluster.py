@@ -15,12 +15,13 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final, final
 
-from corral.asking import ask, is_served
+from corral.asking import answer_to, ask, is_served
 from corral.base.causes import WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import count
 from corral.base.world import ProcessId
+from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout, NodeFiles
 from corral.localcluster.mounts import Mounts
 from corral.localcluster.underlay import Underlay
@@ -194,15 +195,15 @@ class LocalCluster:
             if not files.socket.exists():
                 return f"node {node} to open its socket", None
             try:
-                status = asyncio.run(ask(str(files.socket), "cman.status"))
+                status = answer_to(MEMBERSHIP, str(files.socket))
             except ClusterError:
                 return f"node {node} to answer", None
-            if not status["members"]:
+            if not status.members:
                 return "the first view", None
-            if missing := set(wanted) - set(status["members"]):
+            if missing := set(wanted) - set(status.members):
                 return f"node {node} to see node {min(missing)}", None
-            if not status["active"]:
-                return f"node {node}: {status['waits_for']}", unpacked(status.get("cause"), status["waits_for"])
+            if not status.active:
+                return f"node {node}: {status.waits_for}", unpacked(status.cause, status.waits_for)
             if not asyncio.run(is_served(str(files.socket.with_name("lock.sock")))):
                 return f"the lock service of node {node}", None
         return "", None

@@ -76,8 +76,13 @@ class Snapshot(msgspec.Struct, frozen=True):
         return {node: state for node, state in self.nodes.items() if isinstance(state, NotKnown)}
 
 
+def named_nodes(membership: MembershipState) -> list[tuple[NodeId, str]]:
+    """The id and the name of each configured node."""
+    return [(node.id, node.name) for node in membership.nodes]
+
+
 def names_in(membership: MembershipState) -> NodeNames:
-    return NodeNames((node.id, node.name) for node in membership.nodes)
+    return NodeNames(named_nodes(membership))
 
 
 async def take_snapshot(corrald: Askable, limit_s: float = LIMIT_S) -> Snapshot:

@@ -1,6 +1,5 @@
 """Mounts: one process each, which is started in the background and found again through its mount."""
 
-import asyncio
 import contextlib
 import os
 import shlex
@@ -13,12 +12,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from corral.asking import ask
+from corral.asking import answer_to
 from corral.base.causes import Unknown, WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at, namespaces_with
+from corral.ipc.answers import MEMBERSHIP
 from corral.mount import callers, processes, servers
 from corral.mount.result import Watched
 
@@ -97,12 +97,12 @@ def cluster_waits_for(socket: str, *, suspended: bool = False) -> tuple[str, Wai
     """The words and the cause for which the cluster waits, also while it recovers what a failed node held; empty when
     all services run. `suspended`: only while mounts cannot write."""
     try:
-        status = asyncio.run(ask(socket, "cman.status"))
+        status = answer_to(MEMBERSHIP, socket)
     except ClusterError as error:
         return str(error), Unknown(str(error))
-    if suspended and status["active"]:
+    if suspended and status.active:
         return "", None
-    return status["waits_for"], unpacked(status.get("cause"), status["waits_for"])
+    return status.waits_for, unpacked(status.cause, status.waits_for)
 
 
 def end_left_behind(participants: Path, device: Path, progress: Progress) -> None:

@@ -30,6 +30,7 @@ from corral.deploy import units as unit
 from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
+from corral.ipc.answers import FenceRecord, plain
 from corral.localcluster import cluster as localcluster
 from corral.localcluster import mounts as localmounts
 from corral.localcluster import underlay
@@ -44,6 +45,7 @@ from corral.node.config import load
 from corral.real import clock
 from corral.real.process import boot_id, start_time
 from corral.real.world import RealWorld
+from tests.support.states import fencing_state, membership
 
 PROGRAM = Path(sys.executable).with_name("corral")
 
@@ -82,12 +84,9 @@ def test_a_table_shows_plain_text_and_wraps_no_line_for_programs(capsys):
 
 
 def test_a_fence_that_was_not_needed_has_no_date(monkeypatch):
-    async def answer(*_arguments):
-        fact = {"at": 0, "node": 1, "how": "member", "proof": "none", "method": "", "seconds": 0}
-        return {"waits_for": "", "victims": [], "history": [fact], "nodes": []}
-
-    monkeypatch.setattr(fence, "ask", answer)
-    monkeypatch.setattr(nodes, "ask", answer)
+    fencing = fencing_state(history=[FenceRecord(1, 1, "member", "none", "", "", 1, 0, 0, "")])
+    monkeypatch.setattr(fence, "answer_to", lambda *_: fencing)
+    monkeypatch.setattr(nodes, "answer_to", lambda *_: membership())
     assert corral("fence", "status").output.splitlines()[-1].split() == ["-", "1", "member", "none", "-", "0", "ms"]
 
 
@@ -170,7 +169,7 @@ def test_shells_complete_names_of_nodes(made, monkeypatch):
 
     async def answer(socket, _what):
         assert socket == "/s"
-        return {"nodes": [{"id": 1, "name": "alpha"}, {"id": 2, "name": ""}, {"id": 3, "name": "gamma"}]}
+        return plain(membership(names=("alpha", "", "gamma")))
 
     assert completed("node", "kill", "--dir", str(made.root), "no") == ["node1"]
     assert completed("node", "kill", "--dir", str(made.root / "none"), "") == []
@@ -329,8 +328,8 @@ def test_options_without_effect_on_an_existing_cluster_are_reported(made, monkey
 
 @pytest.mark.parametrize(("ends", "lives"), [("kill -9 $$", 2), ("exit 1", 1)])
 def test_a_node_fenced_during_its_start_is_started_again_but_a_failing_one_is_not(made, monkeypatch, ends, lives):
-    async def ask(_socket, _what):
-        return {"active": lived == 2, "members": [1], "waits_for": "its second life"}
+    def ask(_question, _socket):
+        return membership(active=lived == 2, waits_for="its second life")
 
     def spawn(self, node, files):
         nonlocal lived
@@ -341,7 +340,7 @@ def test_a_node_fenced_during_its_start_is_started_again_but_a_failing_one_is_no
     lived = 0
     files = made.node(1)
     files.socket.touch()
-    monkeypatch.setattr(localcluster, "ask", ask)
+    monkeypatch.setattr(localcluster, "answer_to", ask)
     monkeypatch.setattr(localcluster, "is_served", served)
     monkeypatch.setattr(LocalCluster, "_spawn", spawn)
     cluster = LocalCluster(made, made.load(), print)
@@ -354,15 +353,15 @@ def test_a_node_fenced_during_its_start_is_started_again_but_a_failing_one_is_no
 
 
 def test_a_node_that_ends_during_the_command_is_started_again(made, monkeypatch):
-    async def ask(_socket, _what):
-        return {"active": True, "members": [1], "waits_for": ""}
+    def ask(_question, _socket):
+        return membership()
 
     def spawn(self, node, files):
         self._started[node] = processes.spawn(["sleep", "60"], log=files.log, pid_file=files.pid)
 
     files = made.node(1)
     files.socket.touch()
-    monkeypatch.setattr(localcluster, "ask", ask)
+    monkeypatch.setattr(localcluster, "answer_to", ask)
     monkeypatch.setattr(localcluster, "is_served", served)
     monkeypatch.setattr(LocalCluster, "_spawn", spawn)
     ending = processes.spawn(["sleep", "60"], log=files.log, pid_file=files.pid)
@@ -377,15 +376,15 @@ def test_a_node_that_ends_during_the_command_is_started_again(made, monkeypatch)
 
 
 def test_a_cluster_is_up_once_its_lock_services_answer(made, monkeypatch):
-    async def ask(_socket, _what):
-        return {"active": True, "members": [1], "waits_for": ""}
+    def ask(_question, _socket):
+        return membership()
 
     async def is_served(_socket):
         return "waiting for the lock service of node 1" in said
 
     said = []
     made.node(1).socket.touch()
-    monkeypatch.setattr(localcluster, "ask", ask)
+    monkeypatch.setattr(localcluster, "answer_to", ask)
     monkeypatch.setattr(localcluster, "is_served", is_served)
     monkeypatch.setattr(LocalCluster, "corrald", lambda _self, _node: True)
     LocalCluster(made, made.load(), said.append).wait_ready([1])
