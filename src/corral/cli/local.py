@@ -19,7 +19,8 @@ from corral.cli.output import json_option, print_json, print_lines, print_table,
 from corral.cli.over import over_option
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
-from corral.monitor.fencesetup import warnings_of
+from corral.localcluster.status import LocalStatus
+from corral.monitor.status import mounts_in
 from corral.node.config import ClusterConfig
 
 DIRECTORY: Final = Path("corral-local")
@@ -141,50 +142,49 @@ def _refuse_lost(cluster: LocalCluster) -> None:
 @json_option
 @click.pass_context
 def status(context: click.Context, directory: Path, as_json: bool) -> None:
-    """Show the state of the cluster. Lists members, mounts, causes of waiting, and next steps.
+    """Show the state of the cluster. Lists the members, the mounts and waits of all nodes, and the failed checks of
+    `corral health` with their next steps.
 
-    For a cluster of `corral up` (--dir, or ./corral-local) it shows every node; otherwise the node on this machine.
-    Exit status 1 when there is no active view."""
+    It asks every node of a cluster of `corral up` (--dir, or ./corral-local), and otherwise the node on this machine,
+    which asks the others. Exit status 1 when there is no active view."""
     if context.get_parameter_source("directory") is ParameterSource.DEFAULT and not Layout(directory).config.exists():
         nodestatus.show(context.obj, as_json=as_json)
         return
-    answer = existing(directory).status()
-    entries = answer["nodes"]
+    found = existing(directory).survey()
     if as_json:
-        print_json(answer)
+        print_json(found.document)
     else:
-        rows = []
-        for number, entry in entries.items():
-            members = ",".join(map(str, entry.get("members", []))) or "-"
-            state = entry.get("error") or (f"waiting for {entry['waits_for']}" if entry.get("waits_for") else "")
-            view = f"{entry['epoch']}.{entry['coordinator']}" if "epoch" in entry else "-"
-            rows.append(
-                (
-                    number,
-                    yes(entry["running"]),
-                    view,
-                    members,
-                    yes(entry.get("quorate")),
-                    yes(entry.get("active")),
-                    "dead" if entry["dead_mount"] else yes(entry["mounted"]),
-                    state,
-                )
-            )
-        print_table(
-            f"cluster {answer['cluster']} in {answer['directory']}",
-            ("node", "running", "view", "members", "quorate", "active", "mounted", ""),
-            rows,
-        )
-        for number, entry in entries.items():
-            if entry["remedy"]:
-                print_lines(f"node {number}: {entry['remedy']}")
-        for number, entry in entries.items():
-            lines = [*warnings_of(entry), *(wait["text"] for wait in entry.get("disk_waits", ()))]
-            print_lines(*(f"node {number}: {line}" for line in lines))
-        for deadlock in sorted({text for entry in entries.values() for text in entry.get("deadlocks", ())}):
-            print_lines(deadlock)
-    if not any(entry.get("active") for entry in entries.values()):
+        _print_status(found)
+    if found.snapshot is None or not found.snapshot.membership.active:
         raise SystemExit(1)
+
+
+def _print_status(found: LocalStatus) -> None:
+    document, snapshot = found.document, found.snapshot
+    known = {} if snapshot is None else snapshot.known
+    rows = []
+    for number, entry in document["nodes"].items():
+        mounted = "dead" if entry["dead_mount"] else yes(entry["mounted"])
+        if (state := known.get(int(number))) is not None:
+            view = state.membership
+            cells = f"{view.epoch}.{view.coordinator}", ",".join(map(str, view.members)) or "-", yes(view.quorate)
+            rows.append(
+                (number, "yes", *cells, yes(view.active), mounted, view.waits_for and f"waiting for {view.waits_for}")
+            )
+        elif entry["running"]:
+            rows.append((number, "yes", "?", "?", "?", "?", mounted, f"not known: {entry['error']}"))
+        else:
+            rows.append((number, "no", "-", "-", "no", "no", mounted, ""))
+    print_table(
+        f"cluster {document['cluster']} in {document['directory']}",
+        ("node", "running", "view", "members", "quorate", "active", "mounted", ""),
+        rows,
+    )
+    print_lines(
+        *(f"node {number}: {entry['remedy']}" for number, entry in document["nodes"].items() if entry["remedy"])
+    )
+    if snapshot is not None:
+        nodestatus.print_details(snapshot, {node: mounts_in(state) for node, state in snapshot.nodes.items()})
 
 
 @click.group(cls=Commands)

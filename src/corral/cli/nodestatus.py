@@ -1,51 +1,113 @@
-"""`corral status` on a node of a cluster of machines: its members, its links and its mounts in one view."""
+"""`corral status` on a node of a cluster of machines: the members, mounts and waits of all nodes, and the verdict."""
 
-import shlex
-from pathlib import Path
+import asyncio
+from collections.abc import Iterable
 from typing import Any
 
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.ids import NodeId
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.output import print_json, print_lines, print_table
-from corral.ipc.answers import MEMBERSHIP
-from corral.monitor.fencesetup import warnings_of
-from corral.monitor.gathering import collect
+from corral.fuse.mounting import is_dead
+from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.ipc.answers import NodeState, plain
+from corral.ipc.condition import MountCondition, MountState
+from corral.monitor.health import verdict_of
+from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
+from corral.monitor.status import describe_waits, mounts_in, remedy_for, wait_lines
+from corral.monitor.top.text import size
+from corral.mount import servers
 
 
 def show(socket: str, *, as_json: bool) -> None:
     """Exits with status 1 when this node is not in an active view."""
-    answer = collect(socket)
+    snapshot = asyncio.run(snapshot_at(socket))
+    mounted = {node: mounts_in(state) for node, state in snapshot.nodes.items()}
+    own = mounted[snapshot.asked]
+    mounted[snapshot.asked] = own = _from_mount_table(snapshot.here) if own is None else own
     if as_json:
-        print_json(answer)
+        print_json(_document(snapshot, own))
     else:
-        _print(answer)
-    if not answer["active"]:
+        _print_nodes(snapshot)
+        print_details(snapshot, mounted)
+    if not snapshot.membership.active:
         raise SystemExit(1)
 
 
-def _mount_again(device: str, path: str, fstab: Path = Path("/etc/fstab")) -> str:
-    """The command for a mount whose process is gone. The new mount replaces the old one, so `umount` is not needed."""
-    try:
-        lines = [line.split() for line in fstab.read_text(errors="surrogateescape").splitlines()]
-    except OSError:
-        lines = []
-    if any(fields[1:2] == [path] and not fields[0].startswith("#") for fields in lines):
-        return f"mount it again with: mount {shlex.quote(path)}"
-    return f"mount it again with: corral gfs mount {shlex.quote(device)} {shlex.quote(path)}"
+def _document(snapshot: Snapshot, own: Iterable[MountCondition]) -> dict[str, Any]:
+    """The keys at the top describe the asked node, and each entry of `nodes` has the same facts of its node."""
+    return {
+        **plain(snapshot.membership),
+        **describe_waits(snapshot.here),
+        "nodes": [{**plain(node), **_reported(snapshot.nodes[node.id])} for node in snapshot.membership.nodes],
+        "mounts": [
+            {"path": each.mountpoint, "device": each.device, "served": each.served}
+            for each in own
+            if each.state not in (MountState.STARTING, MountState.MISSING)
+        ],
+        "remedy": remedy_for(snapshot.membership),
+        "health": verdict_of(snapshot),
+    }
 
 
-def _print(answer: dict[str, Any]) -> None:
-    print_table(
-        nodes.summary(MEMBERSHIP.read(answer)),
-        ("node", "name", "member", "link", ""),
-        [(node["id"], node["name"], yes(node["member"]), node["link"], node["why"]) for node in answer["nodes"]],
-    )
-    for mounted in answer["mounts"]:
-        state = "mounted" if mounted["served"] else f"dead; {_mount_again(mounted['device'], mounted['path'])}"
-        print_lines(f"{mounted['device']} on {mounted['path']}: {state}")
-    if answer["waits_for"]:
-        print_lines(f"waiting for {answer['waits_for']}")
-    print_lines(*warnings_of(answer))
-    print_lines(*answer["deadlocks"], *(wait["text"] for wait in answer["disk_waits"]))
-    if answer["remedy"]:
-        print_lines(f"what to do: {answer['remedy']}")
+def _reported(state: NodeState | NotKnown) -> dict[str, Any]:
+    if isinstance(state, NotKnown):
+        unknown = ("version", "waits_for", "mounts", "deadlocks", "disk_waits", "lock_waits")
+        return {"not_known": state, **dict.fromkeys(unknown)}
+    facts = {"version": state.version or None, "waits_for": state.membership.waits_for, "mounts": mounts_in(state)}
+    return {"not_known": None, **facts, **describe_waits(state)}
+
+
+def _print_nodes(snapshot: Snapshot) -> None:
+    here = snapshot.membership
+    rows = []
+    for node in here.nodes:
+        state = snapshot.nodes[node.id]
+        if isinstance(state, NotKnown):
+            remark = f"not known: {node.why}" if node.why else str(state)
+        elif node.id != here.node and state.membership.waits_for:
+            remark = f"waiting for {state.membership.waits_for}"
+        else:
+            remark = node.why
+        rows.append((node.id, node.name, yes(node.member), node.link, remark))
+    print_table(nodes.summary(here), ("node", "name", "member", "link", ""), rows)
+    if here.waits_for:
+        print_lines(f"waiting for {here.waits_for}")
+    if remedy := remedy_for(here):
+        print_lines(f"what to do: {remedy}")
+
+
+def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition, ...] | None]) -> None:
+    """Prints the mounts, the waits and the verdict. In `mounted`, None stands for mounts that are not known."""
+    names = snapshot.names
+    rows: list[tuple[str, ...]] = []
+    for node, found in mounted.items():
+        if found is None:
+            rows.append((names.label(node), "not known", "", "", ""))
+        for each in found or ():
+            rows.append((names.label(node), each.state, _space(each), each.mountpoint, each.device))
+    if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
+        print_lines("")
+        print_table("", ("node", "mount", "free", "mountpoint", "device"), rows)
+    if waits := wait_lines(snapshot):
+        print_lines("", *waits)
+    print_lines("", *verdict_of(snapshot).lines())
+
+
+def _space(mount: MountCondition) -> str:
+    if mount.free_bytes is None or mount.size_bytes is None:
+        return "-"
+    return f"{size(mount.free_bytes)} of {size(mount.size_bytes)}"
+
+
+def _from_mount_table(state: NodeState) -> tuple[MountCondition, ...]:
+    """An older corrald does not report its mounts. They are those of its participants, and those without a process."""
+    pids, serving, found = {each.pid for each in state.participants}, servers.servers(), []
+    for each in mounts():
+        server = serving.get(each.device)
+        if each.type == SUBTYPE and (server is None or server.pid in pids):
+            dead = server is None and is_dead(each.path, hidden=True)
+            condition = MountState.DEAD if dead else MountState.MOUNTED
+            found.append(MountCondition(state=condition, mountpoint=each.path, device=each.source))
+    return tuple(found)

@@ -6,7 +6,6 @@ Every wait has a bound and reports its cause.
 
 import asyncio
 import contextlib
-import shlex
 import shutil
 import signal
 import sys
@@ -24,9 +23,8 @@ from corral.base.world import ProcessId
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout, NodeFiles
 from corral.localcluster.mounts import Mounts
+from corral.localcluster.status import LocalStatus, local_status
 from corral.localcluster.underlay import Underlay
-from corral.monitor.gathering import waits_at
-from corral.monitor.remedies import remedy_of
 from corral.mount import processes
 from corral.node.config import ClusterConfig
 
@@ -283,31 +281,11 @@ class LocalCluster:
                 if log.exists():
                     shutil.copy(log, directory / f"node{node}-{log.name}")
 
-    def _remedy(self, node: NodeId, entry: dict[str, Any]) -> str:
-        """The next step for the operator; empty if the node works, or if the operator can only wait."""
-        start = f"corral node start {node} --dir {shlex.quote(str(self.layout.root))}"
-        if not entry["running"]:
-            return f"start it with: {start}"
-        if entry["dead_mount"]:
-            return f"mount it again with: {start}"
-        return remedy_of(unpacked(entry.get("cause"), entry.get("waits_for", "")))
+    def survey(self) -> LocalStatus:
+        """Asks every running node for its state."""
+        running = [node for node in self.config.node_ids if self.corrald(node) is not None]
+        return local_status(self.layout, self.config, self.mounts, running)
 
     def status(self) -> dict[str, Any]:
-        nodes: dict[str, Any] = {}
-        for node in self.config.node_ids:
-            files = self.files(node)
-            mounted, served = self.mounts.is_mounted(node), self.mounts.is_served(node)
-            entry: dict[str, Any] = {
-                "running": self.corrald(node) is not None,
-                "mounted": mounted and served,
-                "dead_mount": mounted and not served,
-            }
-            if entry["running"]:
-                try:
-                    entry.update(asyncio.run(ask(str(files.socket), "cman.status")))
-                    entry.update(asyncio.run(waits_at(str(files.socket))))
-                except ClusterError as error:
-                    entry["error"] = str(error)
-            entry["remedy"] = self._remedy(node, entry)
-            nodes[str(node)] = entry
-        return {"cluster": self.config.name, "directory": str(self.layout.root), "nodes": nodes}
+        """The document of `corral status --json`."""
+        return self.survey().document

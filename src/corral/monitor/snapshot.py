@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from corral.asking import Corrald
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
@@ -21,6 +22,7 @@ from corral.node.names import NodeNames
 T = TypeVar("T")
 
 LIMIT_S: Final = 1.0  # for the answer of another node
+CONNECT_LIMIT_S: Final = 1.5  # a corrald that is stopped does not even greet its caller
 OWN_LIMIT_S: Final = 4.0  # in addition, for the asked corrald
 CAUSES: Final = {
     answers.NO_LINK: "there is no link to it",
@@ -85,20 +87,32 @@ def names_in(membership: MembershipState) -> NodeNames:
     return NodeNames(named_nodes(membership))
 
 
-async def take_snapshot(corrald: Askable, limit_s: float = LIMIT_S) -> Snapshot:
-    """Asks all nodes through that corrald. Raises ClusterError when the corrald itself does not answer."""
+async def take_snapshot(
+    corrald: Askable, limit_s: float = LIMIT_S, nodes: Collection[NodeId] | None = None
+) -> Snapshot:
+    """Asks all nodes through that corrald, or only `nodes`, which must include its own. Raises ClusterError when the
+    corrald itself does not answer."""
     try:
         async with asyncio.timeout(limit_s + OWN_LIMIT_S):
-            states = await ask_nodes(corrald, answers.NODE_STATE, limit_s=limit_s)
+            states = await ask_nodes(corrald, answers.NODE_STATE, nodes, limit_s=limit_s)
             membership = await answers.MEMBERSHIP.ask(corrald)
             groups = await answers.SERVICE_GROUPS.ask(corrald)
-            if isinstance(states[membership.node], NotKnown):
+            if not isinstance(states.get(membership.node), NodeState):
                 states[membership.node] = await _own_state(corrald, membership)
     except TimeoutError:
         raise ClusterError(
             f"corrald has not answered for {limit_s + OWN_LIMIT_S:g} s: it is stopped, or the machine is overloaded"
         ) from None
     return Snapshot(membership.node, states, groups)
+
+
+async def snapshot_at(socket: str, nodes: Collection[NodeId] | None = None) -> Snapshot:
+    """Takes one snapshot through the corrald at that socket. Raises ClusterError when it does not answer."""
+    corrald = Corrald(socket, limit_s=CONNECT_LIMIT_S)
+    try:
+        return await take_snapshot(corrald, nodes=nodes)
+    finally:
+        await corrald.close()
 
 
 async def ask_nodes(

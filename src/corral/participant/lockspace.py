@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
-from corral.api.cman import LEVEL_DLM
+from corral.api.cman import LEVEL_DLM, LOCKSPACE_PREFIX
 from corral.api.comm import QUEUE_BYTES_MAX
 from corral.api.dlm import VALUE_SIZE, WARN_NS, Completion, LockWaits, Request
 from corral.base.engine import Received
@@ -67,7 +67,7 @@ RETRY_NS: Final = 2 * MILLISECOND
 
 
 def group_of(name: str) -> str:
-    return f"dlm:{name}"
+    return LOCKSPACE_PREFIX + name
 
 
 @final

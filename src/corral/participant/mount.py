@@ -30,7 +30,7 @@ from errno import EIO
 from functools import partial
 from typing import Any, Final, final
 
-from corral.api.cman import LEVEL_GFS
+from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_GFS
 from corral.api.dlm import VALUE_SIZE, Request, SpaceEvent, SpaceState
 from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
@@ -65,7 +65,7 @@ UNMOUNTABLE: Final = (MountRefused, JournalDamaged, BlockDamaged, OSError)
 
 
 def group_of(name: str) -> str:
-    return f"gfs:{name}"
+    return FILESYSTEM_PREFIX + name
 
 
 def sentence(error: BaseException) -> str:

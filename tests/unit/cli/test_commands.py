@@ -23,14 +23,14 @@ from corral import asking
 from corral.api.event import Event
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
-from corral.cli import event, fence, local, nodes, nodestatus, output
+from corral.cli import event, fence, local, nodes, output
 from corral.cli.main import main
 from corral.client.corrald import CorraldClient
 from corral.deploy import units as unit
 from corral.fuse import journals, mounting
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
-from corral.ipc.answers import FenceRecord, plain
+from corral.ipc.answers import ConfiguredNode, FenceRecord, plain
 from corral.localcluster import cluster as localcluster
 from corral.localcluster import mounts as localmounts
 from corral.localcluster import underlay
@@ -513,15 +513,6 @@ def test_a_mount_without_a_process_is_dead_although_this_user_cannot_look_at_it(
     assert not mounting.is_dead("/srv/data")
 
 
-def test_a_dead_mount_comes_with_the_command_that_replaces_it(tmp_path):
-    fstab = tmp_path / "fstab"
-    command = "mount it again with: corral gfs mount /dev/sdb '/srv/my data'"
-    assert nodestatus._mount_again("/dev/sdb", "/srv/my data", fstab) == command
-    fstab.write_text("# /dev/sda /old corral\n\n/dev/disk/by-id/SHARED /srv/data corral _netdev 0 0\n")
-    assert nodestatus._mount_again("/dev/sdb", "/srv/data", fstab) == "mount it again with: mount /srv/data"
-    assert "corral gfs mount /dev/sda /old" in nodestatus._mount_again("/dev/sda", "/old", fstab)
-
-
 # --- corral init -----------------------------------------------------------------------------------------------------
 
 
@@ -563,11 +554,8 @@ def test_a_new_cluster_has_the_chosen_provider(tmp_path, arguments, provider, pr
 
 @pytest.mark.parametrize(("word", "head"), [("", "node  name   state"), ("READY", "node  name   state  program")])
 def test_the_words_of_the_other_cluster_have_a_column_if_there_are_any(monkeypatch, word, head):
-    async def ask(socket, request):
-        node = {"id": 1, "name": "alpha", "state": "UP", "reported": word}
-        return {"provider": "program", "nodes": [node]}
-
-    monkeypatch.setattr("corral.cli.cman.ask", ask)
+    node = ConfiguredNode(id=1, name="alpha", address="", member=True, link="self", state="UP", reported=word)
+    monkeypatch.setattr("corral.cli.cman.answer_to", lambda *_: membership(provider="program", nodes=[node]))
     first, second = corral("cman", "nodes").output.splitlines()
     assert (first.rstrip(), second.split()) == (head, ["1", "alpha", "UP", *word.split()])
 

@@ -1,0 +1,67 @@
+"""The status of a local cluster. Every node is asked at its own socket, so it is shown also without a link to the
+others. The processes and mounts are those that this machine has."""
+
+import asyncio
+import shlex
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
+from corral.localcluster.layout import Layout
+from corral.localcluster.mounts import Mounts
+from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
+from corral.monitor.status import describe_waits, mounts_in, remedy_for
+from corral.node.config import ClusterConfig
+
+
+class LocalStatus(NamedTuple):
+    """`snapshot` has the view of a node in the best state, and is None if no node answers."""
+
+    snapshot: Snapshot | None
+    document: dict[str, Any]
+
+
+def local_status(layout: Layout, config: ClusterConfig, mounts: Mounts, running: Collection[NodeId]) -> LocalStatus:
+    found = asyncio.run(_ask(layout, running))
+    states: dict[NodeId, NodeState | NotKnown] = dict.fromkeys(sorted(config.node_ids), NotKnown(NO_LINK))
+    for node, each in found.items():
+        states[node] = each.here if isinstance(each, Snapshot) else each
+    answered = [each for each in found.values() if isinstance(each, Snapshot)]
+    best = max(answered, key=lambda each: (each.membership.active, each.membership.quorate), default=None)
+    snapshot = None if best is None else Snapshot(best.asked, states, best.groups)
+    verdict = unreachable("", "no node answers", str(layout.root)) if snapshot is None else verdict_of(snapshot)
+    nodes = {str(node): _entry(layout, mounts, node, state, running=node in running) for node, state in states.items()}
+    document = {"cluster": config.name, "directory": str(layout.root), "nodes": nodes, "health": plain(verdict)}
+    return LocalStatus(snapshot, document)
+
+
+async def _ask(layout: Layout, nodes: Collection[NodeId]) -> dict[NodeId, Snapshot | NotKnown]:
+    async def ask(node: NodeId) -> Snapshot | NotKnown:
+        try:
+            return await snapshot_at(str(layout.node(node).socket), [node])
+        except ClusterError as error:
+            return NotKnown(NO_ANSWER, str(error))
+
+    return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
+
+
+def _entry(
+    layout: Layout, mounts: Mounts, node: NodeId, state: NodeState | NotKnown, *, running: bool
+) -> dict[str, Any]:
+    mounted, served = mounts.is_mounted(node), mounts.is_served(node)
+    entry: dict[str, Any] = {"running": running, "mounted": mounted and served, "dead_mount": mounted and not served}
+    remedy = ""
+    if isinstance(state, NodeState):
+        entry |= {**plain(state.membership), **describe_waits(state), "mounts": plain(mounts_in(state))}
+        remedy = remedy_for(state.membership)
+    elif running:
+        entry["error"] = state.detail
+    start = f"corral node start {node} --dir {shlex.quote(str(layout.root))}"
+    if not running:
+        remedy = f"start it with: {start}"
+    elif entry["dead_mount"]:
+        remedy = f"mount it again with: {start}"
+    return entry | {"remedy": remedy}
