@@ -116,6 +116,7 @@ nav:
           - Process groups: docs/format/groups.md
           - Events: docs/format/events.md
           - Local sockets: docs/format/ipc.md
+          - Codes of waits and events: docs/format/codes.md
           - State directory: docs/format/store.md
           - Disk: docs/format/disk.md
       - Benchmarks: bench/README.md

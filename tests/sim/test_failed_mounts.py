@@ -6,10 +6,12 @@ import asyncio
 import pytest
 
 from corral.api.gfs import ROOT
+from corral.base.causes import KilledProcess
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.tools import mkfs
+from corral.node.causes import cause_of_participant
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -251,7 +253,7 @@ def test_a_killed_mount_that_does_not_end_never_counts_as_gone_and_costs_its_nod
         cluster.kill(3)
         (local,) = (one for one in node.supervisor.locals.values() if one.process == process.identity)
         await cluster.until(lambda: f"killed process {process.pid} to end" in cluster.told(3), "it to say so")
-        assert "stuck in the kernel" in local.waits_for()
+        assert cause_of_participant(node, local) == KilledProcess(process.pid)
         assert not process.gone
         assert not any(slot == 2 for slot in cluster.replayed())
         await cluster.until(node.ended.done, "node 3 to give up")

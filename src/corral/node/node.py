@@ -328,7 +328,7 @@ class Node:
             self._page,
             self.config.recover_ns,
             lambda event: self._recovery_driver.feed(event),
-            lambda sentence: self.event_log.note("participant", sentence),
+            self.event_log.add,
             self.end,
             self.fencing.admit,
         )

@@ -13,7 +13,7 @@ fence it with a proof that covers that process too.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol, final
+from typing import Final, final
 
 from corral.api.cman import LEVEL_GFS, Peer
 from corral.base.hostfiles import MountedDisk
@@ -52,13 +52,10 @@ from corral.ipc.control import (
     StopGroups,
     Waits,
 )
+from corral.ipc.log import Eviction, KillDelayed, LogEvent, NotGone, RoundDelayed
 from corral.ipc.page import PageWriter
 
 PARTICIPANTS_MAX: Final = 48
-
-
-class Log(Protocol):
-    def __call__(self, sentence: str) -> None: ...
 
 
 Admit = Callable[[Callable[[], None], Callable[[str], None], MountedDisk | None], None]
@@ -139,17 +136,6 @@ class Local:
     def send(self, message: FromCorrald) -> None:
         self.connection.send([FROM_CORRALD.encode(message)])
 
-    def waits_for(self) -> str:
-        """The cause for which this participant waits, for status; empty if it does not."""
-        if self.dying:
-            return (
-                f"killed process {self.process.pid} to end; if it does not, a thread of it is stuck in the kernel: see "
-                f"/proc/{self.process.pid}/task/*/stack and what its disk or mount waits for"
-            )
-        if self.asks:
-            return "the fence devices to give this node access to the shared storage"
-        return "; ".join(f"{group}: {start.waits}" for group, start in sorted(self.starting.items()) if start.waits)
-
 
 @final
 class Supervisor:
@@ -160,7 +146,7 @@ class Supervisor:
         page: PageWriter,
         recover_ns: Nanoseconds,
         recovery: Callable[[RecoveryEvent], None],
-        log: Log,
+        log: Callable[[LogEvent], None],
         hung: Callable[[str], None],
         admit: Admit = lambda use, refuse, disk: use(),
     ) -> None:
@@ -345,7 +331,7 @@ class Supervisor:
         self._page.freeze(local.member.serial)
         if local.groups:
             self.evictions += 1
-            self._log(f"participant {local.member} ({local.purpose}, pid {local.process.pid}) is evicted: {reason}")
+            self._log(Eviction(local.member, local.process.pid, local.purpose, reason))
         local.send(Refusal(f"evicted: {reason}"))
         self._world.process.kill(local.process)
         self._world.spawn(self._wait_gone(local), f"wait until participant {local.member} is gone")
@@ -367,7 +353,7 @@ class Supervisor:
             self._recovery(LocalGone(local.member))
 
     def _still_there(self, local: Local) -> None:
-        self._log(f"participant {local.member} ({local.purpose}) waits for {local.waits_for()}")
+        self._log(KillDelayed(local.member, local.process.pid, local.purpose))
 
     def _end_mounts(self, local: Local) -> None:
         if not local.has_files or local.kind is ParticipantKind.MOUNT:
@@ -409,8 +395,7 @@ class Supervisor:
         deadline = self._world.now() + self._recover_ns
         while left := [local for local in self.locals.values() if not self._world.process.is_gone(local.process)]:
             if self._world.now() >= deadline:
-                pids = ", ".join(str(local.process.pid) for local in left)
-                self._log(f"killed processes {pids} are not gone: this node counts as failed until it is fenced")
+                self._log(NotGone(tuple(local.process.pid for local in left), earlier=False))
                 return False
             await self._world.sleep_until(min(deadline, self._world.now() + self._recover_ns // 100))
         return True
@@ -461,4 +446,4 @@ class Supervisor:
     def _report_long_wait(self, local: Local, group: str, start: Starting, now: Instant) -> None:
         if start.waits and start.waits != start.reported and now - start.begun > self._recover_ns:
             start.reported = start.waits
-            self._log(f"participant {local.member} ({local.purpose}) waits to recover {group}: for {start.waits}")
+            self._log(RoundDelayed(local.member, local.process.pid, local.purpose, group, start.waits))

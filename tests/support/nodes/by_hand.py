@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from corral.api.gfs import ROOT
+from corral.base.causes import phrase
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
@@ -17,6 +18,7 @@ from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
+from corral.node.causes import cause_of_participant
 from corral.participant.endpoint import native_endpoint
 from corral.participant.identitylock import hold_identity
 from corral.participant.mount import NativeMount
@@ -221,7 +223,8 @@ class MountsByHand(Cluster):
         return "\n".join(entry.text for entry in self.oracle.nodes[number].event_log.since(0))
 
     def waits(self, number: NodeId) -> str:
-        return "; ".join(local.waits_for() for local in self.oracle.nodes[number].supervisor.locals.values())
+        node = self.oracle.nodes[number]
+        return "; ".join(phrase(cause_of_participant(node, local)) for local in node.supervisor.locals.values())
 
 
 def run(body: Body, seed: int = 5) -> None:
