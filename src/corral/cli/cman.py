@@ -4,14 +4,16 @@ import asyncio
 from pathlib import Path
 
 import click
+from msgspec.structs import asdict
 
-from corral.asking import answer_to, ask, connected
+from corral.asking import answer_to, connected
 from corral.base.errors import ClusterError
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table
 from corral.ipc.answers import MEMBERSHIP, SERVICE_GROUPS, TIMING
+from corral.ipc.log import HISTORY
 from corral.real.clock import local_time, since_boot, timestamp
 
 
@@ -113,13 +115,12 @@ def timing(socket: str, as_json: bool) -> None:
 @click.pass_obj
 def history(socket: str, as_json: bool) -> None:
     """List recent events of this node."""
-    answer = asyncio.run(ask(socket, "history"))
+    entries = answer_to(HISTORY, socket, codes=True)
     if as_json:
-        print_json(
-            [{"at": at, "time": timestamp(since_boot(at)), "kind": kind, "text": text} for at, kind, text in answer]
-        )
+        print_json([{"at": each.at, "time": timestamp(since_boot(each.at)), **asdict(each)} for each in entries])
         return
-    print_table("", ("when", "kind", "what"), [(local_time(since_boot(at)), kind, text) for at, kind, text in answer])
+    rows = [(local_time(since_boot(each.at)), each.kind, each.text) for each in entries]
+    print_table("", ("when", "kind", "what"), rows)
 
 
 @cman.command()

@@ -173,7 +173,7 @@ def query(context: click.Context, space: str, resource: str, value_size: int, as
         print_lines(f"{resource!r} is not in use in lockspace {space}")
     else:
         names = nodes.names_at(context.obj)
-        decides = "no node" if info.master is None else names.explain(f"node {info.master.node}")
+        decides = "no node" if info.master is None else f"node {names.label(info.master.node)}"
         title = f"{resource!r} in lockspace {space}: mastered by {decides}, value valid {yes(info.value_valid)}"
         for row in rows:
             row["node"] = names.label(row["node"])

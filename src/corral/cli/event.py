@@ -156,14 +156,17 @@ class Entry(msgspec.Struct):
     node: int
     name: str
     text: str
+    code: str = "unknown"
+    fields: dict[str, Any] = {}
 
 
 def _entry(event: Event) -> Entry:
     """Any program can publish on the cluster's channel too. Its data is shown as text."""
     try:
-        return msgspec.json.decode(event.data, type=Entry)
+        entry = msgspec.json.decode(event.data, type=Entry)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return Entry(event.node, f"process {event.pid}", event.data.decode(errors="backslashreplace"))
+    return Entry(entry.node, entry.name, entry.text) if event.pid else entry  # only corrald, as pid 0, gives codes
 
 
 async def _watch(socket: str, everything: bool, as_json: bool) -> None:

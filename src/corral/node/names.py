@@ -1,15 +1,12 @@
 """Names of nodes, in sentences for people and from them. An operator who is to switch a machine off knows it by its
 name."""
 
-import re
 from collections.abc import Iterable
 from typing import Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import quoted
-
-MENTION: Final = re.compile(r"\b(node (\d{1,4}))\b")
 
 
 @final
@@ -28,17 +25,6 @@ class NodeNames:
         """`3.2 (gamma)`, for the second participant of node 3."""
         name = self._names.get(int(member.partition(".")[0]))
         return member if name is None else f"{member} ({name})"
-
-    def explain(self, sentence: str) -> str:
-        """Adds its name to each node that the sentence mentions by number, unless the name is there already."""
-
-        def explained(mention: re.Match[str]) -> str:
-            name = self._names.get(int(mention[2]))
-            if name is None or sentence.startswith(f" ({name})", mention.end()):
-                return mention[1]
-            return f"{mention[1]} ({name})"
-
-        return MENTION.sub(explained, sentence)
 
 
 def find(text: str, nodes: Iterable[tuple[NodeId, str]]) -> NodeId:
