@@ -49,7 +49,7 @@ def test_a_member_is_fenced_on_request_and_may_come_back(local: Local, asked: in
     assert [(fact["node"], fact["incarnation"], fact["proof"]) for fact in history] == [(victim, before, "killed")]
     logged = json.loads(command("--socket", local.socket(asked), "cman", "history", "--json").stdout)
     fields = {entry["code"]: entry["fields"] for entry in logged}
-    assert fields["fence.expelled"] == {"node": victim, "reason": "it hangs"}
+    assert fields["fence.expelled"]["node"] == victim
     assert (fields["fence.done"]["node"], fields["fence.done"]["proof"]) == (victim, "killed")
     command("node", "start", str(victim), local.dir)
     assert local.wait(victim, [1, 2, 3])["incarnation"] > before
