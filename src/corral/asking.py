@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar, final
 
-from corral.base.errors import ClusterError
+from corral.base.errors import ClusterError, NotMember
 from corral.client.corrald import CorraldClient, answers
 from corral.ipc.answers import Question
 from corral.real.world import RealWorld
@@ -60,6 +60,11 @@ async def ask_all(client: CorraldClient, questions: Questions, found: dict[str, 
     await asyncio.gather(*(add(what, arguments) for what, arguments in questions.items()))
 
 
+def silence(seconds: float) -> ClusterError:
+    """The error for a corrald that has not answered in that time."""
+    return ClusterError(f"corrald has not answered for {seconds:g} s: it is stopped, or the machine is overloaded")
+
+
 @final
 class Corrald:
     """One connection to corrald, which is opened again when it has ended. Use it in one event loop, and close it there.
@@ -95,15 +100,19 @@ class Corrald:
                 await client.open()
         except TimeoutError:
             client.close()
-            raise ClusterError(f"corrald accepts no connection: none in {self._limit_s:g} s") from None
+            raise silence(self._limit_s) from None
         except BaseException:
             client.close()
             raise
         return client
 
     async def ask(self, what: str, **arguments: Any) -> Any:
-        """Raises ClusterError with corrald's error message, or when it cannot be reached."""
-        return await (await self.client()).ask(what, **arguments)
+        """Raises ClusterError with corrald's error message, and its subclass NotMember when it cannot be reached."""
+        try:
+            client = await self.client()
+        except ClusterError as error:
+            raise NotMember(str(error)) from None
+        return await client.ask(what, **arguments)
 
     async def ask_all(self, questions: Questions) -> dict[str, Any]:
         """The answers that arrive in time, by question. Raises ClusterError when none arrives."""
@@ -117,9 +126,7 @@ class Corrald:
         self.disconnect()
         if client.gone.done():
             raise ClusterError(client.gone.result())
-        raise ClusterError(
-            f"corrald has not answered for {self._limit_s:g} s: it is stopped, or the machine is overloaded"
-        )
+        raise silence(self._limit_s)
 
     @staticmethod
     async def _watch(client: CorraldClient, changed: Callable[[], None]) -> None:

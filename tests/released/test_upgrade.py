@@ -5,6 +5,7 @@ import os
 import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,6 +13,7 @@ import corral
 from tests.released import stored
 from tests.released.mixed import NODES, Cluster, cluster_of
 from tests.released.version import PRESENT, RELEASES, Release
+from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
@@ -100,6 +102,24 @@ def test_both_versions_count_together(cluster: Cluster) -> None:
         assert counters.add() == [*range(1, len(NODES) * ADDITIONS + 1)]
     finally:
         counters.end()
+
+
+def test_status_knows_the_nodes_of_this_version_and_disturbs_no_other(cluster: Cluster) -> None:
+    def status(node: int) -> dict[str, Any]:
+        document: dict[str, Any] = PRESENT.json("status", CORRAL_SOCKET=cluster.socket(node))
+        return document
+
+    def causes(node: int) -> list[str | None]:
+        return [each["not_known"] and each["not_known"]["code"] for each in status(node)["nodes"]]
+
+    before = status(OLD)
+    assert {"path": str(cluster.mount(OLD)), "device": str(cluster.home / "disk.img"), "served": True} in before[
+        "mounts"
+    ]
+    assert before["health"]["status"] == "warning"
+    assert causes(OLD) == [None, "older-version", "older-version"]
+    until(lambda: causes(2) == ["older-version", None, None], "the answers of the new nodes")
+    assert status(OLD)["epoch"] == before["epoch"]
 
 
 def test_what_either_version_writes_the_other_reads(cluster: Cluster) -> None:

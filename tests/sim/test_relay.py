@@ -210,7 +210,7 @@ def test_a_question_that_changes_something_is_refused_by_both_nodes(question):
     async def body(cluster, tool):
         before, replies = cluster.disturbances(), []
         with pytest.raises(ClusterError, match="is not passed on"):
-            await tool.ask("nodes.ask", question=question, arguments={"node": 3})
+            await ask_nodes(tool, Question(question, None), node=3)
         cluster.node(1).comm._ports[PORT_RELAY] = lambda _peer, _round, payloads: replies.extend(payloads)
         cluster.send(1, 2, PassedQuestion(1, question, msgspec.msgpack.encode({"node": 3})))
         await cluster.sleep(SECOND)

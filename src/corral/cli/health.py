@@ -10,13 +10,12 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from corral.asking import Corrald
 from corral.base.errors import ClusterError
 from corral.cli.local import dir_option
 from corral.cli.output import json_option, print_json, print_lines
 from corral.localcluster.layout import Layout
 from corral.monitor.health import DEFAULTS, Thresholds, unreachable, verdict_of
-from corral.monitor.snapshot import OWN_LIMIT_S, Snapshot, take_snapshot
+from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.verdict import Health, Verdict
 from corral.real.installation import local_node_of
 
@@ -75,13 +74,10 @@ async def _best_snapshot(sockets: Sequence[str]) -> Snapshot:
     found: list[Snapshot] = []
     errors: list[ClusterError] = []
     for socket in sockets:
-        corrald = Corrald(socket, limit_s=OWN_LIMIT_S)
         try:
-            found.append(await take_snapshot(await corrald.client()))
+            found.append(await snapshot_at(socket))
         except ClusterError as error:
             errors.append(error)
-        finally:
-            await corrald.close()
         if found and found[-1].membership.quorate:
             return found[-1]
     if not found:

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from corral.asking import Corrald
+from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
@@ -100,9 +100,7 @@ async def take_snapshot(
             if not isinstance(states.get(membership.node), NodeState):
                 states[membership.node] = await _own_state(corrald, membership)
     except TimeoutError:
-        raise ClusterError(
-            f"corrald has not answered for {limit_s + OWN_LIMIT_S:g} s: it is stopped, or the machine is overloaded"
-        ) from None
+        raise silence(limit_s + OWN_LIMIT_S) from None
     return Snapshot(membership.node, states, groups)
 
 
@@ -125,7 +123,8 @@ async def ask_nodes(
     **arguments: Any,
 ) -> dict[NodeId, T | NotKnown]:
     """Puts a question that changes nothing to these nodes, by default to all, and returns an entry for each. The limit
-    is at most 10 s and does not apply to the asked node. Raises ClusterError when its corrald cannot be reached."""
+    is at most 10 s and does not apply to the asked node. Raises ClusterError when its corrald refuses the question or
+    cannot be reached."""
 
     async def ask(asked: Collection[NodeId] | None) -> list[NodeAnswer]:
         return await answers.NODES_ASK.ask(
@@ -141,6 +140,8 @@ async def ask_nodes(
     except NotMember:
         raise
     except ClusterError:
+        if await _passes_questions(corrald):
+            raise
         return await _ask_older(corrald, question, nodes, arguments)
     while left := [node for node, answer in found.items() if answer.code == answers.NO_ROOM]:
         found |= {answer.node: answer for answer in await ask(left)}  # each message has room for at least one
@@ -154,6 +155,15 @@ def _read(question: Question[T], answer: NodeAnswer) -> T | NotKnown:
         return question.read(msgspec.msgpack.decode(answer.body))
     except (ClusterError, msgspec.MsgspecError, ValueError, RecursionError) as error:
         return NotKnown(answers.FAILED, str(error))
+
+
+async def _passes_questions(corrald: Askable) -> bool:
+    """Distinguishes a corrald that has refused one question from an older one, which refuses even an empty list."""
+    try:
+        await answers.NODES_ASK.ask(corrald, question=answers.MEMBERSHIP.what, nodes=[])
+    except ClusterError:
+        return False
+    return True
 
 
 async def _ask_older(

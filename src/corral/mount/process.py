@@ -13,7 +13,7 @@ import sys
 from typing import Any, Final
 
 from corral.api.gfs import Filesystem, Notifier
-from corral.asking import ask
+from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt
@@ -21,6 +21,7 @@ from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.gfs.volume import VolumeOptions
+from corral.ipc.answers import SETTINGS
 from corral.ipc.condition import MOUNT_REPORT
 from corral.ipc.control import MOUNT, WITHDRAWN, MountRequest, ParticipantKind
 from corral.mount import standalone
@@ -236,17 +237,15 @@ def _why_ended(served: "asyncio.Future[None]") -> str:
 def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> None:
     """Runs in the foreground. Exits with an error message when it cannot continue."""
     systemd.start_logging("corral-mount", mountpoint=mountpoint)
-    alone = standalone.is_standalone(device, options)
-    paths: dict[str, Any] = {} if alone else asyncio.run(ask(socket, "paths"))
-    certificate = None if alone else load_certificate(paths["certificates"], paths["node"])
+    paths = None if standalone.is_standalone(device, options) else answer_to(SETTINGS, socket)
+    certificate = None if paths is None else load_certificate(paths.certificates, paths.node)
 
     async def body(world: RealWorld) -> str:
-        if alone:
+        if paths is None:
             return await serve_standalone(world, device, mountpoint, options)
-        shared = not paths.get("one_host", True)  # a corrald of the first release does not report this
-        if paths.get("poll", True):
+        if paths.poll:
             world.polling.enable()
-        return await serve(world, socket, paths["participants"], device, mountpoint, options, shared=shared)
+        return await serve(world, socket, paths.participants, device, mountpoint, options, shared=not paths.one_host)
 
     try:
         reason = run(body, state_directory="/nonexistent", certificate=certificate)

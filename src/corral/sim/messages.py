@@ -24,6 +24,7 @@ from corral.group import wire as group_wire
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire
 from corral.ipc import groups as group_ipc
+from corral.node import relaywire
 from corral.wire import frame
 
 MESSAGES_MAX: Final = 8  # of one entry of a trace
@@ -127,6 +128,7 @@ _PORTS: Final[dict[int, Decode]] = {
     frame.PORT_FENCE: fence_wire.CODEC.decode,
     frame.PORT_GROUP: group_wire.CODEC.decode,
     frame.PORT_PRESENCE: cman_wire.NODE_STATES.decode,
+    frame.PORT_RELAY: relaywire.CODEC.decode,
 }
 _LOCAL: Final[tuple[Decode, ...]] = (  # each set has its own tags
     ipc_wire.TO_CORRALD.decode,

@@ -1,6 +1,7 @@
 """`corral status` on a cluster of machines shows every node of a snapshot."""
 
 import json
+import socket
 
 import pytest
 from click.testing import CliRunner
@@ -13,6 +14,7 @@ from corral.cli.main import main
 from corral.fuse.mounttable import MountEntry
 from corral.ipc.answers import NO_ANSWER, DiskWait, LongLockWait, ParticipantState
 from corral.ipc.condition import MountCondition, MountState, NodeCondition
+from corral.monitor import snapshot
 from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.states import membership, node_state
 
@@ -94,6 +96,20 @@ def test_the_exit_status_is_1_without_an_active_view(status):
     waiting = mounted(1, membership=membership(active=False, waits_for="a fence"))
     code, lines, _ = status(waiting, mounted(2), mounted(3))
     assert (code, "waiting for a fence" in lines) == (1, True)
+
+
+def test_a_corrald_that_does_not_answer_is_tried_once(monkeypatch, tmp_path):
+    monkeypatch.setattr(snapshot, "CONNECT_LIMIT_S", 0.2)
+    monkeypatch.chdir(tmp_path)
+    with socket.socket(socket.AF_UNIX) as stopped:
+        stopped.bind("s")
+        stopped.listen()
+        stopped.setblocking(False)
+        done = CliRunner().invoke(main, ["--socket", "s", "status"])
+        assert (done.exit_code, "it is stopped, or the machine is overloaded" in done.output) == (1, True)
+        stopped.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            stopped.accept()
 
 
 def test_the_mounts_of_an_older_corrald_come_from_the_mount_table(status, monkeypatch):

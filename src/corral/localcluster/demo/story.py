@@ -18,11 +18,13 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
+from corral.asking import ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.fuse.mounting import why_not_here
 from corral.ipc import log
-from corral.localcluster.cluster import LocalCluster, ask
+from corral.ipc.answers import MEMBERSHIP
+from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.demo import applications, checks
 from corral.localcluster.demo.applications import Writers
 from corral.localcluster.demo.checks import Failed
@@ -121,10 +123,10 @@ class Demo:
         return asyncio.run(ask(str(self.layout.node(node).socket), what, **arguments))
 
     def _show_view(self) -> None:
-        status = self._ask(1, "cman.status")
-        members = ", ".join(map(str, status["members"]))
-        self._row("view", f"{status['epoch']}.{status['coordinator']} of nodes {members}, quorate, active")
-        if status["members"] != list(range(1, NODES + 1)) or not status["quorate"] or not status["active"]:
+        status = MEMBERSHIP.read(self._ask(1, MEMBERSHIP.what))
+        members = ", ".join(map(str, status.members))
+        self._row("view", f"{status.epoch}.{status.coordinator} of nodes {members}, quorate, active")
+        if status.members != list(range(1, NODES + 1)) or not status.quorate or not status.active:
             raise Failed(f"the cluster is not complete, quorate and active: {status}")
 
     def _copy_tree(self) -> None:
