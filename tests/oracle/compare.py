@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from corral.api.dlm import VALNOTVALID, VALUE_SIZE, Request
 from corral.dlm.events import Blocked, Submit
 from corral.dlm.replay import CLIENT, UNDEFINED, Mismatch, Parting, equal, replay
-from corral.dlm.resource import Lock
+from corral.dlm.resource import LockEntry
 from tests.support.engines.dlm_members import Members
 
 Step = list[Any]
@@ -28,7 +28,7 @@ class Pair:
         self.members.step(self.of(handle), Submit(CLIENT, ((handle, cookie, request),)))
         return [event for _, event in self.members.heard if not isinstance(event, Blocked)]
 
-    def find(self, handle: int) -> Lock | None:
+    def find(self, handle: int) -> LockEntry | None:
         return self.members.engines[self.of(handle)].space.find(CLIENT << 32 | handle)
 
     def written(self, resource: bytes) -> bool:

@@ -150,7 +150,7 @@ def watch(socket: str, everything: bool, as_json: bool) -> None:
     follow(_watch(socket, everything, as_json))
 
 
-class Entry(msgspec.Struct):
+class SystemEvent(msgspec.Struct):
     """The data of an event that corrald publishes."""
 
     node: int
@@ -160,13 +160,15 @@ class Entry(msgspec.Struct):
     fields: dict[str, Any] = {}
 
 
-def _entry(event: Event) -> Entry:
+def _entry(event: Event) -> SystemEvent:
     """Any program can publish on the cluster's channel too. Its data is shown as text."""
     try:
-        entry = msgspec.json.decode(event.data, type=Entry)
+        entry = msgspec.json.decode(event.data, type=SystemEvent)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return Entry(event.node, f"process {event.pid}", event.data.decode(errors="backslashreplace"))
-    return Entry(entry.node, entry.name, entry.text) if event.pid else entry  # only corrald, as pid 0, gives codes
+        return SystemEvent(event.node, f"process {event.pid}", event.data.decode(errors="backslashreplace"))
+    return (
+        SystemEvent(entry.node, entry.name, entry.text) if event.pid else entry
+    )  # only corrald, as pid 0, gives codes
 
 
 async def _watch(socket: str, everything: bool, as_json: bool) -> None:

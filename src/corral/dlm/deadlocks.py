@@ -33,7 +33,7 @@ from corral.dlm.events import Deadlocked, Explain, Explained, ListWaits, WaitsLi
 from corral.dlm.modes import is_down
 from corral.dlm.operations import DEADLOCKED, Operations
 from corral.dlm.recovery import CONVERT, REQUEST, UNLOCK
-from corral.dlm.resource import Lock
+from corral.dlm.resource import LockEntry
 from corral.dlm.waits import BLOCKERS_MAX, Alike, LongWait, find_blockers
 from corral.dlm.wire import Blocker, Blockers, Circle, FindBlockers, FindWaits, Holder, Waits
 
@@ -562,7 +562,7 @@ def _key_of(waits: list[WaitInfo]) -> tuple[Key, ...]:
     return tuple(sorted(map(key_of, waits)))
 
 
-def _is_held(lock: Lock) -> bool:
+def _is_held(lock: LockEntry) -> bool:
     """False if its client gives it up: an unlock or a conversion to a lower mode is on its way."""
     return (
         lock.granted != IV

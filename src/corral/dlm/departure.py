@@ -23,7 +23,7 @@ from typing import Final, final
 
 from corral.api.dlm import PR
 from corral.base.ids import MemberId
-from corral.dlm.resource import Lock, Resource
+from corral.dlm.resource import LockEntry, Resource
 from corral.dlm.space import Space
 from corral.dlm.wire import CHUNK, HandOver, ResourceValue
 
@@ -41,7 +41,7 @@ class Departure:
         # By member: resources whose values it has not received yet; None when it has only to answer the last message.
         self._rest: dict[MemberId, Iterator[Resource] | None] = {}
         # By member: its locks that are not examined yet; the values of those that may write are sent first.
-        self._first: dict[MemberId, Iterator[Lock]] = {}
+        self._first: dict[MemberId, Iterator[LockEntry]] = {}
         self.begun = False
         self.reported = False  # MayLeave was emitted
 
@@ -218,7 +218,7 @@ class HandedOver:
             if kept.successor is not None and kept.successor not in members:
                 del self._kept[name]
 
-    def end_round(self, claimed: Mapping[bytes, Sequence[Lock]]) -> None:
+    def end_round(self, claimed: Mapping[bytes, Sequence[LockEntry]]) -> None:
         """This member reports the round as done, so from now on the new masters may grant. `claimed`: names that have a
         new master, with the locks that this member holds there."""
         members = self._space.members

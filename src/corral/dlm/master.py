@@ -12,7 +12,7 @@ from corral.base.ids import NAME_MAX, MemberId
 from corral.base.time import Instant
 from corral.dlm.extent import Extent, illegal
 from corral.dlm.modes import EBUSY, EINVAL, ENOENT, ENOMEM, check_convert, check_request, check_unlock
-from corral.dlm.resource import GRANTED, QUEUED, USED_SINCE, Effects, Lock, Resource
+from corral.dlm.resource import GRANTED, QUEUED, USED_SINCE, Effects, LockEntry, Resource
 from corral.dlm.space import LOCKS_MAX, Space
 from corral.dlm.wire import Blocking, Cancel, Completed, Convert, Master, NotMaster, Request, Unlock
 
@@ -68,7 +68,7 @@ class Mastering:
             return
         if resource.tossed:
             resource.tossed = USED_SINCE
-        copy = Lock(message.lock, resource, peer, message.owner)
+        copy = LockEntry(message.lock, resource, peer, message.owner)
         copy.operation = message.operation
         copy.requested = message.mode
         copy.wanted = message.range
@@ -161,11 +161,11 @@ class Mastering:
 
     # --- answers ---------------------------------------------------------------------------------------------------
 
-    def completed(self, copy: Lock, status: int) -> None:
+    def completed(self, copy: LockEntry, status: int) -> None:
         """An operation of `copy` that waited has been granted or has failed, as the effect of another one."""
         self.answer(copy, status)
 
-    def answer(self, copy: Lock, status: int) -> None:
+    def answer(self, copy: LockEntry, status: int) -> None:
         assert copy.holder is not None, "DLM-3"
         copy.answer = status
         value = copy.value if copy.flags & VALBLK else None
@@ -187,11 +187,11 @@ class Mastering:
             )
         )
 
-    def blocking(self, copy: Lock, mode: int) -> None:
+    def blocking(self, copy: LockEntry, mode: int) -> None:
         assert copy.holder is not None, "DLM-3"
         self._space.send.append((copy.holder, Blocking(copy.id, mode)))
 
-    def adopt(self, copy: Lock) -> None:
+    def adopt(self, copy: LockEntry) -> None:
         """Add a copy to the tables."""
         assert copy.holder is not None, "DLM-3"
         self._space.copies.setdefault(copy.holder, {})[copy.id] = copy
@@ -202,7 +202,7 @@ class Mastering:
 
     # --- leaves ----------------------------------------------------------------------------------------------------
 
-    def _copy(self, peer: MemberId, lock: int) -> Lock | None:
+    def _copy(self, peer: MemberId, lock: int) -> LockEntry | None:
         copies = self._space.copies.get(peer)
         return None if copies is None else copies.get(lock)
 

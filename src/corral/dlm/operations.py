@@ -2,11 +2,11 @@
 
 begin -> (deferred until the engine runs) -> dispatch -> perform here | ask the master | look the master up -> finished.
 The resource's state decides each time which of the three follows. So after a NotMaster, the answer to a lookup or a new
-round the operation is simply dispatched again. `Lock.sent` records that a master may have received it.
+round the operation is simply dispatched again. `LockEntry.sent` records that a master may have received it.
 
 A cancel, a timeout or a force unlock ends an operation early. An operation that no master has received is withdrawn at
 once. Otherwise the master receives a Cancel, and its single answer shows which came first. An unlock that must follow
-waits in `Lock.then`. If no answer to a request arrives soon after its timeout, the timeout is reported, and a late
+waits in `LockEntry.then`. If no answer to a request arrives soon after its timeout, the timeout is reported, and a late
 grant is unlocked.
 """
 
@@ -44,7 +44,7 @@ from corral.dlm.modes import (
     ETIMEDOUT,
 )
 from corral.dlm.recovery import CONVERT, NO_OPERATION, REQUEST, UNLOCK
-from corral.dlm.resource import CONVERTING, HANDLE_MAX, QUEUED, WAITING, Effects, Lock
+from corral.dlm.resource import CONVERTING, HANDLE_MAX, QUEUED, WAITING, Effects, LockEntry
 from corral.dlm.space import Space
 from corral.dlm.tables import OrphanTable
 from corral.dlm.waits import LongWaits
@@ -68,10 +68,10 @@ LEAVING: Final = 4  # the values of the resources mastered here are handed over;
 
 ANSWER_NS: Final = 200 * MILLISECOND  # in which a master answers the Cancel of a request that has timed out
 
-# Lock.overlap: the reason for which a Cancel is under way.
+# LockEntry.overlap: the reason for which a Cancel is under way.
 CANCELLED: Final = 1
 TIMED_OUT: Final = 2
-FORCED: Final = 3  # an unlock follows: `Lock.then`
+FORCED: Final = 3  # an unlock follows: `LockEntry.then`
 DEADLOCKED: Final = 4
 
 
@@ -105,7 +105,7 @@ class Operations:
         self.zeros = bytes(value_size)
         self.mastering = Mastering(self.space)
         self.emit: list[object] = []
-        self._applying: deque[tuple[Lock, int]] = deque()  # not empty while `_apply` runs
+        self._applying: deque[tuple[LockEntry, int]] = deque()  # not empty while `_apply` runs
         self.held: list[object] = []
         self.deferred: dict[int, None] = {}
         self.withdrawn: dict[int, None] = {}
@@ -121,11 +121,11 @@ class Operations:
     def running(self, now: Instant) -> bool:
         return self.phase == RUNNING and now < self.lease_until
 
-    def lock_of(self, client: int, handle: int) -> Lock | None:
+    def lock_of(self, client: int, handle: int) -> LockEntry | None:
         """The lock with this handle of the client. A longer number could address another client's lock."""
         return self.space.locks.get(client << 32 | handle) if 0 < handle <= HANDLE_MAX else None
 
-    def begin(self, now: Instant, lock: Lock, pending: int, cookie: int, timeout_ns: Nanoseconds) -> None:
+    def begin(self, now: Instant, lock: LockEntry, pending: int, cookie: int, timeout_ns: Nanoseconds) -> None:
         if lock.deadline != FOREVER:
             self._no_deadline(lock)
         self._count(lock.pending, -1)  # an unlock replaces an operation that was not sent
@@ -144,7 +144,7 @@ class Operations:
         if self._watch_ns and lock.pending == pending and pending != UNLOCK and not lock.flags & NODLCKWT:
             self.watched[lock.id] = now + self._watch_ns
 
-    def dispatch(self, now: Instant, lock: Lock) -> None:
+    def dispatch(self, now: Instant, lock: LockEntry) -> None:
         """Bring the pending operation to the resource's master, here or on another member. Only while running."""
         resource = lock.resource
         if lock.overlap and lock.status not in (WAITING, CONVERTING) and (resource.complete or not lock.sent):
@@ -162,7 +162,7 @@ class Operations:
         else:
             self._ask(lock, resource.master)
 
-    def _perform(self, now: Instant, lock: Lock) -> None:
+    def _perform(self, now: Instant, lock: LockEntry) -> None:
         """Perform the operation here, on the master of the resource."""
         resource = lock.resource
         effects: Effects = []
@@ -185,7 +185,7 @@ class Operations:
             self._finished_operation(now, lock, status)
         self.apply(now, effects)
 
-    def _look_up(self, now: Instant, lock: Lock) -> None:
+    def _look_up(self, now: Instant, lock: LockEntry) -> None:
         space = self.space
         resource = lock.resource
         name = resource.name
@@ -209,7 +209,7 @@ class Operations:
         lock.asked = None
         space.send.append((node, self._request(lock, True)))
 
-    def _request(self, lock: Lock, lookup: bool) -> Request:
+    def _request(self, lock: LockEntry, lookup: bool) -> Request:
         return Request(
             lock.id,
             lock.operation,
@@ -222,7 +222,7 @@ class Operations:
             lock.wanted,
         )
 
-    def _ask(self, lock: Lock, master: MemberId) -> None:
+    def _ask(self, lock: LockEntry, master: MemberId) -> None:
         lock.sent = True
         lock.asked = master
         send = self.space.send
@@ -266,7 +266,7 @@ class Operations:
                 self._finished_operation(now, lock, code)
             applying.popleft()
 
-    def _finished_operation(self, now: Instant, lock: Lock, status: int) -> None:
+    def _finished_operation(self, now: Instant, lock: LockEntry, status: int) -> None:
         """The pending operation of a lock of this process has ended."""
         if status == ECANCEL and lock.overlap == TIMED_OUT:
             status = ETIMEDOUT
@@ -316,7 +316,7 @@ class Operations:
         elif pending == CONVERT:
             self.converting += change
 
-    def report(self, now: Instant, lock: Lock, status: int) -> None:
+    def report(self, now: Instant, lock: LockEntry, status: int) -> None:
         if status == 0:
             self.space.counters.granted += 1
         elif status != EUNLOCK:
@@ -329,7 +329,7 @@ class Operations:
             else:
                 self.give(now, done)
 
-    def completion(self, lock: Lock, status: int) -> Completion:
+    def completion(self, lock: LockEntry, status: int) -> Completion:
         flags = lock.result_flags
         value = lock.value
         return Completion(
@@ -352,7 +352,7 @@ class Operations:
         elif status == ETIMEDOUT:
             counters.timed_out += 1
 
-    def blocked(self, now: Instant, lock: Lock, mode: int) -> None:
+    def blocked(self, now: Instant, lock: LockEntry, mode: int) -> None:
         if lock.pending == REQUEST or (lock.abandoned and lock.pending != UNLOCK):
             # Deliver it after the grant, or for an orphan to the client that adopts it.
             lock.blocked = max(lock.blocked, mode)
@@ -369,7 +369,7 @@ class Operations:
 
     # --- the ways an operation ends early ----------------------------------------------------------------------------
 
-    def end(self, now: Instant, lock: Lock, flags: int, value: bytes | None, cookie: int) -> None:
+    def end(self, now: Instant, lock: LockEntry, flags: int, value: bytes | None, cookie: int) -> None:
         """Unlock in any state of the lock. An operation that a master may have received is cancelled first."""
         if lock.pending and lock.sent:
             lock.then = (flags, value, cookie)
@@ -382,18 +382,18 @@ class Operations:
         lock.operation += 1
         self.begin(now, lock, UNLOCK, cookie, 0)
 
-    def orphan(self, lock: Lock) -> None:
+    def orphan(self, lock: LockEntry) -> None:
         """The lock of a dead client stays until another client adopts it or it is purged."""
         self.space.counters.orphaned += 1
         self.orphans.add(lock)
 
-    def abandon(self, now: Instant, lock: Lock) -> None:
+    def abandon(self, now: Instant, lock: LockEntry) -> None:
         """No client waits for this lock any more: unlock it, whatever the outcome of its pending operation."""
         lock.abandoned = True
         if lock.pending != UNLOCK and lock.overlap != FORCED:
             self.end(now, lock, final_unlock_flags(lock), None, 0)
 
-    def withdraw(self, now: Instant, lock: Lock, why: int) -> None:
+    def withdraw(self, now: Instant, lock: LockEntry, why: int) -> None:
         """Cancel the pending request or conversion: at once where this member can decide, otherwise with a message."""
         lock.overlap = why
         queued = lock.status in (WAITING, CONVERTING)
@@ -412,13 +412,13 @@ class Operations:
             # During a lookup there is no master to ask yet. The Cancel then follows the answer.
             self.space.send.append((lock.asked, Cancel(lock.id, lock.operation)))
 
-    def _undo(self, now: Instant, lock: Lock) -> None:
+    def _undo(self, now: Instant, lock: LockEntry) -> None:
         """Withdraw an operation that no master has received."""
         if lock.resource.looking is not None and lock in lock.resource.looking:
             lock.resource.looking.remove(lock)
         self._finished_operation(now, lock, ECANCEL)
 
-    def _timed_out(self, now: Instant, lock: Lock) -> None:
+    def _timed_out(self, now: Instant, lock: LockEntry) -> None:
         if lock.pending == REQUEST and not self.running(now) and (lock.sent or lock.status == WAITING):
             # The lockspace is suspended, and a master may still grant the request. Report the timeout now, and unlock
             # when that is possible.
@@ -455,13 +455,13 @@ class Operations:
         self.orphans.clear()
         self.requesting = self.converting = 0
 
-    def _set_deadline(self, lock: Lock, deadline: Instant) -> None:
+    def _set_deadline(self, lock: LockEntry, deadline: Instant) -> None:
         lock.deadline = deadline
         self._timed += 1
         heappush(self.timeouts, (deadline, lock.id))
         self._compact()
 
-    def _no_deadline(self, lock: Lock) -> None:
+    def _no_deadline(self, lock: LockEntry) -> None:
         """Remove the lock's deadline."""
         lock.deadline = FOREVER
         self._timed -= 1
@@ -479,7 +479,7 @@ class Operations:
 
     # --- messages of masters and directories -------------------------------------------------------------------------
 
-    def _own_lock(self, peer: MemberId, lock_id: int) -> Lock | None:
+    def _own_lock(self, peer: MemberId, lock_id: int) -> LockEntry | None:
         """The local lock to which a master's message refers, if the sender is the master of its resource."""
         lock = self.space.find(lock_id)
         if lock is not None and not lock.resource.complete and peer in (lock.resource.master, lock.asked):
@@ -583,6 +583,6 @@ class Operations:
         self.dispatch(now, lock)
 
 
-def final_unlock_flags(lock: Lock) -> int:
+def final_unlock_flags(lock: LockEntry) -> int:
     """The flags of an unlock for a dead client. If its mode allowed it to write, it may have been about to do so."""
     return IVVALBLK if lock.granted >= PW else 0

@@ -21,7 +21,7 @@ from corral.dlm.events import Done
 from corral.dlm.modes import EAGAIN, EEXIST, EINVAL, ENOENT
 from corral.dlm.operations import CANCELLED, Operations, final_unlock_flags
 from corral.dlm.recovery import UNLOCK
-from corral.dlm.resource import HANDLE_MAX, Lock
+from corral.dlm.resource import HANDLE_MAX, LockEntry
 from corral.dlm.wire import Purge, Purged
 
 CLIENT_MAX: Final = 0x7FFFFFFE
@@ -54,7 +54,7 @@ class Orphans:
         self._space = operations.space
         self._purges: dict[int, PendingPurge] = {}  # by number: those that some member has not answered
         self._purge_number = 0
-        self.ending: list[Lock] = []  # locks of dead clients, the next to end last
+        self.ending: list[LockEntry] = []  # locks of dead clients, the next to end last
 
     def lose(self) -> None:
         self._purges.clear()
@@ -63,8 +63,8 @@ class Orphans:
     # --- clients that die --------------------------------------------------------------------------------------------
 
     def client_gone(self, now: Instant, client: int) -> None:
-        stays: list[Lock] = []
-        goes: list[Lock] = []
+        stays: list[LockEntry] = []
+        goes: list[LockEntry] = []
         for lock in self._space.locks.of(client):
             if lock.abandoned:
                 continue  # an orphan, or a lock that ends already

@@ -47,7 +47,7 @@ from corral.dlm.extent import Extent, overlap
 from corral.dlm.modes import COMPATIBLE, EINVAL, ENOENT, ENOMEM
 from corral.dlm.operations import Operations
 from corral.dlm.recovery import CONVERT, REQUEST
-from corral.dlm.resource import HANDLE_MAX, Lock, Resource
+from corral.dlm.resource import HANDLE_MAX, LockEntry, Resource
 from corral.dlm.wire import Queried, Query
 
 E2BIG: Final = -7
@@ -99,7 +99,7 @@ def report(resource: Resource, me: MemberId, bits: int, mode: int, limit: int) -
     return (0 if next(chosen, None) is None else E2BIG), info
 
 
-def _chosen(lock: Lock, queue: int, bits: int, mode: int) -> bool:
+def _chosen(lock: LockEntry, queue: int, bits: int, mode: int) -> bool:
     kind = bits & QUERY_KIND
     if kind in (QUERY_BLOCKING, QUERY_NOT_BLOCKING):
         blocks = mode != IV and not COMPATIBLE[mode][lock.granted]
@@ -115,7 +115,7 @@ def _chosen(lock: Lock, queue: int, bits: int, mode: int) -> bool:
     )
 
 
-def describe(lock: Lock, queue: int, me: MemberId) -> LockInfo:
+def describe(lock: LockEntry, queue: int, me: MemberId) -> LockInfo:
     return LockInfo(
         me if lock.holder is None else lock.holder,
         lock.address >> 32,
@@ -183,7 +183,7 @@ class PendingQuery:
         self.limit = limit
         self.asked: MemberId | None = None
         self.steps = 0
-        self.waiting: Lock | None = None
+        self.waiting: LockEntry | None = None
         self.operation = 0
         self.others = 0
         self.since: Instant = 0
@@ -196,7 +196,7 @@ class _Slow:
     __slots__ = ("count", "first")
 
     def __init__(self) -> None:
-        self.first: list[tuple[Lock, int, Instant]] = []  # with the operation's number, and the begin of its wait
+        self.first: list[tuple[LockEntry, int, Instant]] = []  # with the operation's number, and the begin of its wait
         self.count = 0
 
 
@@ -363,7 +363,7 @@ class Queries:
                     slow.first.append((lock, lock.operation, since))
         return len(due) == SLOW_MAX
 
-    def _ask_for_blockers(self, now: Instant, lock: Lock, operation: int, since: Instant, others: int) -> None:
+    def _ask_for_blockers(self, now: Instant, lock: LockEntry, operation: int, since: Instant, others: int) -> None:
         client, handle = lock.address >> 32, lock.address & HANDLE_MAX
         query = PendingQuery(
             client, handle, lock.cookie, lock.resource.name, QUERY_ALL | QUERY_QUEUES, lock.requested, LOOKED_AT

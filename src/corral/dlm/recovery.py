@@ -39,11 +39,11 @@ from corral.dlm.departure import HandedOver, restore
 from corral.dlm.extent import Extent, common, illegal, overlap, within
 from corral.dlm.master import LOCK_ID_MAX, Mastering, purge
 from corral.dlm.modes import COMPATIBLE, FLAGS_ALL, VALUE_TRANSFER, WRITE, alternative, is_down, least
-from corral.dlm.resource import HANDLE_MAX, NEW, QUEUED, Effects, Lock, Resource
+from corral.dlm.resource import HANDLE_MAX, NEW, QUEUED, Effects, LockEntry, Resource
 from corral.dlm.space import TOKEN_SHIFT, Space, directory_of
 from corral.dlm.wire import CHUNK, CHUNK_BYTES, Claim, Masters, Names, Reached, RecoverLock, RecoverLocks, ResourceValue
 
-# The values of `Lock.pending`, on the holder's side.
+# The values of `LockEntry.pending`, on the holder's side.
 NO_OPERATION: Final = 0
 REQUEST: Final = 1
 CONVERT: Final = 2
@@ -69,7 +69,9 @@ class Recovery:
         self.stage = IDLE
         self._names_from: set[MemberId] = set()
         self._locks_from: set[MemberId] = set()
-        self._masterless: dict[bytes, list[Lock]] = {}  # names to claim, with the local locks that are granted, if any
+        self._masterless: dict[
+            bytes, list[LockEntry]
+        ] = {}  # names to claim, with the local locks that are granted, if any
         self._unanswered: set[bytes] = set()
         self._early: list[tuple[MemberId, Claim]] = []  # claims that came before this directory share was complete
         self._building: dict[bytes, Resource] = {}  # names of which this member becomes the master
@@ -201,7 +203,7 @@ class Recovery:
             if known is None or known.pending != REQUEST:
                 del self._looked_up[lock_id]
 
-    def _gather(self, lock: Lock) -> None:
+    def _gather(self, lock: LockEntry) -> None:
         """For a lock whose master is unknown: complete what this decides, and note whether the name must be claimed."""
         resource = lock.resource
         if resource.master is not None:
@@ -219,7 +221,7 @@ class Recovery:
         elif lock.pending == REQUEST and lock.sent and self._lost_its_value(lock):
             self._masterless.setdefault(resource.name, [])
 
-    def _lost_its_value(self, lock: Lock) -> bool:
+    def _lost_its_value(self, lock: LockEntry) -> bool:
         """True if this request may have waited at a master that is gone, and with it the value."""
         asked = self._looked_up.get(lock.id, set())
         gone = [master for master in (lock.asked, *asked) if master is not None and master not in self._space.members]
@@ -230,7 +232,7 @@ class Recovery:
             lock.asked = None
         return False
 
-    def _demoted(self, lock: Lock) -> bool:
+    def _demoted(self, lock: LockEntry) -> bool:
         """True if the lock's conversion waits, and the master may have reduced its mode below `granted`."""
         return lock.pending == CONVERT and (
             lock.id in self._lowered or (bool(lock.flags & CONVDEADLK) and not _lowers(lock))
@@ -365,7 +367,7 @@ class Recovery:
             for at in range(0, len(records), chunk):
                 space.send.append((master, RecoverLocks(records[at : at + chunk])))
 
-    def _take_own(self, lock: Lock, record: RecoverLock) -> None:
+    def _take_own(self, lock: LockEntry, record: RecoverLock) -> None:
         lock.granted = record.granted
         lock.extent = record.range
         lock.current = record.current
@@ -406,7 +408,7 @@ class Recovery:
                 self.handed.bring(peer, value)
 
     def _install(self, resource: Resource, peer: MemberId, record: RecoverLock) -> None:
-        copy = Lock(record.lock, resource, peer, record.owner)
+        copy = LockEntry(record.lock, resource, peer, record.owner)
         copy.granted = record.granted
         copy.requested = record.requested
         copy.extent = record.range
@@ -511,7 +513,7 @@ class Recovery:
             self.unclaimed.append(resource)
         floor = max((lock.token for lock in (*resource.granted, *resource.converting)), default=0)
         self._space.become_master(resource, floor)
-        earlier: dict[int, list[Lock]] = {}  # by mode, because thousands of locks may share a compatible one
+        earlier: dict[int, list[LockEntry]] = {}  # by mode, because thousands of locks may share a compatible one
         for lock in (*resource.granted, *resource.converting):
             for mode, others in earlier.items():
                 if COMPATIBLE[lock.granted][mode]:
@@ -522,7 +524,7 @@ class Recovery:
             earlier.setdefault(lock.granted, []).append(lock)
 
 
-def _record(lock: Lock, left: ResourceValue | None) -> RecoverLock:
+def _record(lock: LockEntry, left: ResourceValue | None) -> RecoverLock:
     """The state of a granted lock for its new master, with the conversion that it waits for if this may be queued."""
     granted = lock.granted
     extent = lock.extent
@@ -565,12 +567,12 @@ def _demoted(record: RecoverLock) -> int:
     return DEMOTED if record.requested != IV and record.flags & CONVDEADLK else 0
 
 
-def _lowers(lock: Lock) -> bool:
+def _lowers(lock: LockEntry) -> bool:
     """True if a master always grants the lock's conversion at once, because it requests no more than the lock has."""
     return is_down(lock.granted, lock.requested) and within(lock.wanted, lock.extent)
 
 
-def _lower(lock: Lock) -> None:
+def _lower(lock: LockEntry) -> None:
     """A lowering conversion that a lost master may have done counts as done, and its value as written."""
     if lock.flags & VALBLK and VALUE_TRANSFER[lock.granted + 1][lock.requested] == WRITE:
         lock.value = lock.value if lock.offered is None else lock.offered
@@ -585,7 +587,7 @@ def _writes(granted: int, asked: int, flags: int) -> bool:
     return bool(flags & VALBLK) and VALUE_TRANSFER[granted + 1][asked] == WRITE
 
 
-def _may_have_written(lock: Lock) -> bool:
+def _may_have_written(lock: LockEntry) -> bool:
     """A conversion with unknown outcome may have made the value invalid, or written it with the alternative mode."""
     if lock.flags & IVVALBLK:
         return True
@@ -623,7 +625,7 @@ def _settle_modes(resource: Resource) -> None:
 def _recover_value(resource: Resource, space: Space) -> None:
     """A holder of more than CR has kept writers out, so its block is the value. Otherwise take the newest block and
     mark it not valid. With ranges others could write elsewhere. Where no lock has a block, a value may have existed."""
-    newest: Lock | None = None
+    newest: LockEntry | None = None
     for lock in (*resource.granted, *resource.converting):
         if lock.value is None:
             continue

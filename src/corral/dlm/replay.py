@@ -56,7 +56,7 @@ from corral.dlm.modes import (
     VALUE_TRANSFER,
     WRITE,
 )
-from corral.dlm.resource import Lock
+from corral.dlm.resource import LockEntry
 from corral.dlm.solo import solo
 
 UNDEFINED: Final = "<undefined>"
@@ -115,7 +115,7 @@ class ReplayedLocks(Protocol):
     def submit(self, handle: int, cookie: int, request: Request) -> Sequence[object]:
         """Returns the events up to the moment when nothing more happens."""
 
-    def find(self, handle: int) -> Lock | None: ...
+    def find(self, handle: int) -> LockEntry | None: ...
 
     def written(self, resource: bytes) -> bool:
         """Whether its master has a value of it."""
@@ -132,7 +132,7 @@ class _Alone:
         self.engine.step(0, Submit(CLIENT, ((handle, cookie, request),)))
         return self.engine.ready().emit
 
-    def find(self, handle: int) -> Lock | None:
+    def find(self, handle: int) -> LockEntry | None:
         return self.engine.space.find(CLIENT << 32 | handle)
 
     def written(self, resource: bytes) -> bool:

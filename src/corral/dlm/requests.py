@@ -46,7 +46,7 @@ from corral.dlm.operations import CANCELLED, FORCED, LOST, RUNNING, Operations
 from corral.dlm.orphans import CLIENT_MAX, Orphans
 from corral.dlm.queries import Queries
 from corral.dlm.recovery import CONVERT, REQUEST, UNLOCK
-from corral.dlm.resource import HANDLE_MAX, USED_SINCE, Effects, Lock, Resource
+from corral.dlm.resource import HANDLE_MAX, USED_SINCE, Effects, LockEntry, Resource
 from corral.dlm.space import LOCKS_MAX
 
 _CHECKED: Final = ~BREAKDEADLK  # the flags that the resource's master knows
@@ -67,7 +67,7 @@ class Requests:
 
     # --- the fast path ------------------------------------------------------------------------------------------------
 
-    def lock_now(self, now: Instant, client: int, handle: int, name: bytes, mode: int, flags: int) -> Lock | None:
+    def lock_now(self, now: Instant, client: int, handle: int, name: bytes, mode: int, flags: int) -> LockEntry | None:
         """A new lock on a locally mastered name, if it can be granted at once.
         Otherwise None, and nothing has changed."""
         operations = self._operations
@@ -90,7 +90,7 @@ class Requests:
             space.become_master(resource, space.floor)
         elif not resource.complete:
             return None
-        lock = Lock(address, resource, None, 0)
+        lock = LockEntry(address, resource, None, 0)
         lock.since = now
         lock.requested = mode
         lock.flags = flags
@@ -110,7 +110,7 @@ class Requests:
             hitters.take(now, name)
         return lock
 
-    def unlock_now(self, now: Instant, lock: Lock, flags: int, value: bytes | None) -> bool:
+    def unlock_now(self, now: Instant, lock: LockEntry, flags: int, value: bytes | None) -> bool:
         """End a granted lock if it is mastered here and no other lock waits.
         Otherwise False, and nothing has changed."""
         operations = self._operations
@@ -163,7 +163,7 @@ class Requests:
             return self._convert_now(now, lock, asked)
         return None
 
-    def _convert_now(self, now: Instant, lock: Lock, asked: ClientRequest) -> Completion | None:
+    def _convert_now(self, now: Instant, lock: LockEntry, asked: ClientRequest) -> Completion | None:
         resource = lock.resource
         flags = asked.flags
         operations = self._operations
@@ -244,7 +244,7 @@ class Requests:
         self._operations.begin(now, lock, REQUEST, cookie, asked.timeout_ns)
         return 0
 
-    def _convert(self, now: Instant, lock: Lock, cookie: int, asked: ClientRequest) -> int:
+    def _convert(self, now: Instant, lock: LockEntry, cookie: int, asked: ClientRequest) -> int:
         if (
             check_conversion(asked.mode, asked.flags & _CHECKED)
             or illegal(asked.range)
@@ -260,7 +260,7 @@ class Requests:
         self._operations.begin(now, lock, CONVERT, cookie, asked.timeout_ns)
         return 0
 
-    def _unlock(self, now: Instant, lock: Lock, cookie: int, asked: ClientRequest) -> int:
+    def _unlock(self, now: Instant, lock: LockEntry, cookie: int, asked: ClientRequest) -> int:
         if check_unlock(asked.flags) or (asked.value is not None and len(asked.value) > self._value_size):
             return EINVAL
         value = None if asked.value is None else self._padded(asked.value)
@@ -273,7 +273,7 @@ class Requests:
         self._operations.end(now, lock, asked.flags, value, cookie)
         return 0
 
-    def _cancel(self, now: Instant, lock: Lock, cookie: int, flags: int) -> int:
+    def _cancel(self, now: Instant, lock: LockEntry, cookie: int, flags: int) -> int:
         if check_unlock(flags | CANCEL):
             return EINVAL
         if lock.pending == UNLOCK or lock.overlap in (CANCELLED, FORCED):
@@ -288,7 +288,7 @@ class Requests:
             self._operations.withdraw(now, lock, CANCELLED)
         return 0
 
-    def _enter(self, client: int, handle: int, resource: Resource) -> Lock | None:
+    def _enter(self, client: int, handle: int, resource: Resource) -> LockEntry | None:
         if not (0 <= client <= CLIENT_MAX and 0 < handle <= HANDLE_MAX):
             return None
         space = self._space
@@ -296,13 +296,13 @@ class Requests:
         page = space.locks.page(address)
         if address in page:
             return None
-        lock = Lock(address, resource, None, 0)
+        lock = LockEntry(address, resource, None, 0)
         page[address] = lock
         space.lock_count += 1
         resource.processes += 1
         return lock
 
-    def _load(self, lock: Lock, asked: ClientRequest) -> None:
+    def _load(self, lock: LockEntry, asked: ClientRequest) -> None:
         lock.requested = asked.mode
         lock.wanted = lock.extent if asked.range is None else asked.range
         flags = asked.flags

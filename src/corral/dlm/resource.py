@@ -84,7 +84,7 @@ _CONFLICTING: Final = tuple(map(_conflicting, range(NL, EX + 1)))
 
 
 @final
-class Lock:
+class LockEntry:
     """A lock. On the master of its resource it is on a queue; on another member it is the holder's copy.
 
     `holder` is None for a lock of this process. Otherwise it is the member whose copy, with number `id` there, this
@@ -172,11 +172,11 @@ class Lock:
             self.value = zeros
 
 
-Effects: TypeAlias = list[tuple[Lock, int]]
+Effects: TypeAlias = list[tuple[LockEntry, int]]
 
 # One empty queue for all resources. Most resources never have a waiting lock, and three lists each would take a fifth
 # of the memory of a lock. So `joined` makes a new list when a lock joins an empty queue.
-EMPTY: Final[list[Lock]] = []
+EMPTY: Final[list[LockEntry]] = []
 
 # Resource.tossed: whether the resource is in the list of unused ones that will be removed (`space.py`).
 NOT_TOSSED: Final = 0
@@ -184,7 +184,7 @@ TOSSED: Final = 1
 USED_SINCE: Final = 2
 
 
-def joined(queue: list[Lock], lock: Lock) -> list[Lock]:
+def joined(queue: list[LockEntry], lock: LockEntry) -> list[LockEntry]:
     """The queue with `lock` at its end."""
     if not queue:
         return [lock]
@@ -242,12 +242,12 @@ class Resource:
         self.confirmed = False  # `master` was agreed on outside recovery, or the round that chose it has finished
         self.processes = 0  # locks of this process
         self.copies = 0  # locks mastered here for other members
-        self.looking: list[Lock] | None = None  # operations that wait for the lookup in flight
+        self.looking: list[LockEntry] | None = None  # operations that wait for the lookup in flight
         self.tossed = NOT_TOSSED
 
     # --- operations ------------------------------------------------------------------------------------------------
 
-    def request(self, lock: Lock, effects: Effects) -> int:
+    def request(self, lock: LockEntry, effects: Effects) -> int:
         """A new lock with `requested` and `flags` set: granted, queued or refused."""
         if lock.wanted is not None:
             self.ranged = True
@@ -263,7 +263,7 @@ class Resource:
         self._call_blockers(self.granted, lock, effects)
         return QUEUED
 
-    def convert(self, lock: Lock, effects: Effects) -> int:
+    def convert(self, lock: LockEntry, effects: Effects) -> int:
         """A granted lock with `requested` and `flags` set."""
         assert lock.status == GRANTED, "DLM-3"
         if lock.wanted is not None:
@@ -292,7 +292,7 @@ class Resource:
         self._call_blockers(self.granted, lock, effects)
         return QUEUED
 
-    def unlock(self, lock: Lock, flags: int, effects: Effects) -> int:
+    def unlock(self, lock: LockEntry, flags: int, effects: Effects) -> int:
         """End a lock in any state. VALBLK writes `lock.value`."""
         lock.result_flags = 0
         if flags & (VALBLK | IVVALBLK) and lock.granted >= PW:
@@ -302,7 +302,7 @@ class Resource:
             self.grant_pending(effects)
         return EUNLOCK
 
-    def cancel(self, lock: Lock, effects: Effects) -> int:
+    def cancel(self, lock: LockEntry, effects: Effects) -> int:
         """Remove a waiting request, or end a conversion in its granted mode: ECANCEL. 0: there is nothing to cancel."""
         lock.result_flags = 0
         if lock.status == CONVERTING:
@@ -317,7 +317,7 @@ class Resource:
             self.grant_pending(effects)
         return ECANCEL
 
-    def remove(self, lock: Lock) -> None:
+    def remove(self, lock: LockEntry) -> None:
         """Remove the lock from its queue, without granting other locks."""
         if lock.status == GRANTED:
             self.granted.remove(lock)
@@ -335,13 +335,13 @@ class Resource:
             self.ranged = False
             self.overtaking = False
 
-    def _stop_waiting(self, lock: Lock) -> None:
+    def _stop_waiting(self, lock: LockEntry) -> None:
         if self.waiting[-1] is lock:
             self.waiting.pop()  # fast when a client dies, because its requests end from the last to the first
         else:
             self.waiting.remove(lock)
 
-    def install(self, lock: Lock) -> None:
+    def install(self, lock: LockEntry) -> None:
         """Recovery: add a lock with the mode that its holder reports. With a `requested` mode it is converting."""
         if lock.extent is not None or lock.wanted is not None:
             self.ranged = True
@@ -390,12 +390,12 @@ class Resource:
                 self._back_to_granted(lock)
                 effects.append((lock, EAGAIN))
 
-    def _back_to_granted(self, lock: Lock) -> None:
+    def _back_to_granted(self, lock: LockEntry) -> None:
         self.converting.remove(lock)
         self._add_granted(lock)
         lock.requested = IV
 
-    def _add_granted(self, lock: Lock) -> None:
+    def _add_granted(self, lock: LockEntry) -> None:
         lock.status = GRANTED
         self.granted = joined(self.granted, lock)
         self.modes |= 1 << (lock.granted - IV)
@@ -417,7 +417,7 @@ class Resource:
         """True if no member has a lock on it here, and no operation waits for its lookup."""
         return not self.processes and not self.copies and self.looking is None
 
-    def grant_now(self, lock: Lock) -> bool:
+    def grant_now(self, lock: LockEntry) -> bool:
         """Grant a request at once or change nothing. This is for the fast path."""
         if (self.granted or self.converting or self.waiting) and not self._fits(lock, True, False):
             return False
@@ -502,7 +502,7 @@ class Resource:
                     if not COMPATIBLE[lock.requested][lock.granted]:
                         effects.append((lock, lock.requested))
 
-    def _try(self, lock: Lock, now: bool) -> int:
+    def _try(self, lock: LockEntry, now: bool) -> int:
         """May `lock` be granted? This may demote it (CONVDEADLK) or change its requested mode (ALTPR, ALTCW)."""
         if self._fits(lock, now, self.recover_grant and not now):
             return _YES
@@ -526,7 +526,7 @@ class Resource:
         lock.requested = asked
         return _NO
 
-    def _fits(self, lock: Lock, now: bool, unordered: bool) -> bool:
+    def _fits(self, lock: LockEntry, now: bool, unordered: bool) -> bool:
         """The ten grant rules. `now`: the request has just arrived; otherwise it is on a queue."""
         flags = lock.flags
         if flags & EXPEDITE:
@@ -566,7 +566,7 @@ class Resource:
             return not waiting or not self._is_behind(lock, waiting)
         return waiting[0] is lock or not self._is_behind(lock, waiting)
 
-    def _is_behind(self, lock: Lock, queue: list[Lock]) -> bool:
+    def _is_behind(self, lock: LockEntry, queue: list[LockEntry]) -> bool:
         """True if an earlier lock of the queue overlaps `lock`. The caller has checked that there is an earlier one."""
         if not self.ranged:
             return True
@@ -577,7 +577,7 @@ class Resource:
                 return True
         return False
 
-    def _closes_cycle(self, lock: Lock) -> bool:
+    def _closes_cycle(self, lock: LockEntry) -> bool:
         """Conversion deadlock:
         a conversion ahead waits for what `lock` holds, or `lock` and a later one block each other.
 
@@ -596,7 +596,7 @@ class Resource:
                 return True
         return False
 
-    def _closes_long_cycle(self, lock: Lock) -> bool:
+    def _closes_long_cycle(self, lock: LockEntry) -> bool:
         """With ranges: `lock` would wait for a conversion that waits for it, directly or through others."""
         queue = self.converting if lock.status == CONVERTING else [*self.converting, lock]
         seen = [lock]
@@ -617,7 +617,7 @@ class Resource:
 
     # --- leaves ----------------------------------------------------------------------------------------------------
 
-    def grant(self, lock: Lock) -> None:
+    def grant(self, lock: LockEntry) -> None:
         """Grant the requested mode. The caller has checked that it fits."""
         if (lock.flags & (VALBLK | IVVALBLK)) or not self.value_valid or lock.current:
             self._value_with_grant(lock)
@@ -647,7 +647,7 @@ class Resource:
         self.token = token
         lock.token = token
 
-    def _enqueue(self, lock: Lock, status: int) -> None:
+    def _enqueue(self, lock: LockEntry, status: int) -> None:
         """Add the lock to the queue of conversions or of new requests, according to `status`."""
         lock.status = status
         if status == WAITING and lock.flags & (NOORDER | EXPEDITE):
@@ -662,7 +662,7 @@ class Resource:
         else:
             self.waiting = queue
 
-    def _call_blockers(self, queue: list[Lock], asking: Lock, effects: Effects) -> None:
+    def _call_blockers(self, queue: list[LockEntry], asking: LockEntry, effects: Effects) -> None:
         if self.all_called and queue is self.granted:
             return
         mode = asking.requested
@@ -676,7 +676,7 @@ class Resource:
                 effects.append((holder, mode))
                 holder.highbast = mode
 
-    def _value_with_grant(self, lock: Lock) -> None:
+    def _value_with_grant(self, lock: LockEntry) -> None:
         flags = lock.flags
         transfer = VALUE_TRANSFER[lock.granted + 1][lock.requested]
         if transfer == READ:
@@ -701,13 +701,13 @@ class Resource:
         if not self.value_valid:
             lock.result_flags |= VALNOTVALID
 
-    def _value_from_unlock(self, lock: Lock, flags: int) -> None:
+    def _value_from_unlock(self, lock: LockEntry, flags: int) -> None:
         if flags & IVVALBLK:
             self.value_valid = False
         elif flags & VALBLK:
             self._write(lock)
 
-    def _write(self, lock: Lock) -> None:
+    def _write(self, lock: LockEntry) -> None:
         self.value = lock.value
         self.value_sequence += 1
         lock.value_sequence = self.value_sequence
@@ -715,14 +715,14 @@ class Resource:
         self.value_valid = True
 
 
-def _needs_callback(holder: Lock, high: int, concurrent_write: bool) -> bool:
+def _needs_callback(holder: LockEntry, high: int, concurrent_write: bool) -> bool:
     """Does `holder` block the highest mode that still waits, without having received a callback for it?"""
     if holder.granted == PR and concurrent_write:
         return holder.highbast < EX
     return holder.highbast < high and not COMPATIBLE[high][holder.granted]
 
 
-def _blocks(holder: Lock, asking: Lock) -> bool:
+def _blocks(holder: LockEntry, asking: LockEntry) -> bool:
     return (
         holder is not asking
         and not COMPATIBLE[asking.requested][holder.granted]

@@ -17,7 +17,7 @@ from zlib import crc32
 from corral.base.hitters import HeavyHitters
 from corral.base.ids import MemberId
 from corral.base.time import SECOND, Instant, Nanoseconds
-from corral.dlm.resource import NOT_TOSSED, TOSSED, USED_SINCE, Lock, Resource
+from corral.dlm.resource import NOT_TOSSED, TOSSED, USED_SINCE, LockEntry, Resource
 from corral.dlm.tables import LockTable, ResourceTable
 from corral.dlm.wire import Remove
 
@@ -96,9 +96,9 @@ class Space:
         self.resources = ResourceTable()
         self.locks = LockTable()
         self.gone: set[int] = set()  # dead clients that still have locks
-        self.adopted: dict[int, Lock] = {}  # by id: locks whose address is not their id any more
+        self.adopted: dict[int, LockEntry] = {}  # by id: locks whose address is not their id any more
         self.lock_count = 0
-        self.copies: dict[MemberId, dict[int, Lock]] = {}
+        self.copies: dict[MemberId, dict[int, LockEntry]] = {}
         self.directory: dict[bytes, MemberId] = {}  # names with another master
         # Unused resources, by the time at which to check them; the toss time is the same for all.
         self.tossed: deque[tuple[Instant, Resource]] = deque()
@@ -167,15 +167,15 @@ class Space:
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
-    def find(self, lock_id: int) -> Lock | None:
+    def find(self, lock_id: int) -> LockEntry | None:
         """A lock of this process, by the number that other members use."""
         lock = self.locks.get(lock_id)
         return lock if lock is not None and lock.id == lock_id else self.adopted.get(lock_id)
 
-    def program_of(self, lock: Lock) -> str:
+    def program_of(self, lock: LockEntry) -> str:
         return self.programs.get(lock.address >> 32) or self.programs.get(0, "")
 
-    def drop_lock(self, now: Instant, lock: Lock) -> None:
+    def drop_lock(self, now: Instant, lock: LockEntry) -> None:
         """A lock of this process has ended."""
         self.locks.remove(lock.address)
         if self.adopted or self.gone:
@@ -186,7 +186,7 @@ class Space:
         if not resource.processes and not resource.copies and not resource.tossed:
             self.toss(now, resource)
 
-    def _moved_or_last(self, lock: Lock) -> None:
+    def _moved_or_last(self, lock: LockEntry) -> None:
         """Update the tables for a lock that has left its client: an adopted one, or the last one of a dead client."""
         address = lock.address
         if lock.id != address:
@@ -195,7 +195,7 @@ class Space:
         if client in self.gone and self.locks.forget(client):
             self.gone.discard(client)
 
-    def readdress(self, lock: Lock, address: int) -> None:
+    def readdress(self, lock: LockEntry, address: int) -> None:
         """A dead client's lock becomes that of another client. The address is free."""
         self.locks.remove(lock.address)
         self._moved_or_last(lock)
@@ -212,13 +212,13 @@ class Space:
         else:
             self.gone.add(client)
 
-    def drop_copy(self, now: Instant, copy: Lock) -> None:
+    def drop_copy(self, now: Instant, copy: LockEntry) -> None:
         """A lock that this member masters for another one has ended."""
         resource = self.forget_copy(copy)
         if not resource.processes and not resource.copies:
             self.toss(now, resource)
 
-    def forget_copy(self, copy: Lock) -> Resource:
+    def forget_copy(self, copy: LockEntry) -> Resource:
         """The same, but the resource stays although it may be unused."""
         holder = copy.holder
         assert holder is not None, "DLM-3"

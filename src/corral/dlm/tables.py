@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final, final
 from zlib import crc32
 
-from corral.dlm.resource import Lock, Resource
+from corral.dlm.resource import LockEntry, Resource
 
 SHARD_SHIFT: Final = 26  # the upper bits of the checksum; its remainder by the number of members chooses the directory
 SHARDS: Final = 64
@@ -68,14 +68,14 @@ class LockTable:
     __slots__ = ("_clients", "_pages")
 
     def __init__(self) -> None:
-        self._pages: dict[int, dict[int, Lock]] = {}
+        self._pages: dict[int, dict[int, LockEntry]] = {}
         self._clients: dict[int, list[int]] = {}  # the numbers of each client's pages, the newest last
 
-    def get(self, address: int) -> Lock | None:
+    def get(self, address: int) -> LockEntry | None:
         page = self._pages.get(address >> PAGE_SHIFT)
         return None if page is None else page.get(address)
 
-    def page(self, address: int) -> dict[int, Lock]:
+    def page(self, address: int) -> dict[int, LockEntry]:
         """The page to which this address belongs."""
         page = self._pages.get(address >> PAGE_SHIFT)
         return self._open(address >> PAGE_SHIFT) if page is None else page
@@ -83,12 +83,12 @@ class LockTable:
     def remove(self, address: int) -> None:
         del self._pages[address >> PAGE_SHIFT][address]
 
-    def of(self, client: int) -> list[Lock]:
+    def of(self, client: int) -> list[LockEntry]:
         """A client's locks, sorted by handle."""
         pages = [self._pages[number] for number in sorted(self._clients.get(client, ()))]
         return [lock for page in pages for _, lock in sorted(page.items())]
 
-    def in_order(self) -> list[Lock]:
+    def in_order(self) -> list[LockEntry]:
         """All locks, sorted by address."""
         return [lock for client in sorted(self._clients) for lock in self.of(client)]
 
@@ -110,7 +110,7 @@ class LockTable:
     def clients(self) -> list[int]:
         return sorted(self._clients)
 
-    def _open(self, number: int) -> dict[int, Lock]:
+    def _open(self, number: int) -> dict[int, LockEntry]:
         """A new page for a client. Its empty pages are removed at the same time."""
         client = number >> CLIENT_SHIFT
         used = []
@@ -120,7 +120,7 @@ class LockTable:
             else:
                 del self._pages[other]
         self._clients[client] = [*used, number]
-        page: dict[int, Lock] = {}
+        page: dict[int, LockEntry] = {}
         self._pages[number] = page
         return page
 
@@ -132,24 +132,24 @@ class OrphanTable:
     __slots__ = ("_by_name", "count")
 
     def __init__(self) -> None:
-        self._by_name: dict[bytes, list[Lock]] = {}
+        self._by_name: dict[bytes, list[LockEntry]] = {}
         self.count = 0
 
-    def add(self, lock: Lock) -> None:
+    def add(self, lock: LockEntry) -> None:
         self._by_name.setdefault(lock.resource.name, []).append(lock)
         self.count += 1
 
-    def remove(self, lock: Lock) -> None:
+    def remove(self, lock: LockEntry) -> None:
         orphans = self._by_name[lock.resource.name]
         orphans.remove(lock)
         self.count -= 1
         if not orphans:
             del self._by_name[lock.resource.name]
 
-    def of(self, name: bytes) -> list[Lock]:
+    def of(self, name: bytes) -> list[LockEntry]:
         return self._by_name.get(name, [])
 
-    def in_order(self) -> list[Lock]:
+    def in_order(self) -> list[LockEntry]:
         return [lock for _, orphans in sorted(self._by_name.items()) for lock in orphans]
 
     def clear(self) -> None:

@@ -16,7 +16,7 @@ from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.dlm.extent import Extent, overlap
 from corral.dlm.modes import COMPATIBLE, alternative
-from corral.dlm.resource import CONVERTING, WAITING, Lock, Resource
+from corral.dlm.resource import CONVERTING, WAITING, LockEntry, Resource
 from corral.dlm.wire import Blocker
 
 BLOCKERS_MAX: Final = 256  # of one operation
@@ -27,7 +27,7 @@ OWN_MAX: Final = 64  # waits of one owner
 Alike: TypeAlias = tuple[bytes, int, Extent, int]
 
 
-def alike(lock: Lock) -> Alike:
+def alike(lock: LockEntry) -> Alike:
     return lock.resource.name, lock.requested, lock.wanted, lock.flags & (NOORDER | EXPEDITE)
 
 
@@ -37,7 +37,7 @@ class LongWait:
 
     __slots__ = ("kind", "lock", "owner", "since")
 
-    def __init__(self, lock: Lock, since: Instant) -> None:
+    def __init__(self, lock: LockEntry, since: Instant) -> None:
         self.lock = lock
         self.since = since
         self.owner = (lock.address >> 32, lock.owner) if lock.owner else (-1, lock.id)
@@ -74,14 +74,14 @@ class LongWaits:
     def _count(self) -> None:
         self.count = len(self._waits) + len(self.breakable) + self.circles
 
-    def add(self, lock: Lock, since: Instant) -> None:
+    def add(self, lock: LockEntry, since: Instant) -> None:
         wait = LongWait(lock, since)
         self._waits[lock.id] = wait
         self._owners.setdefault(wait.owner, {})[lock.id] = wait
         self._kinds.setdefault(wait.kind, {})[lock.id] = wait
         self._count()
 
-    def remove(self, lock: Lock) -> None:
+    def remove(self, lock: LockEntry) -> None:
         """Its operation has ended."""
         self.breakable.discard(lock.id)
         wait = self._waits.pop(lock.id, None)
@@ -113,7 +113,7 @@ class LongWaits:
         waits = self._kinds.get(kind)
         return None if waits is None else waits[next(reversed(waits))]
 
-    def of_owner(self, lock: Lock) -> list[LongWait]:
+    def of_owner(self, lock: LockEntry) -> list[LongWait]:
         """Those of the owner of `lock`."""
         key = (lock.address >> 32, lock.owner) if lock.owner else (-1, lock.id)
         return list(islice(self._owners.get(key, {}).values(), OWN_MAX))
@@ -123,7 +123,7 @@ class LongWaits:
         return [self._waits[each] for each in nsmallest(limit, (each for each in self._waits if each > lock_id))]
 
 
-def find_blockers(resource: Resource, lock: Lock, me: MemberId) -> list[Blocker]:
+def find_blockers(resource: Resource, lock: LockEntry, me: MemberId) -> list[Blocker]:
     """On the master: the locks that must end or be lowered before `lock` can have what it requests.
 
     Those whose modes exclude it are the first. Then, because the queue keeps its order, those for which an earlier
@@ -151,7 +151,7 @@ def find_blockers(resource: Resource, lock: Lock, me: MemberId) -> list[Blocker]
     return list(islice(found.values(), BLOCKERS_MAX))
 
 
-def _before(resource: Resource, lock: Lock) -> Iterator[Lock]:
+def _before(resource: Resource, lock: LockEntry) -> Iterator[LockEntry]:
     """The operations that are granted before `lock`, unless their ranges are apart."""
     queues = (resource.converting,) if lock.status == CONVERTING else (resource.converting, resource.waiting)
     for queue in queues:
@@ -162,7 +162,7 @@ def _before(resource: Resource, lock: Lock) -> Iterator[Lock]:
                 yield other
 
 
-def _excludes(holder: Lock, asking: Lock) -> bool:
+def _excludes(holder: LockEntry, asking: LockEntry) -> bool:
     """Whether `asking` must wait for `holder`, also with the other mode that it accepts (ALTPR, ALTCW)."""
     if COMPATIBLE[asking.requested][holder.granted] or not overlap(asking.wanted, holder.extent):
         return False
@@ -170,5 +170,5 @@ def _excludes(holder: Lock, asking: Lock) -> bool:
     return other == IV or not COMPATIBLE[other][holder.granted]
 
 
-def _blocker(lock: Lock, me: MemberId, behind: tuple[MemberId, int] | None) -> Blocker:
+def _blocker(lock: LockEntry, me: MemberId, behind: tuple[MemberId, int] | None) -> Blocker:
     return Blocker(me if lock.holder is None else lock.holder, lock.id, lock.granted, lock.token, behind)

@@ -20,7 +20,7 @@ from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at, namespaces_with
 from corral.ipc.answers import MEMBERSHIP
 from corral.mount import callers, processes, servers
-from corral.mount.result import Watched
+from corral.mount.result import EndingMount
 
 MOUNT_SECONDS: Final = 20.0  # while the cluster waits for nothing
 WATCH_SECONDS: Final = 30.0  # more for a mount that has logged a warning: it may watch whether its disk is in use
@@ -130,7 +130,7 @@ def end_mounts(
     """Sends SIGTERM, after which each mount unmounts and writes its data. A mount that has neither ended nor written
     anything for `seconds` is killed. `waits_for`: the cause for which the cluster prevents writes, if it does. Returns
     a sentence for each mount whose data may be missing on the disk."""
-    watched = {process: Watched(process) for process in chosen}
+    watched = {process: EndingMount(process) for process in chosen}
     for process in chosen:
         processes.send(process, signal.SIGTERM)
         processes.send(process, signal.SIGCONT)

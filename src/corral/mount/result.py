@@ -35,7 +35,7 @@ class MountResult:
 
 
 @final
-class Watched:
+class EndingMount:
     """The process of a mount that is about to end. `log`: where it logs, or an empty text."""
 
     def __init__(self, process: ProcessId) -> None:

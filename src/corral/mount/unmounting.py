@@ -19,7 +19,7 @@ from corral.fuse.mounting import MountError, abort_and_detach, is_dead, unmount
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts, namespaces_with
 from corral.mount import processes, servers
 from corral.mount.control import LOOK_SECONDS, MOUNT_SECONDS, Progress
-from corral.mount.result import Watched
+from corral.mount.result import EndingMount
 
 LOOKS: Final = 4
 FORCE_SECONDS: Final = 10.0  # for each of the two waits of a forced unmount
@@ -33,7 +33,7 @@ def unmount_and_wait(
     remounted read-only instead. Raises ClusterError, also if the process of the mount could not write everything."""
     mounted = _find(str(mountpoint))
     server = servers.server_of(mounted)
-    watched = None if server is None or (lazy and not force) else Watched(server)
+    watched = None if server is None or (lazy and not force) else EndingMount(server)
     if server is None and is_dead(mounted.path):
         progress(
             f"the process of the mount on {mounted.path} had ended before; data that programs wrote without fsync just "

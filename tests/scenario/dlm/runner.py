@@ -31,7 +31,7 @@ from corral.base.time import FOREVER, MILLISECOND, SECOND
 from corral.base.view import Round, Slotted
 from corral.dlm.engine import LockspaceEngine
 from corral.dlm.events import Blocked, ClientGone, Done, Finish, Lease, RoundDone, SpaceLost, Start, Stop, Submit
-from corral.dlm.resource import Lock
+from corral.dlm.resource import LockEntry
 from corral.dlm.wire import CODEC
 from tests.scenario import command
 from tests.support.engines.notation import outcome
@@ -210,7 +210,7 @@ class Story:
 
     # --- output ------------------------------------------------------------------------------------------------------
 
-    def describe(self, node: int, lock: Lock) -> str:
+    def describe(self, node: int, lock: LockEntry) -> str:
         holder = node if lock.holder is None else lock.holder.node
         name = self.named(holder, lock.id >> 32, lock.id & 0xFFFFFFFF)
         modes = [MODE_NAMES[mode] for mode in (lock.granted, lock.requested) if mode >= 0]

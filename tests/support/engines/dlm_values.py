@@ -37,7 +37,7 @@ from corral.api.dlm import (
 from corral.base.time import MILLISECOND
 from corral.dlm.events import Done
 from corral.dlm.modes import READ, VALUE_TRANSFER, WRITE
-from corral.dlm.resource import HANDLE_MAX, Lock
+from corral.dlm.resource import HANDLE_MAX, LockEntry
 from tests.support.engines import dlm_cluster
 from tests.support.engines.dlm_cluster import VALUE_SIZE, Client, Held, Node, require
 
@@ -126,7 +126,7 @@ class Cluster(dlm_cluster.Cluster):
                     self.summary["orphaned"] += 1
                     held.waited = max(held.waited, order)
 
-    def waiting_at(self, lock: Lock) -> Writing | None:
+    def waiting_at(self, lock: LockEntry) -> Writing | None:
         """The request of a live client that this lock on its master stands for."""
         node = None if lock.holder is None else self.nodes[lock.holder]
         client = None if node is None or not node.alive else node.clients[lock.id >> 32]

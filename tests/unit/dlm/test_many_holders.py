@@ -5,19 +5,19 @@ from unittest import mock
 
 from corral.api.dlm import CONVDEADLK, CR, EX, NL, NOORDER, NOQUEUE, PR
 from corral.dlm import resource as rules
-from corral.dlm.resource import GRANTED, NEW, QUEUED, Lock, Resource
+from corral.dlm.resource import GRANTED, NEW, QUEUED, LockEntry, Resource
 
 MANY = 300
 
 
 def request(resource, mode, effects, flags=0):
-    lock = Lock(0, resource, None, 0)
+    lock = LockEntry(0, resource, None, 0)
     lock.requested, lock.flags = mode, flags
     return lock, resource.request(lock, effects)
 
 
 def test_readers_and_writers_cost_the_same_however_many_there_are():
-    slot, reads = Lock.granted, 0
+    slot, reads = LockEntry.granted, 0
 
     def read(lock):
         nonlocal reads
@@ -25,7 +25,7 @@ def test_readers_and_writers_cost_the_same_however_many_there_are():
         return slot.__get__(lock)
 
     resource, effects = Resource(b"x", None), []
-    with mock.patch.object(Lock, "granted", property(read, slot.__set__)):
+    with mock.patch.object(LockEntry, "granted", property(read, slot.__set__)):
         readers = [request(resource, PR, effects)[0] for _ in range(MANY)]
         first, outcome = request(resource, EX, effects)
         for reader in readers:

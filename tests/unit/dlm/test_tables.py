@@ -9,7 +9,7 @@ from corral.base.engine import TICK
 from corral.base.time import FOREVER, SECOND
 from corral.dlm import space
 from corral.dlm.events import Submit
-from corral.dlm.resource import EMPTY, Lock, Resource
+from corral.dlm.resource import EMPTY, LockEntry, Resource
 from corral.dlm.solo import solo
 from corral.dlm.tables import PAGE_SHIFT, LockTable, ResourceTable
 
@@ -45,7 +45,7 @@ def test_addresses_behave_like_a_dict_of_dicts():
             locks.remove(address)
             del plain[address]
         elif address not in plain:
-            plain[address] = locks.page(address)[address] = Lock(address, resource, None, 1)
+            plain[address] = locks.page(address)[address] = LockEntry(address, resource, None, 1)
         assert locks.get(address) is plain.get(address)
         if rng.random() < 0.01:
             mine = [plain[other] for other in sorted(plain) if other >> 32 == client]
@@ -59,7 +59,7 @@ def test_empty_pages_are_removed_when_their_client_opens_another():
     locks = LockTable()
     for number in range(100):
         address = 5 << 32 | number << PAGE_SHIFT
-        locks.page(address)[address] = Lock(address, Resource(b"x", None), None, 1)
+        locks.page(address)[address] = LockEntry(address, Resource(b"x", None), None, 1)
         locks.remove(address)
     assert len(locks._pages) == 1
     assert locks.forget(5)
