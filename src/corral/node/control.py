@@ -52,6 +52,8 @@ NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
 # Only operators may ask these. All other questions read, so a bug in their answers is no reason to end a process.
 CHANGING: Final = frozenset({"fence.ack", "fence.node", "leave"})
+# Only operators may ask these, also of other nodes, because they describe any process and any file.
+PRIVATE: Final = ("waits.details",)
 TOPICS: Final = frozenset({"lock", "deadlock"})  # of notices
 
 Note = Callable[[str, str], None]  # topic and text
@@ -257,8 +259,9 @@ class Caller:
                 reason = f"{ASKING_MAX} questions of this connection wait for answers; wait for one"
                 self.send(Answer(message.id, reason))
             return
-        if message.what in CHANGING and not self._is_operator():
-            self.send(Answer(message.id, f"only root and the user of corrald may ask for {message.what}; use sudo"))
+        what = message.arguments.get("question") if message.what == "nodes.ask" else message.what
+        if (message.what in CHANGING or what in PRIVATE) and not self._is_operator():
+            self.send(Answer(message.id, f"only root and the user of corrald may ask for {what}; use sudo"))
             return
         self._asking += 1
         self._hasty = 0

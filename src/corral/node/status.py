@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, final
 
 import msgspec
@@ -60,8 +60,13 @@ class Answers:
             "participants": self._participants,
             "paths": self._paths,
             "statistics": self._statistics,
-            **WaitAnswers(node.world, node.supervisor, node.control.inquiries).table,
+            "waits": lambda _arguments: self._waits.listed(),
+            "waits.details": lambda arguments: self._waits.details(arguments),
         }
+
+    @cached_property
+    def _waits(self) -> WaitAnswers:
+        return WaitAnswers(self._node.world, self._node.supervisor, self._node.control.inquiries)
 
     async def __call__(self, what: str, arguments: Arguments) -> Any:
         answer = self._table.get(what)

@@ -17,7 +17,6 @@ from corral.dlm.deadlocks import LISTED_MAX as PAGE_MAX
 from corral.ipc.answers import Question
 from corral.ipc.waits import (
     LISTED_MAX,
-    WAITS,
     FileDetails,
     MountWaits,
     NodeDetails,
@@ -53,13 +52,12 @@ class DetailsAsked(msgspec.Struct):
 @final
 class WaitAnswers:
     def __init__(self, world: World, supervisor: Supervisor, inquiries: Inquiries) -> None:
-        self.table: Final = {WAITS.what: self.listed}
         self._world: Final = world
         self._supervisor: Final = supervisor
         self._inquiries: Final = inquiries
         self._listing: asyncio.Task[NodeWaits] | None = None
 
-    async def listed(self, _arguments: object = None) -> NodeWaits:
+    async def listed(self) -> NodeWaits:
         """Answers `waits`. Questions that come meanwhile share the answer, because it costs every participant time."""
         if self._listing is None or self._listing.done():
             self._listing = self._world.spawn(self._list(), "ask participants for their waits")

@@ -65,13 +65,22 @@ def asked(what, *, uid, guests):
     return answer.error
 
 
-@pytest.mark.parametrize("what", ["fence.ack", "fence.node", "leave"])
-def test_a_user_who_may_take_locks_may_not_fence_or_stop_a_node(what):
+@pytest.mark.parametrize("what", ["fence.ack", "fence.node", "leave", "waits.details"])
+def test_a_user_who_may_take_locks_may_not_fence_stop_or_examine_a_node(what):
     assert "use sudo" in asked(what, uid=33, guests=True)
     assert asked("cman.status", uid=33, guests=True) == ""
     for uid in (0, CORRALD):
         assert asked(what, uid=uid, guests=True) == ""
     assert asked(what, uid=33, guests=False) == ""  # the administrator gave that user access to the socket
+
+
+def test_such_a_user_may_not_examine_the_processes_of_other_nodes_either():
+    def error(question, uid):
+        (answer,) = answers("nodes.ask", uid=uid, guests=True, arguments={"question": question})
+        return answer.error
+
+    assert "use sudo" in error("waits.details", 33)
+    assert error("waits", 33) == error(["a list"], 33) == error("waits.details", 0) == ""
 
 
 def test_a_flood_of_questions_ends_its_connection():
