@@ -86,6 +86,7 @@ class ConfiguredNode(msgspec.Struct, frozen=True, kw_only=True):
     link: str
     round_trip: float = 0.0  # seconds
     why: str = ""
+    cause: PackedCause = None
 
 
 class MembershipState(msgspec.Struct, frozen=True, kw_only=True):

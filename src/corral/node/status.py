@@ -138,6 +138,7 @@ class Answers:
                     link="self" if entry.id == node.me.node else "up" if entry.id in up else "down",
                     round_trip=links.engine.round_trip_ns(entry.id) / 1e9,
                     why=down[entry.id].sentence() if entry.id in down else "",
+                    cause=packed(down.get(entry.id)),
                 )
                 for entry in node.config.nodes
             ],

@@ -51,6 +51,7 @@ def waits_for(members, quorate=False, fence=None):
 
 def test_a_link_that_is_down_has_a_reason():
     assert [entry["why"] for entry in status([1])["nodes"]] == ["", "node 2 is not there", "node 3 is not there"]
+    assert status([1])["nodes"][1]["cause"]["code"] == "no_connection"
 
 
 def test_round_trip_times_are_in_seconds():
