@@ -129,10 +129,11 @@ def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) 
                 "processes": [{"node": 1, "pid": holder.pid}],
             }
             assert step["text"].startswith(f'pid {waiter.pid} "python')
-            assert f"record lock (fcntl) on {paths[1]}: held by pid {holder.pid} on node1" in step["text"]
+            assert f'record lock (fcntl) on {paths[1]}: held by pid {holder.pid} "python' in step["text"]
             assert explain(local, 2, waiter.pid)[0]["file"] == paths[1].stat().st_ino
         else:
             assert (step["kind"], step["blockers"][0]["node"]) == ("lock", 1)
+            assert (step["pid"], step["blockers"][0]["pid"]) == (waiter.pid, holder.pid)
             assert "flock" in step["text"]
             call, behind = explain(local, 2, waiter.pid)
             assert (call["kind"], behind["kind"], behind["blockers"][0]["node"]) == ("flock", "lock", 1)

@@ -1,0 +1,294 @@
+"""Follows a wait from holder to holder until a process waits for nothing that corral knows: the cause.
+
+A wait may have several holders, and a holder may have several waits. All of these ways are searched, and the chain with
+the gravest end is chosen (`ENDS`). So a holder is the cause only if none of its own waits leads further.
+
+Two links are inferred, because nothing records them. A mount does not record which operation holds a glock, so any of
+its waits for other glocks may be the reason why it keeps one. A process that holds one kind of lock may wait for
+another kind in another thread or task, so a cycle through such a link is not certain.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple, final
+
+from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
+from corral.api.dlm import BlockerInfo
+from corral.api.locknames import inode_of
+from corral.base.ids import MemberId, NodeId
+from corral.dlm.space import directory_of
+from corral.ipc.waits import process_of
+from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
+
+CHAIN_MAX: Final = 16  # waits in one chain
+VISITED_MAX: Final = 256  # waits in the search for one chain
+BRANCHES_MAX: Final = 16  # holders of one lock, and waits of one holder
+
+# The codes of the ends of a chain.
+DEADLOCK: Final = "deadlock"
+STALLED: Final = "stalled"  # a mount, a lock service or another participant does not answer
+STOPPED: Final = "stopped"  # the holder is stopped by a signal or a debugger
+DISK: Final = "disk"
+CLUSTER: Final = "cluster"  # the node waits for a quorum, a fence or a recovery
+NOT_KNOWN: Final = "not-known"
+TOO_LONG: Final = "too-long"
+HOLDER: Final = "holder"  # the holder waits for no lock
+CYCLE: Final = "cycle"  # a deadlock, unless another thread or task releases a lock
+BUSY: Final = "busy"  # the mount waits neither for another node nor for its disk
+OVER: Final = "over"  # no lock blocks the request any more
+ENDS: Final = (DEADLOCK, STALLED, STOPPED, DISK, CLUSTER, NOT_KNOWN, TOO_LONG, HOLDER, CYCLE, BUSY, OVER)
+
+# The roles in which a participant that holds nothing can be the cause.
+MASTER: Final = "master"
+DIRECTORY: Final = "directory"
+PEER: Final = "peer"  # another member of the lockspace
+SERVER: Final = "server"  # a mount on the node of a process that waits for FUSE
+
+
+class Holder(NamedTuple):
+    """A process with a lock that blocks a wait. `pid` is 0 if it is not known. `taker` took the lock of an open file
+    and has closed it or ended since. `sharers` have the file open too, and may have inherited the lock."""
+
+    node: NodeId
+    pid: int
+    name: str = ""
+    mode: int = -1
+    held_ns: int = -1
+    queued: bool = False  # it blocks the wait only through an earlier request
+    taker: int = 0
+    sharers: tuple[int, ...] = ()
+
+
+class End(NamedTuple):
+    code: str
+    node: NodeId = 0
+    pid: int = 0
+    space: str = ""
+    member: MemberId | None = None
+    role: str = ""
+
+
+class Link(NamedTuple):
+    """One way on from a wait. `certain`: the holder cannot release its lock before the following wait has ended."""
+
+    holder: Holder | None
+    following: Wait | End
+    certain: bool = False
+
+
+class Step(NamedTuple):
+    """A wait, the holder through which the chain continues, and all holders with whether they wait themselves."""
+
+    wait: Wait
+    holder: Holder | None
+    holders: dict[Holder, bool]
+
+
+class Chain(NamedTuple):
+    steps: tuple[Step, ...]
+    end: End
+
+
+@final
+class Tracer:
+    """Makes chains from the facts as they are now."""
+
+    def __init__(self, facts: WaitFacts) -> None:
+        self.waits: Final = facts.waits()
+        self._facts: Final = facts
+        self._links: Final[dict[Wait, list[Link]]] = {}
+
+    def follow(self, wait: Wait) -> Chain:
+        return self._search(wait, {}, set()) or Chain((), End(OVER))
+
+    def _search(self, wait: Wait, path: dict[Wait, bool], visited: set[Wait]) -> Chain | None:
+        """Searches depth first. `path` has the waits that led here, each with whether its link is certain. Returns None
+        if every way leads to a wait that was searched before."""
+        visited.add(wait)
+        if wait not in self._links:
+            self._links[wait] = list(self._links_of(wait))
+        links, chains = self._links[wait], []
+        holders = {link.holder: False for link in links if link.holder}
+        holders |= {link.holder: True for link in links if link.holder and isinstance(link.following, Wait)}
+        for holder, following, certain in links:
+            here = path | {wait: certain}
+            rest: Chain | None = None
+            if isinstance(following, End):
+                rest = Chain((), following)
+            elif following in here:
+                rest = Chain((), _cycle(here, following))
+            elif len(here) >= CHAIN_MAX or len(visited) >= VISITED_MAX:
+                rest = Chain((), End(TOO_LONG, following.node, following.pid))
+            elif following not in visited:
+                rest = self._search(following, here, visited)
+            if rest is not None:
+                chains.append(Chain((Step(wait, holder, holders), *rest.steps), rest.end))
+        return min(chains, key=lambda chain: ENDS.index(chain.end.code), default=None)
+
+    # --- from a wait to its holders ----------------------------------------------------------------------------------
+
+    def _links_of(self, wait: Wait) -> Iterator[Link]:
+        if wait.kind == REQUEST:
+            yield from (Link(None, each) for each in self._in_mount(wait.space, wait.member, wait.resource, wait.inode))
+        elif wait.kind == RECORD:
+            yield from self._record_links(wait)
+        else:
+            blockers = self._facts.blockers_of(wait)
+            for blocker in sorted(blockers, key=lambda each: (each.held_ns >= 0, not each.waits))[:BRANCHES_MAX]:
+                yield from self._lock_links(wait, blocker)
+            if not blockers:
+                yield Link(None, self._undecided(wait))
+
+    def _undecided(self, wait: Wait) -> End:
+        """Finds the cause for a request that no known lock blocks: the member that must answer it has not done so."""
+        facts = self._facts
+        members = facts.members_of(LOCKSPACE_PREFIX + wait.space)
+        decider, role = facts.locks[wait.key].master, MASTER
+        if decider is None and members:
+            decider, role = directory_of(wait.resource, tuple(members)), DIRECTORY
+        if decider is not None and facts.is_stalled(decider):
+            return self._stalled(decider, wait.space, role)
+        if decider is not None and decider.node in facts.not_known:
+            return self._node_waits(wait.node) or End(NOT_KNOWN, decider.node, role=role)
+        if wait.key in facts.unanswered:
+            return End(NOT_KNOWN, facts.unanswered[wait.key][0])
+        if not facts.is_followed(wait):
+            return End(TOO_LONG, wait.node, wait.pid)  # the questions of this explanation are used up
+        return self._suspended(wait.space, wait.node) or End(OVER)
+
+    def _lock_links(self, wait: Wait, blocker: BlockerInfo) -> Iterator[Link]:
+        facts, member = self._facts, blocker.member
+        pid, name = process_of(blocker.program)
+        holder = Holder(member.node, pid, name, blocker.mode, blocker.held_ns, blocker.queued)
+        if wait.kind == GLOCK:
+            holder = holder._replace(pid=pid or facts.pid_of(member))
+        if facts.is_stalled(member):
+            yield Link(holder, self._stalled(member, wait.space))
+        elif wait.kind == GLOCK:
+            yield from (Link(holder, each) for each in self._in_mount(wait.space, member, wait.resource, wait.inode))
+        elif wait.kind == FLOCK:
+            use = facts.flock_of(wait.space, member, blocker.lock)
+            yield from self._open_file_links(wait, holder._replace(pid=use.pid if use else 0, name=""))
+        else:
+            # The lock manager knows which task waits, so other waits in this lockspace do not concern this lock.
+            keys = {(wait.space, member, lock) for lock in blocker.waits}
+            own = [each for each in self.waits if each.key in keys]
+            others = [each for each in self.waits_of(member.node, pid) if each.space != wait.space]
+            yield from (Link(holder, each, bool(own)) for each in self._in_process(member.node, pid, own or others))
+
+    def _record_links(self, wait: Wait) -> Iterator[Link]:
+        facts = self._facts
+        record = facts.record_of(wait)
+        holders = [Holder(each.node, each.pid) for each in record.holders[:BRANCHES_MAX]]
+        unnamed = [node for node in record.nodes if node not in {each.node for each in record.holders}]
+        holders += [Holder(node, record.blocker if node == wait.node else 0) for node in unnamed]
+        for holder in holders:
+            if (member := facts.stalled_mount(wait.space, holder.node)) is not None:
+                yield Link(holder, self._stalled(member, wait.space))
+            elif (holder.node, holder.pid) in facts.ended:  # the lock belongs to an open file (F_OFD_SETLK)
+                yield from self._open_file_links(wait, holder)
+            else:
+                for each in self._in_process(holder.node, holder.pid, self.waits_of(holder.node, holder.pid)):
+                    yield Link(holder, each, isinstance(each, Wait) and each.kind == RECORD)
+        if not holders:
+            yield Link(None, self._suspended(wait.space, wait.node) or End(OVER))
+
+    def _open_file_links(self, wait: Wait, holder: Holder) -> Iterator[Link]:
+        """The lock of an open file stays while any process has a descriptor of it. The kernel shows only which
+        processes have the file open, so those that wait for this lock, and their parents, are left out."""
+        facts, node = self._facts, holder.node
+        openers = facts.openers_of(wait.space, node, wait.inode) if holder.pid else []
+        parents = {pid: state.parent for pid in openers if (state := facts.process(node, pid))}
+        same = [each for each in self.waits if (each.space, each.node, each.inode) == (wait.space, node, wait.inode)]
+        waiting = {each.pid for each in same if each.kind == wait.kind}
+        others = [pid for pid in parents if pid not in {holder.pid, *waiting, *map(parents.get, waiting)}]
+        if holder.pid in openers:
+            holder = holder._replace(sharers=tuple(pid for pid in others if _descends(pid, holder.pid, parents)))
+        elif others:
+            holder = holder._replace(pid=others[0], taker=holder.pid, sharers=tuple(others[1:]))
+        family = (holder.pid, *holder.sharers)
+        for pid in sorted(family, key=lambda pid: pid in map(parents.get, family)):  # a parent waits for its child
+            yield from (Link(holder, each) for each in self._in_process(node, pid, self.waits_of(node, pid)))
+
+    # --- from a holder to its waits ----------------------------------------------------------------------------------
+
+    def waits_of(self, node: NodeId, pid: int) -> list[Wait]:
+        return [wait for wait in self.waits if pid and (wait.node, wait.pid) == (node, pid)]
+
+    def _in_process(self, node: NodeId, pid: int, waits: list[Wait]) -> list[Wait | End]:
+        """Lists the reasons why a process may keep its lock. A stopped one would keep it even if its waits ended."""
+        facts = self._facts
+        state = facts.process(node, pid)
+        if state is not None and state.state in "Tt":
+            return [End(STOPPED, node, pid)]
+        if waits:
+            return list(waits[:BRANCHES_MAX])
+        known = state is not None or (node, pid) in facts.ended
+        return [self.stalled_server(node, pid) or End(HOLDER if known else NOT_KNOWN, node, pid)]
+
+    def stalled_server(self, node: NodeId, pid: int) -> End | None:
+        """A stalled mount cannot report its requests, but the kernel shows which processes wait for FUSE."""
+        facts = self._facts
+        state = facts.process(node, pid)
+        for space in (group.removeprefix(FILESYSTEM_PREFIX) for group in sorted(facts.groups)):
+            if state is not None and state.in_fuse and (member := facts.stalled_mount(space, node)) is not None:
+                return self._stalled(member, space, SERVER)
+        return None
+
+    def _in_mount(self, space: str, member: MemberId, glock: bytes, inode: int) -> list[Wait | End]:
+        """Lists the reasons why a mount may keep a glock or, without one, may not complete a request."""
+        facts = self._facts
+        mount = facts.mount(space, member)
+        disk = self.disk_of(space, member)
+        waits = [each for each in self.waits if (each.kind, each.space, each.member) == (GLOCK, space, member)]
+        own = [each for each in waits if not glock and inode_of(each.resource) == inode]
+        if own:
+            return list(own[:1])
+        if disk is not None and (not glock or glock in mount.syncing):
+            return [disk]
+        # An operation on this inode is the most likely holder of its glock, so its wait comes first.
+        likely = {each.glock for each in mount.requests if each.file == inode}
+        others = {each.resource: each for each in reversed(waits) if each.resource != glock}
+        found: list[Wait | End] = [*sorted(others.values(), key=lambda each: each.resource not in likely)]
+        del found[BRANCHES_MAX:]
+        if member.node in facts.not_known:
+            return [*found, End(NOT_KNOWN, member.node, facts.pid_of(member))]
+        if disk is not None or found:
+            return [*found, disk] if disk is not None else found
+        return [self._suspended(space, member.node) or End(BUSY, member.node, facts.pid_of(member), space, member)]
+
+    # --- ends --------------------------------------------------------------------------------------------------------
+
+    def disk_of(self, space: str, member: MemberId) -> End | None:
+        mount = self._facts.mount(space, member)
+        waits = mount.disk_ns or mount.writes
+        return End(DISK, member.node, self._facts.pid_of(member), space, member) if waits else None
+
+    def _stalled(self, member: MemberId, space: str, role: str = "") -> End:
+        return End(STALLED, member.node, self._facts.participants[member].pid, space, member, role)
+
+    def _suspended(self, space: str, node: NodeId) -> End | None:
+        """A stalled member delays every recovery of its lockspace, and the unlocks of resources that it masters."""
+        for member in self._facts.members_of(LOCKSPACE_PREFIX + space):
+            if self._facts.is_stalled(member):
+                return self._stalled(member, space, PEER)
+        return self._node_waits(node)
+
+    def _node_waits(self, node: NodeId) -> End | None:
+        membership = self._facts.memberships.get(node)
+        return End(CLUSTER, node) if membership is not None and membership.waits_for else None
+
+
+def _cycle(path: dict[Wait, bool], first: Wait) -> End:
+    """Ends a path that has returned to its wait `first`. Mounts take glocks in order, so their cycles only seem so."""
+    cycle = list(path.items())[list(path).index(first) :]
+    if first.kind not in (LOCK, FLOCK, RECORD):
+        return End(BUSY, first.node, 0, first.space, first.member, PEER)
+    return End(DEADLOCK if all(certain for _, certain in cycle) else CYCLE, role=first.kind)
+
+
+def _descends(pid: int, ancestor: int, parents: dict[int, int]) -> bool:
+    for _ in parents:
+        pid = parents.get(pid, 0)
+        if pid == ancestor:
+            return True
+    return False

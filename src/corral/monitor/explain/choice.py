@@ -1,0 +1,97 @@
+"""Chooses the waits that the operator has asked about, and puts their chains in order."""
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.ids import MemberId, NodeId
+from corral.monitor.explain.chains import SERVER, STALLED, Chain, End, Tracer
+from corral.monitor.explain.facts import Wait, WaitFacts
+
+SHOWN_MAX: Final = 20  # waits that are followed
+
+
+class Target(NamedTuple):
+    """A process, a node, a lock or a file; without any of them, the whole cluster. A file has the name `space` of its
+    filesystem, its `path` below the mountpoint, and the `mount` through which it was named. If the mount did not report
+    the `inode` in time, `prober` is the pid that still waits for it."""
+
+    text: str | None = None
+    pid: int = 0
+    node: NodeId = 0
+    lock: bytes = b""
+    space: str = ""
+    path: str = ""
+    inode: int = 0
+    mount: MemberId | None = None
+    prober: int = 0
+
+
+class Explanation(NamedTuple):
+    """`hidden` counts the waits of the target that were not followed."""
+
+    chains: list[Chain]
+    hidden: int
+
+
+def explain(facts: WaitFacts, target: Target) -> Explanation:
+    """A wait within the chain of another one gets no chain of its own, so the longest chains come first. A
+    mount's own wait gets one only if it has another cause than those before."""
+    tracer = Tracer(facts)
+    waits = _chosen(tracer, facts, target)
+    chains: list[Chain] = []
+    shown: set[Wait] = set()
+    followed = {wait: tracer.follow(wait) for wait in _varied(waits, facts)}
+    for wait, chain in sorted(followed.items(), key=lambda each: (facts.is_background(each[0]), -len(each[1].steps))):
+        known = any(earlier.end._replace(role="") == chain.end._replace(role="") for earlier in chains)
+        if wait not in shown and not (known and facts.is_background(wait)):
+            chains.append(chain)
+            shown.update(step.wait for step in chain.steps)
+    ended = {(chain.end.code, chain.end.member) for chain in chains}
+    chains += [Chain((), end) for end in _troubles(tracer, facts, target) if (end.code, end.member) not in ended]
+    omitted = sum(each.omitted for each in facts.participants.values()) if target.text is None else 0
+    return Explanation(chains, len(set(waits) - shown) + omitted)
+
+
+def _chosen(tracer: Tracer, facts: WaitFacts, target: Target) -> list[Wait]:
+    waits = sorted(tracer.waits, key=lambda wait: wait.node != facts.asked)
+    if target.text is None or target.node:
+        return [wait for wait in waits if target.node in (0, wait.node)]
+    if target.pid:
+        # A participant waits on behalf of its clients. A pid without a wait on this node may be one of another node.
+        served = {member for member, each in facts.participants.items() if each.pid == target.pid}
+        found = [wait for wait in waits if wait.pid == target.pid or wait.member in served]
+        return [wait for wait in found if wait.node == found[0].node]
+    probing = [wait for wait in waits if target.prober and wait.pid == target.prober]
+    probed = {(wait.space, wait.resource) for wait in probing if wait.resource}
+
+    def is_meant(wait: Wait) -> bool:
+        if (wait.space, wait.resource) in probed or (target.lock and wait.resource == target.lock):
+            return True
+        if wait.space != target.space or not wait.inode:
+            return False
+        named = bool(target.path) and facts.path_of(wait.space, wait.inode, wait.node) == target.path
+        return wait.inode == target.inode or (named and target.inode in (0, 1))  # 1 is the kernel's number for the root
+
+    return [wait for wait in waits if is_meant(wait) and wait not in probing] or probing
+
+
+def _varied(waits: list[Wait], facts: WaitFacts) -> list[Wait]:
+    """Takes at most SHOWN_MAX, and first one for each lock, so that a crowd at one lock hides no other cause."""
+    seen: Counter[tuple[str, bytes, int]] = Counter()
+    turns = {}
+    for wait in waits:
+        seen[wait.space, wait.resource, wait.inode] += 1
+        turns[wait] = facts.is_background(wait), seen[wait.space, wait.resource, wait.inode]
+    return sorted(turns, key=turns.__getitem__)[:SHOWN_MAX]
+
+
+def _troubles(tracer: Tracer, facts: WaitFacts, target: Target) -> list[End]:
+    """Lists the stalled participants and the waits for disks that concern the target, even if no wait leads there."""
+    found: list[End | None] = [tracer.stalled_server(facts.asked, target.pid)]
+    for member, participant in sorted(facts.participants.items()):
+        if target.text is None or member.node == target.node or member == target.mount or participant.pid == target.pid:
+            role = SERVER if member == target.mount else ""
+            found.append(End(STALLED, member.node, participant.pid, "", member, role) if participant.silent else None)
+            found += [tracer.disk_of(group.removeprefix(FILESYSTEM_PREFIX), member) for group in participant.mounts]
+    return [end for end in found if end is not None]

@@ -1,0 +1,73 @@
+"""Finds what the operator has named. This is the only part of an explanation that looks at this machine."""
+
+import os
+from errno import ENOTCONN
+from pathlib import Path
+from typing import Final
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.errors import ClusterError
+from corral.fuse.mounting import in_time
+from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
+from corral.monitor.explain.choice import Target
+from corral.monitor.explain.facts import WaitFacts
+from corral.mount import servers
+
+PID_MAX: Final = 1 << 22  # the limit of Linux
+
+
+def find_target(text: str | None, facts: WaitFacts) -> Target:
+    """Raises ClusterError for a path that is not on a mount of this cluster, and for a number that is no pid."""
+    if text is None:
+        return Target()
+    if text.isdecimal():
+        if len(text) > len(str(PID_MAX)) or not 0 < int(text) <= PID_MAX:
+            raise ClusterError(f"no process {text} runs on this node, because Linux has no such pid")
+        return Target(text, pid=int(text))
+    for node in facts.memberships[facts.asked].nodes:
+        if text == (node.name or f"node {node.id}"):
+            return Target(text, node=node.id)
+    ours = [mounted for mounted in mounts() if mounted.type == SUBTYPE]
+    path = os.path.abspath(text)
+    above = [mounted for mounted in ours if Path(path).is_relative_to(mounted.path)]
+    try:
+        found = in_time(Path(text).stat)
+    except (FileNotFoundError, NotADirectoryError):
+        return Target(text, lock=os.fsencode(text))
+    except TimeoutError:  # this process now waits for the path itself, and its wait leads to the cause
+        target = _file(text, path, above[-1], facts) if above else Target(text)
+        return target._replace(lock=os.fsencode(text), prober=os.getpid())
+    except OSError as error:
+        remedy = "; mount it again" if error.errno == ENOTCONN else ""
+        raise ClusterError(f"{text}: {error.strerror}{remedy}") from None
+    for mounted in (*above[::-1], *ours):
+        if (0, mounted.device) == (os.major(found.st_dev), os.minor(found.st_dev)):
+            return _file(text, path, mounted, facts)._replace(inode=found.st_ino)
+    raise ClusterError(f"{text} is not on a filesystem that corral mounts; name a lock, a pid or a node")
+
+
+def check_found(target: Target) -> None:
+    """Raises ClusterError if a target for which no wait is known does not exist, or could not be examined."""
+    if target.pid and not Path(f"/proc/{target.pid}").exists():
+        raise ClusterError(f"no process {target.pid} runs on this node, and none with this pid waits on another one")
+    if target.prober:
+        raise ClusterError(f"the filesystem of {target.text} does not answer; the log of its mount has more")
+
+
+def _file(text: str, path: str, mounted: MountEntry, facts: WaitFacts) -> Target:
+    server = servers.server_of(mounted)
+    if server is None:
+        raise ClusterError(f"the process that serves {mounted.path} is gone; mount it again")
+    below = (
+        os.path.normpath(f"/{os.path.relpath(path, mounted.path)}") if Path(path).is_relative_to(mounted.path) else ""
+    )
+    found = [
+        (member.id.node != facts.asked, name.removeprefix(FILESYSTEM_PREFIX), member.id)
+        for name, group in facts.groups.items()
+        for member in group.members
+        if name.startswith(FILESYSTEM_PREFIX) and member.pid == server.pid
+    ]
+    if not found:
+        raise ClusterError(f"{mounted.path} is not mounted through this cluster; name its corrald with --socket")
+    _, space, member = min(found)  # the nodes of a local cluster share this machine
+    return Target(text, space=space, path=below, mount=member)
