@@ -9,13 +9,13 @@ from typing import Any, Final, final
 
 import msgspec
 
-from corral import __version__
 from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_NAMES, LOCKSPACE_PREFIX
 from corral.api.fence import HOW_NAMES, PROOF_NAMES, NodeFenced
 from corral.base.causes import packed, phrase
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
+from corral.base.version import VERSION
 from corral.ipc import answers
 from corral.ipc.condition import NodeCondition
 from corral.node.causes import cause_of_node, cause_of_participant
@@ -89,7 +89,7 @@ class Answers:
         waits = await waits_here(node.supervisor, node.control.inquiries, figures)
         fencing = self._fence({})
         return answers.NodeState(
-            version=__version__,
+            version=VERSION,
             membership=self._cman({}),
             fencing=msgspec.structs.replace(fencing, history=fencing.history[-FENCES_SHOWN:]),
             participants=self._participants({}),
