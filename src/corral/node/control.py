@@ -60,7 +60,7 @@ Note = Callable[[str, str], None]  # topic and text
 Answerer = Callable[[str, dict[str, Any]], Coroutine[Any, Any, Any]]
 
 
-class Identity(Protocol):
+class Introduction(Protocol):
     """Gives a new caller the description of this node."""
 
     def attached(self, member: MemberId | None, page_slot: int) -> Attached: ...
@@ -73,7 +73,7 @@ class ControlSocket:
         world: World,
         uid: int,
         supervisor: Supervisor,
-        identity: Identity,
+        identity: Introduction,
         answer: Answerer,
         note: Note,
         *,
@@ -88,11 +88,11 @@ class ControlSocket:
         self.guests: Final = guests
         self.inquiries: Final = Inquiries(world)
         self.refused = 0
-        self.callers: set[Caller] = set()
+        self.callers: set[ControlCaller] = set()
         self._view: ViewNow = ViewNow(None, False)
 
-    def accept(self, connection: Connection) -> "Caller":
-        caller = Caller(self, connection)
+    def accept(self, connection: Connection) -> "ControlCaller":
+        caller = ControlCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX + PARTICIPANTS_MAX:
             caller.refuse(FULL)
         else:
@@ -115,7 +115,7 @@ class ControlSocket:
 
 
 @final
-class Caller:
+class ControlCaller:
     """One connection to the control socket: implements `ConnectionHandler`."""
 
     def __init__(self, control: ControlSocket, connection: Connection) -> None:
