@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from corral import recipes, sync
     from corral.api.event import Event, Lost
     from corral.api.group import GroupChange, GroupMember, GroupMessage
-    from corral.cluster import Cluster, LocalCluster, connect, local
+    from corral.cluster import Cluster, connect, local
     from corral.files import File, Files, open_filesystem
     from corral.node.node import Node
 
@@ -54,7 +54,6 @@ __all__ = [
     "GroupChange",
     "GroupMember",
     "GroupMessage",
-    "LocalCluster",
     "Lock",
     "LockLost",
     "Lockspace",
@@ -94,7 +93,6 @@ _LOADED_LATER: Final = {
     "GroupChange": ("corral.api.group", "GroupChange"),
     "GroupMember": ("corral.api.group", "GroupMember"),
     "GroupMessage": ("corral.api.group", "GroupMessage"),
-    "LocalCluster": ("corral.cluster", "LocalCluster"),
     "Lost": ("corral.api.event", "Lost"),
     "Node": ("corral.node.node", "Node"),
     "connect": ("corral.cluster", "connect"),

@@ -38,7 +38,7 @@ files.close()
 coordinator = coordination.get_coordinator(f"corral://{socket}", b"me")
 coordinator.start()
 coordinator.stop()
-assert corral.LocalCluster is corral.doors.LocalCluster is corral.cluster.LocalCluster
+assert corral.doors.LocalCluster is corral.cluster.LocalCluster
 assert not servers(), servers()
 
 asyncio.run(use(corral.local()))
