@@ -3,20 +3,20 @@
 A search begins on the member of an operation that has waited for `search_ns`; so nothing happens while no operation
 waits long. The member asks the master for which locks the operation waits (FindBlockers), then the members of these
 locks for which operations their owners wait (FindWaits), and so on. A path that returns to the first operation is a
-circle. Operations of this member that wait for the same locks share one search (`waits.Alike`), which is repeated at
-growing intervals, because a later grant can close a circle too.
+cycle. Operations of this member that wait for the same locks share one search (`waits.Alike`), which is repeated at
+growing intervals, because a later grant can close a cycle too.
 
-The answers of a search are of different times, and a lock may have been released since. So every wait and every lock of
-a circle is asked for again. An operation number and a token that are the same in both answers stood in between. Between
-the last answer of the search and the first question of the check, all of them stood at the same time: a deadlock, which
-does not end by itself (DLM-10).
+The answers of a search are from different times, and a lock may have been released since. So every wait and every lock
+of a cycle is asked for again. If both answers have the same operation number and token, the wait and the lock existed
+all the time between them. So all waits and locks of the cycle existed together between the last answer of the search
+and the first question of the check. That is a deadlock, which does not end by itself (DLM-10).
 
-Several members can find one circle. Its lowest member decides: it reports the circle once, and chooses the victim, the
-operation with BREAKDEADLK that began to wait last. Then it informs the other members of the circle. A member whose wait
-ends informs them too, so that status shows what stands.
+Several members can find one cycle. Its lowest member decides: it reports the cycle once, and chooses the victim, the
+operation with BREAKDEADLK that began to wait last. Then it informs the other members of the cycle. A member whose wait
+ends informs them too, so that status shows only the deadlocks that still exist.
 
-Members of earlier versions are not asked, so a circle through them is not found. A new round ends all searches; they
-begin again after it.
+Members of earlier versions are not asked, so a cycle through them is not found. A new round ends all searches; they
+begin again after it. `corral.gfs.locking.posix.deadlocks` does the same for the record locks of a filesystem.
 """
 
 from collections import deque
@@ -40,13 +40,13 @@ from corral.dlm.wire import Blocker, Blockers, Circle, FindBlockers, FindWaits, 
 SEARCH_NS: Final = 100 * MILLISECOND  # the wait after which a search begins
 AGAIN_NS: Final = SECOND  # from one search to the next; the interval doubles each time
 AGAIN_MAX_NS: Final = 60 * SECOND
-LOOK_NS: Final = SECOND  # from one look at the known circles to the next
+LOOK_NS: Final = SECOND  # from one look at the known cycles to the next
 FOUND_MAX: Final = 4096  # long waits noticed in one step
-SEARCHES_MAX: Final = 64  # at the same time
+SEARCHES_MAX: Final = 64  # searches at the same time
 VISITED_MAX: Final = 1024  # operations in one search
 EXPLAINED_MAX: Final = 64  # operations in one explanation
-CIRCLE_MAX: Final = 64  # operations in one circle
-CIRCLES_MAX: Final = 256  # known at the same time
+CIRCLE_MAX: Final = 64  # operations in one cycle
+CIRCLES_MAX: Final = 256  # cycles known at the same time
 HERE_MAX: Final = 256  # questions to this member itself that one step answers
 LISTED_MAX: Final = 1000  # waits in one answer
 
@@ -71,8 +71,8 @@ class Search:
     def __init__(self, origin: WaitInfo, limit: int, kind: Alike | None, number: int) -> None:
         self.origin = origin
         self.limit = limit
-        self.kind = kind  # of a search for a circle
-        self.number = number  # of an Explain
+        self.kind = kind  # set in a search for a cycle
+        self.number = number  # the number of an Explain, or 0
         self.stalled: tuple[MemberId, ...] = ()  # members that are not asked
         self.waits: dict[Key, WaitInfo] = {key_of(origin): origin}
         self.parents: dict[Key, Link] = {}
@@ -81,7 +81,7 @@ class Search:
         self.waiting = 0  # questions without an answer
 
     def path_to(self, last: Link) -> list[Link]:
-        """The links from the origin to this one."""
+        """Returns the links from the origin to `last`."""
         path = [last]
         while (parent := self.parents.get(key_of(path[-1][0]))) is not None:
             path.append(parent)
@@ -104,7 +104,7 @@ class Search:
 
 @final
 class Check:
-    """Asks for every wait and every lock of a circle again. `missing`: answers that must still confirm it."""
+    """Asks for every wait and every lock of a cycle again. `missing`: answers that must still confirm it."""
 
     __slots__ = ("links", "missing", "waiting")
 
@@ -129,7 +129,7 @@ class OpenQuestion:
         self.listing = 0
 
     def serves(self, number: int) -> bool:
-        """Whether it belongs to the Explain or ListWaits with this number."""
+        """Returns whether the question belongs to the Explain or ListWaits with this number."""
         return number == (self.asker.number if isinstance(self.asker, Search) else self.listing)
 
 
@@ -141,14 +141,16 @@ class Deadlocks:
         self._long = operations.long
         self._questions: dict[int, OpenQuestion] = {}
         self._number = 0
-        self._here: deque[FindBlockers | FindWaits | Blockers | Waits] = deque()  # to and from this member itself
+        # messages to and from this member itself
+        self._here: deque[FindBlockers | FindWaits | Blockers | Waits] = deque()
         self._searches: dict[Alike, Search] = {}
         self._due: dict[Alike, None] = {}  # searches to begin
-        self._again: list[tuple[Instant, int, Alike, Nanoseconds]] = []  # a heap, with the interval
-        self._repeated: set[Alike] = set()  # those in `_again`
-        self._known: dict[tuple[Key, ...], Deadlocked] = {}  # of operations of this member that still wait
-        self._over: set[tuple[Key, ...]] = set()  # known circles of which an operation of another member has ended
-        self._look_at: Instant = FOREVER  # whether the known circles stand
+        # a heap of the searches to repeat, with their intervals
+        self._again: list[tuple[Instant, int, Alike, Nanoseconds]] = []
+        self._repeated: set[Alike] = set()  # the kinds in `_again`
+        self._known: dict[tuple[Key, ...], Deadlocked] = {}  # cycles with waiting operations of this member
+        self._over: set[tuple[Key, ...]] = set()  # known cycles in which an operation of another member has ended
+        self._look_at: Instant = FOREVER  # the time to check whether the known cycles still exist
 
     # --- time --------------------------------------------------------------------------------------------------------
 
@@ -277,7 +279,7 @@ class Deadlocks:
             self._send(wait.master, FindBlockers(number, wait.resource, wait.member, wait.lock, wait.operation))
 
     def _ask_waits(self, asker: Search | Check, links: list[Link]) -> None:
-        """One message to each member that has some of the locks."""
+        """Sends one message to each member that has some of the locks."""
         members: dict[MemberId, list[Link]] = {}
         for link in links:
             members.setdefault(link[1].member, []).append(link)
@@ -289,7 +291,7 @@ class Deadlocks:
                 self._send(member, FindWaits(number, [blocker.lock for _, blocker in theirs]))
 
     def _enter(self, question: OpenQuestion) -> int:
-        """Returns the question's number, or 0 if that member cannot answer."""
+        """Records a question and returns its number, or 0 if its member cannot answer."""
         if question.member != self._space.me and question.member not in self._space.tracers:
             return 0
         if isinstance(question.asker, Search) and question.member in question.asker.stalled:
@@ -407,7 +409,8 @@ class Deadlocks:
                     self._search_alike(search, wait)
 
     def _search_alike(self, search: Search, wait: WaitInfo) -> None:
-        """The search was for several operations of this member, and has reached another one of them than the first."""
+        """Begins another search if this one serves several operations of this member, and has reached one of them other
+        than its origin."""
         found = self._long.get(wait.lock) if wait.member == self._space.me else None
         if found is None or found.kind != search.kind or self._searches.get(found.kind) is not search:
             return
@@ -434,7 +437,7 @@ class Deadlocks:
             self._ask_waits(check, [link])
 
     def _confirm(self, now: Instant, check: Check, question: OpenQuestion, message: Blockers | Waits) -> None:
-        """One answer of a check. When all have confirmed the circle, it is a deadlock."""
+        """Counts one answer of a check. When all answers have confirmed the cycle, it is a deadlock."""
         links = check.links
         if not links:
             return
@@ -461,7 +464,7 @@ class Deadlocks:
             self._space.send.append((judge, Circle(waits, UNDECIDED)))
 
     def circle(self, now: Instant, peer: MemberId, message: Circle) -> None:
-        """Another member has found a circle, or the lowest one has decided about it."""
+        """Another member has found a cycle, or the lowest member has decided about it."""
         waits, victim = message.waits, message.victim
         members = {wait.member for wait in waits}
         if (
@@ -482,8 +485,8 @@ class Deadlocks:
             self._take(now, Deadlocked(waits, victim, False))
 
     def _judge(self, now: Instant, waits: list[WaitInfo]) -> None:
-        """On the lowest member of the circle: report it once, and choose the victim. If it is found again, the same
-        decision is sent again, because a new round may have dropped the message."""
+        """Reports a cycle once, and chooses the victim. Only the lowest member of the cycle does this. If the cycle is
+        found again, the same decision is sent again, because a new round may have dropped the message."""
         if not self._own_wait(waits):
             return
         found = self._standing().get(_key_of(waits))
@@ -496,8 +499,8 @@ class Deadlocks:
         self._take(now, found)
 
     def _take(self, now: Instant, found: Deadlocked) -> None:
-        """A known circle is not emitted again. Its victim may be another one than before, if the deciding member had no
-        room for the first decision."""
+        """Carries out the decision about a cycle. A known cycle is not emitted again. Its victim may differ from the
+        earlier one, if the deciding member had no room for the first decision."""
         if _key_of(found.waits) not in self._standing():
             if len(self._known) < CIRCLES_MAX:
                 self._known[_key_of(found.waits)] = found
@@ -521,18 +524,18 @@ class Deadlocks:
         ]
 
     def _standing(self) -> dict[tuple[Key, ...], Deadlocked]:
-        """Forgets circles that have ended here."""
+        """Returns the known cycles, after forgetting the cycles that have ended here."""
         for key in [key for key, found in self._known.items() if not self._own_wait(found.waits)]:
             waits = self._known.pop(key).waits
             self._over.discard(key)
             members = {wait.member for wait in waits} - {self._space.me}
-            if members <= self._space.tracers:  # otherwise one is gone, and the others know it
+            if members <= self._space.tracers:  # otherwise a member is gone, and the others know it
                 self._space.send += [(member, Circle(waits, OVER)) for member in sorted(members)]
         self._long.count_circles(len(self._known))
         return self._known
 
     def _own_wait(self, waits: list[WaitInfo]) -> bool:
-        """Whether all of these operations that belong to this member still wait."""
+        """Returns whether every operation in `waits` that belongs to this member still waits."""
         return all(self._waits(wait) for wait in waits if wait.member == self._space.me)
 
     def _waits(self, wait: WaitInfo) -> bool:
@@ -558,12 +561,13 @@ class Deadlocks:
 
 
 def _key_of(waits: list[WaitInfo]) -> tuple[Key, ...]:
-    """Of a circle, at whichever of its operations the list begins."""
+    """Returns the key of a cycle, which is the same at whichever of its operations the list begins."""
     return tuple(sorted(map(key_of, waits)))
 
 
 def _is_held(lock: LockEntry) -> bool:
-    """False if its client gives it up: an unlock or a conversion to a lower mode is on its way."""
+    """Returns whether a lock is held. It is not if its client gives it up: an unlock or a conversion to a lower mode is
+    on its way."""
     return (
         lock.granted != IV
         and not lock.abandoned

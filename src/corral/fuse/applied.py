@@ -31,7 +31,7 @@ from typing import Final, TypeAlias, final
 
 from corral.fuse import protocol as p
 
-LATE_S: Final = 10.0  # for the kernel; after that, another node gets the file, and a warning is logged
+LATE_S: Final = 10.0  # the wait for the kernel; then another node gets the file, and a warning is logged
 THREADS_MAX: Final = 4096  # threads whose last LOOKUPs are stored
 
 _NAMING: Final = frozenset({p.UNLINK, p.LINK})  # these lock the file that their thread has named last
@@ -50,8 +50,9 @@ _NONE: Final[Named] = (0, _NOWHERE)
 
 @final
 class SetattrReplies:
-    """`barrier(node)` sends the notification. `asking(since_ns)` returns the requests that have come since and wait for
-    the filesystem, `is_held(node)` whether a reply to SETATTR for this file may not be sent yet; the session sets both.
+    """The replies that the kernel may not have applied yet. `barrier(node)` sends the notification. `asking(since_ns)`
+    returns the requests that have come since and wait for the filesystem, `is_held(node)` whether a reply to SETATTR
+    for this file may not be sent yet; the session sets both.
     """
 
     def __init__(self, barrier: Callable[[int], "asyncio.Future[bool]"]) -> None:
@@ -63,7 +64,7 @@ class SetattrReplies:
         self._waits: dict[int, asyncio.Future[None]] = {}  # file -> the call of `applied` that waits
 
     def made(self, node: int) -> None:
-        """Called while this node still has the file's cluster lock."""
+        """Records a reply. It is called while this node still has the file's cluster lock."""
         self._made[node] = time.monotonic_ns()
 
     def forgotten(self, node: int) -> None:
@@ -86,7 +87,8 @@ class SetattrReplies:
             self._named[thread] = newer, last[1] if last[1][1] == old and newer[1] == new else _NONE
 
     def arrived(self, opcode: int, node: int, thread: int) -> None:
-        """Called for each request that has to wait for the filesystem."""
+        """Ends the waits for the files that a request's thread has locked. It is called for each request that has to
+        wait for the filesystem."""
         if self._waits:
             for locked in self._locked_by(opcode, node, thread):
                 self._end(locked)

@@ -22,7 +22,7 @@ DETACHED_MAX: Final = 32
 SPARES_MAX: Final = 4
 IOV_MAX: Final = 1024
 
-# It was unmounted, aborted, or closed by this process.
+# The errors of a connection that was unmounted, aborted, or closed by this process.
 CONNECTION_ENDED: Final = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EBADF, errno.EPERM})
 _AGAIN: Final = frozenset({errno.ENOENT, errno.EINTR})  # the kernel withdrew the request before it was read
 

@@ -49,7 +49,7 @@ def is_stuck(process: str) -> bool:
 
 def main(parent: int) -> None:
     try:
-        # Open, it never becomes the directory of a later process with the same number.
+        # While the directory is open, it never becomes that of a later process with the same number.
         process = f"/proc/self/fd/{os.open(f'/proc/{parent}', os.O_PATH)}"
     except OSError:
         return  # it has ended

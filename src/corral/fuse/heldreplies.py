@@ -32,8 +32,8 @@ class HeldReply:
 
 @final
 class HeldReplies:
-    """`send` writes a reply as it is, and `give_up` writes EINTR in its place. Both may end the session, which calls
-    `close`."""
+    """The queue of held replies. `send` writes a reply as it is, and `give_up` writes EINTR in its place. Both may end
+    the session, which calls `close`."""
 
     def __init__(
         self,
@@ -64,12 +64,12 @@ class HeldReplies:
         return None
 
     def end(self, reply: HeldReply) -> None:
-        """The caller of its request is being killed."""
+        """Gives up a held reply, because the caller of its request is being killed."""
         self.replies.remove(reply)
         self._give_up(reply)
 
     def close(self) -> list[int]:
-        """Returns the requests whose replies will not be sent."""
+        """Drops all held replies, and returns the requests whose replies will not be sent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

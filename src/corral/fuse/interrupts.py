@@ -1,4 +1,4 @@
-"""Which requests end when their caller receives a signal.
+"""Decides which requests end when their caller receives a signal.
 
 A waiting lock request (SETLKW) is always cancelled. Other requests are cancelled only if they change nothing and their
 caller is being killed. A program does not expect EINTR from stat() when a timer expires, and it is enough that `kill
@@ -15,13 +15,13 @@ from typing import Final, final
 
 from corral.fuse import protocol as p
 
-# These change nothing, so they can be cancelled at any point.
+# These requests change nothing, so they can be cancelled at any point.
 READ_ONLY: Final = frozenset(
     {p.LOOKUP, p.GETATTR, p.READLINK, p.READ, p.STATFS, p.READDIR, p.READDIRPLUS, p.GETLK, p.LSEEK, p.FSYNC, p.FSYNCDIR}
 )
 
 LOOK_S: Final = 0.05  # from one look at the callers to the next
-LOOKS: Final = 20  # callers in one look, of 20 us each
+LOOKS: Final = 20  # callers in one look; each takes 20 us
 
 
 @final

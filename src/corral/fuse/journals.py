@@ -1,4 +1,4 @@
-"""`corral gfs jadd`: requests more journals from the process that serves a mount, by an ioctl on a directory in it."""
+"""Requests more journals from the process that serves a mount, by an ioctl on a directory in it (`corral gfs jadd`)."""
 
 import errno
 import fcntl
@@ -20,7 +20,7 @@ _SENTENCES: Final = {
 
 
 def add(path: Path, count: int) -> int:
-    """Returns the new number of journals. Raises ClusterError."""
+    """Adds journals, and returns their new number. Raises ClusterError."""
     try:
         directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:

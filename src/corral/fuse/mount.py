@@ -30,10 +30,10 @@ from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import Session
 from corral.real.polling import Polling
 
-# For pages that programs have changed through mappings. After `recover` corrald kills this process, so the rest of that
-# time stays for everything else that is still to be written.
+# The time for writing back pages that programs have changed through mappings. After `recover` corrald kills this
+# process, so the rest of that time stays for everything else that is still to be written.
 WRITE_BACK_S: Final = 2.5
-UNMOUNTED_S: Final = 5.0  # for the kernel, to end an unmounted filesystem that no program uses
+UNMOUNTED_S: Final = 5.0  # the time for the kernel to end an unmounted filesystem that no program uses
 
 log = logging.getLogger("corral.fuse")
 

@@ -61,7 +61,8 @@ class MountError(ClusterError):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """`allow_other` None: True for root, because a cluster filesystem is for all users; False for an ordinary user."""
+    """The options of a mount. If `allow_other` is None, it is True for root, because a cluster filesystem is for all
+    users, and False for an ordinary user."""
 
     source: str = "corral"  # the device that df and mount show
     read_only: bool = False
@@ -109,8 +110,8 @@ def in_time(question: Callable[[], T]) -> T:
 
 
 def _is_served(path: str) -> bool:
-    """This always asks the server, because the kernel's cache may answer stat() long after the server's death. Raises
-    PermissionError if this process may not reach the mount."""
+    """Returns whether the server of a mount lives. This always asks the server, because the kernel's cache may answer
+    stat() long after the server's death. Raises PermissionError if this process may not reach the mount."""
     try:
         os.statvfs(path)
     except PermissionError:
@@ -134,8 +135,8 @@ def _is_dead_corral(path: str) -> bool:
 
 
 def check_mountpoint(path: str, options: Options) -> str:
-    """Returns the absolute path of a directory that can be mounted on, or that has a dead corral mount. This one stays
-    until the new mount replaces it, so that no program writes into the directory below in between."""
+    """Returns the absolute path of a directory that can be mounted on, or that has a dead corral mount. The dead mount
+    stays until the new mount replaces it, so that no program writes into the directory below in between."""
     path = absolute(path)
     if _is_dead_corral(path):
         return path
@@ -349,8 +350,9 @@ def _confined(path: str) -> str:
 
 
 def unmount(path: str, *, lazy: bool) -> None:
-    """Not lazy: writes back dirty mapped pages, and raises MountError if the mount is in use. Lazy: removes the name at
-    once; open files work until they are closed. Does nothing if nothing is mounted there."""
+    """Unmounts a path. Without `lazy`, it writes back dirty mapped pages, and raises MountError if the mount is in use.
+    With `lazy`, it removes the name at once; open files work until they are closed. Does nothing if nothing is mounted
+    there."""
     if os.geteuid() != 0:
         argv = [_fusermount("unmounting"), "-u", *(["-z"] if lazy else []), "--", path]
         done = _run(argv)

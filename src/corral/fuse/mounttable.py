@@ -64,7 +64,7 @@ def is_mounted(mounted: MountEntry) -> bool:
 
 
 def namespaces_with(device: int) -> list[int]:
-    """One process of each other mount namespace that has this mount, such as that of a container."""
+    """One process of each other mount namespace that has this mount, such as a container's."""
     seen = {os.readlink("/proc/self/ns/mnt")}
     found: list[int] = []
     for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):

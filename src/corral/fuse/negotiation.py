@@ -29,8 +29,9 @@ class UnsupportedKernel(ClusterError):
 
 
 class FuseLimits(NamedTuple):
-    """`max_background`: the most requests that read ahead, write back pages or belong to asynchronous I/O at the same
-    time; window.py usually allows fewer. `minor_max` forces an older protocol, for tests."""
+    """The limits of a session. `max_background`: the most requests that read ahead, write back pages or belong to
+    asynchronous I/O at the same time; window.py usually allows fewer. `minor_max` forces an older protocol, for
+    tests."""
 
     max_write: int = 1 << 20
     max_background: int = 65535
@@ -38,15 +39,16 @@ class FuseLimits(NamedTuple):
 
 
 class Negotiated(NamedTuple):
-    """`minor`: the protocol version that both sides use from now on. 0: there is none yet, because the kernel sends
-    INIT again with the major version in `payload`."""
+    """The result of INIT. `minor`: the protocol version that both sides use from now on. 0: there is none yet, because
+    the kernel sends INIT again with the major version in `payload`."""
 
     minor: int
     payload: bytes
 
 
 def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: FuseLimits) -> Negotiated:
-    """The first four arguments are those of the kernel's INIT. Raises UnsupportedKernel."""
+    """Chooses the protocol version and the flags. The first four arguments come from the kernel's INIT. Raises
+    UnsupportedKernel."""
     if major > p.MAJOR:
         return Negotiated(0, replies.init_out(p.MINOR, flags=0, max_readahead=0, max_background=0, max_write=0))
     if major < p.MAJOR or minor < p.MINOR_OLDEST:
@@ -68,7 +70,7 @@ def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: 
 
 
 def linux_version() -> tuple[int, int]:
-    """For what the protocol's version does not show."""
+    """Returns the version of Linux, for behaviour that the protocol's version does not show."""
     found = re.match(r"(\d+)\.(\d+)", os.uname().release)
     return (int(found[1]), int(found[2])) if found else (0, 0)
 

@@ -75,7 +75,8 @@ class NotifierOverrun(ClusterError):
 
 @final
 class KernelNotifier:
-    """Before `attach` and after `detach` the kernel has no cache of this mount, so every call completes at once."""
+    """Sends the notifications of one mount. Before `attach` and after `detach` the kernel has no cache of this mount,
+    so every call completes at once."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._invalidations = _Writers(loop)
@@ -100,7 +101,7 @@ class KernelNotifier:
         self.setattrs = SetattrReplies(self._pass_lock)
         self._attached = False
         self.all_received: Callable[[], Awaitable[None]] | None = None  # set by the session
-        self.held_threads: Callable[[], set[int]] = set  # whose replies are not written yet; set by the session
+        self.held_threads: Callable[[], set[int]] = set  # threads whose replies are held; set by the session
         self.place: sizes.Place | None = None  # set when it is known
         # Set by INIT, according to the kernel's version.
         self.can_prune = False
@@ -192,7 +193,7 @@ class KernelNotifier:
         return dict(found)
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
-        """This takes no lock of an inode, so it may be awaited anywhere."""
+        """Sends PRUNE if the kernel has it. This takes no lock of an inode, so it may be awaited anywhere."""
         if self._attached and self.can_prune:
             await self._invalidations.write(replies.prune(inos))
         return self.can_prune
@@ -205,7 +206,8 @@ class KernelNotifier:
         self.setattrs.close()
 
     def join(self, timeout_s: float) -> bool:
-        """Call this outside the loop, after `detach`. Returns False if a thread still uses the device."""
+        """Waits for the threads to end. Call this outside the loop, after `detach`. Returns False if a thread still
+        uses the device."""
         return all(writers.join(timeout_s) for writers in self._device_writers)
 
 
@@ -251,7 +253,8 @@ class _Writers:
     # --- loop side -----------------------------------------------------------------------------------------------
 
     def write(self, job: Job) -> asyncio.Future[bool]:
-        """The result is False if the kernel did not have the inode or name of the message."""
+        """Queues a job for a thread. The result is False if the kernel did not have the inode or name of the
+        message."""
         future: asyncio.Future[bool] = self._loop.create_future()
         with self._lock:
             if len(self._queue) >= QUEUE_MAX:

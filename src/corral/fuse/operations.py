@@ -34,7 +34,8 @@ def _caller(head: p.Head, umask: int = 0) -> Caller:
 
 @final
 class FuseOperations:
-    """INIT sets `dated_setattr` and `parallel_writes`, according to the kernel's version."""
+    """The handlers of all opcodes. INIT sets `dated_setattr` and `parallel_writes`, according to the kernel's
+    version."""
 
     def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies) -> None:
         self.filesystem = filesystem
@@ -169,7 +170,7 @@ class FuseOperations:
     # --- files ---------------------------------------------------------------------------------------------------
 
     def _open_out(self, node: int, opened: Opened, asked: int) -> bytes:
-        """`asked`: the flags of open(2)."""
+        """Records an open file, and returns the reply to its OPEN. `asked`: the flags of open(2)."""
         flags = (p.FOPEN_KEEP_CACHE if opened.keep else 0) | (0 if opened.flush else p.FOPEN_NOFLUSH)
         if opened.direct:
             flags |= p.FOPEN_DIRECT_IO | (p.FOPEN_PARALLEL_DIRECT_WRITES if self.parallel_writes else 0)
@@ -254,7 +255,7 @@ class FuseOperations:
         return replies.seek_out(await self.filesystem.seek(node, handle, offset, whence))
 
     async def ioctl(self, node: int, head: p.Head, body: Body) -> Payload:
-        """The kernel changes ENOSYS to ENOTTY."""
+        """Serves the ioctl that adds journals. Any other gets ENOSYS, which the kernel changes to ENOTTY."""
         _, _, command, argument, _, _, _ = body
         if command != p.IOCTL_ADD_JOURNALS:
             raise OSError(errno.ENOSYS, "no such ioctl")

@@ -260,7 +260,8 @@ def _body(length: int, header: bytearray, data: memoryview) -> bytes:
 
 
 def _forgets(count: int, body: bytes, size: int) -> tuple[Any, ...] | None:
-    """The kernel sends as many as fit into the buffers of the request, so the buffers are the only limit."""
+    """Returns the pairs of a BATCH_FORGET. The kernel sends as many as fit into the buffers of the request, so the
+    buffers are the only limit."""
     if len(body) != size + count * _FORGET_ONE.size:
         return None
     return tuple(_FORGET_ONE.iter_unpack(body[size:]))

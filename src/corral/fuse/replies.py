@@ -66,7 +66,7 @@ def attributes_out(a: Attributes, valid_ns: int) -> bytes:
 
 
 def entry_out(entry: Entry) -> bytes:
-    """Node id 0 means "no such name", and the kernel may cache it."""
+    """Returns the reply that names a file. Node id 0 means "no such name", and the kernel may cache it."""
     a = entry.attributes
     atime, atime_ns = divmod(a.atime_ns, SECOND)
     mtime, mtime_ns = divmod(a.mtime_ns, SECOND)
@@ -155,7 +155,7 @@ def directory_nodes(payload: bytes) -> list[int]:
 
 
 def _notification(code: int, body: bytes, *, more: int = 0) -> bytes:
-    """`more`: the number of bytes that follow in another buffer."""
+    """Returns a notification with its header. `more`: the number of bytes that follow in another buffer."""
     return HEADER.pack(HEADER_SIZE + len(body) + more, code, 0) + body
 
 

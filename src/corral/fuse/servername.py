@@ -12,8 +12,8 @@ _PR_SET_NAME: Final = 15
 
 
 def take_name(connection: int) -> None:
-    """Names the calling process after the connection that it serves. NO_CONNECTION: that has ended, so the next mount
-    can get its number."""
+    """Names the calling process after the connection that it serves. NO_CONNECTION: the connection has ended, so the
+    next mount can get its number."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"{NAME}{connection}".encode(), 0, 0, 0)
 
 

@@ -54,20 +54,21 @@ from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling
 
-TURN_NS: Final = 2 * MILLISECOND  # of the 5 ms that one turn of the loop may take
-TURN_REQUESTS: Final = 64  # after these, other work of the loop comes first
+TURN_NS: Final = 2 * MILLISECOND  # the session's share of the 5 ms that one turn of the loop may take
+TURN_REQUESTS: Final = 64  # after so many requests, other work of the loop comes first
 FORGETS_A_TURN: Final = 1000  # the rest of a BATCH_FORGET is handled in later turns
 SUSPENDED_MAX: Final = 16384  # requests that wait, other than reads and writes; a further one is cancelled with EIO
-CLOSE_GRACE_S: Final = 30.0  # at the end, for requests that change something; then they are cancelled
-ABORT_GRACE_S: Final = 0.2  # after a withdrawal, for cancelled requests; then the caches are dropped all the same
-CACHE_DROP_S: Final = 1.0  # for dropping the kernel's caches; then the connection is aborted
+CLOSE_GRACE_S: Final = 30.0  # the time at the end for requests that change something; then they are cancelled
+ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal; then caches are dropped anyway
+CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
 DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
-RECEIVED_S: Final = 0.1  # within which the kernel hands over the requests that it has queued
-HELD_BACK_S: Final = 10.0  # the same if it may have held requests back
+RECEIVED_S: Final = 0.1  # the time within which the kernel hands over the requests that it has queued
+HELD_BACK_S: Final = 10.0  # replaces RECEIVED_S if the kernel may have held requests back
 
 _UNANSWERED: Final = frozenset({p.FORGET, p.BATCH_FORGET, p.INTERRUPT})
 _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
-# These are never refused for lack of room: the kernel does not repeat them, and the resources they release would leak.
+# These requests are never refused for lack of room: the kernel does not repeat them, and the resources they release
+# would leak.
 _RELEASING: Final = frozenset({p.RELEASE, p.RELEASEDIR, p.FLUSH})
 
 
@@ -87,7 +88,7 @@ class FuseStatistics(NamedTuple):
     nodes_known: int
     longest_ns: int  # the longest time for which one request blocked the loop
     minor: int
-    read_bytes: int  # that programs have read, without those from the kernel's cache
+    read_bytes: int  # bytes that programs have read, except from the kernel's cache
     write_bytes: int
 
 
@@ -100,7 +101,7 @@ class _Waiting:
 
     def __init__(self, unique: int, opcode: int, node: int, pid: int, size: int) -> None:
         self.unique = unique
-        self.size = size  # of a read or write
+        self.size = size  # the bytes of a read or write
         self.opcode = opcode
         self.node = node
         self.pid = pid
@@ -125,7 +126,8 @@ class Session:
         polling: Polling | None = None,
         max_background: int | None = None,
     ) -> None:
-        """`max_background`: a descriptor of the kernel's control file of this name, which the session closes."""
+        """Prepares the session of an open connection. `max_background`: a descriptor of the kernel's control file of
+        this name, which the session closes."""
         self.filesystem = filesystem
         self.notifier = notifier
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -194,8 +196,8 @@ class Session:
         return written
 
     def withdraw(self, reason: str) -> None:
-        """From now on every reply is EIO, also to held and waiting requests. The kernel's caches are dropped, which may
-        take CACHE_DROP_S, and then the connection is aborted."""
+        """Withdraws the mount. From now on every reply is EIO, also to held and waiting requests. The kernel's caches
+        are dropped, which may take CACHE_DROP_S, and then the connection is aborted."""
         self._end(Withdrawn(reason))
 
     def statistics(self) -> FuseStatistics:
@@ -220,7 +222,7 @@ class Session:
         )
 
     def waiting(self) -> list[WaitingRequest]:
-        """Longest first. The filesystem knows what each request waits for."""
+        """Returns the waiting requests, the longest wait first. The filesystem knows what each request waits for."""
         now = time.monotonic_ns()
         return [
             WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
@@ -278,7 +280,7 @@ class Session:
 
     async def _all_received(self) -> None:
         """Returns when the kernel has queued no request, or after RECEIVED_S: it keeps their order, so even on a busy
-        mount those from before the call have come by then. The window has no bound in the meantime."""
+        mount the requests from before the call have come by then. The window has no bound in the meantime."""
         queue = select.poll()
         queue.register(self._device.fd, select.POLLIN)
         held_back = self._window.may_hold_back
@@ -689,20 +691,21 @@ class Session:
                     future.exception()  # marks it as retrieved, because run() may never be called
 
     async def _drop_caches(self, tasks: list[asyncio.Task[None]]) -> None:
-        """While every request gets EIO, drop the kernel's caches, because open files would still be read from them.
-        Then abort the connection, after which requests get no reply, and only what is in use can be reached."""
+        """Drops the kernel's caches while every request gets EIO, because open files would still be read from them.
+        Then aborts the connection, after which requests get no reply, and only what is in use can be reached."""
         if tasks:
             await asyncio.wait(tasks, timeout=ABORT_GRACE_S)
         if self._reading:
-            # There may be time only for the first ones. The others can be working directories.
+            # Open files come first, because the time may not suffice for all. The other files can be working
+            # directories.
             opened = dict.fromkeys(self._operations.opened.values())
             await self._drop_pages([*opened, *self._operations.known], CACHE_DROP_S)
         if self._abort is not None:
             await self._loop.run_in_executor(None, self._abort)
 
     async def _drop_pages(self, nodes: Iterable[int], timeout_s: float) -> bool:
-        """In this order. The kernel writes changed pages back before it drops them. Returns False if the time was too
-        short."""
+        """Drops the cached pages of these files, in their order. The kernel writes changed pages back before it drops
+        them. Returns False if the time was too short."""
         left = iter(nodes)
 
         async def drop() -> None:

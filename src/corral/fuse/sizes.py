@@ -17,7 +17,7 @@ import threading
 import time
 from typing import Final, NamedTuple, TypeAlias, final
 
-QUICK_TRIES: Final = 10  # without a pause between them
+QUICK_TRIES: Final = 10  # tries without a pause between them
 PAUSE_S: Final = 0.001
 PATIENCE_S: Final = 30.0  # the kernel ignores the size in a reply while a program writes to the file or truncates it
 
@@ -27,7 +27,7 @@ _HALF: Final = (1 << 32) - 1
 
 _AT_EMPTY_PATH: Final = 0x1000
 _FORCE_SYNC: Final = 0x2000  # always send a request
-_DONT_SYNC: Final = 0x4000  # never
+_DONT_SYNC: Final = 0x4000  # never send a request
 _STATX_SIZE: Final = 0x200
 _STATX_LENGTH: Final = 256
 _STATX: Final = struct.Struct("=32xQQ92xI")  # stx_ino, stx_size, stx_dev_minor

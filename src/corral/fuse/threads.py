@@ -1,4 +1,4 @@
-"""Whether a thread that a reply has woken still waits for a processor, as /proc shows it.
+"""Finds out from /proc whether a thread that a reply has woken still waits for a processor.
 
 Never call this on the thread that serves requests. Reading `status` can end the address space of a process that has
 just exited, and this waits until the mount has written its mapped pages.
@@ -9,7 +9,8 @@ from pathlib import Path
 
 
 def time_if_runnable(thread: int) -> int | None:
-    """None if the thread sleeps or has ended. Otherwise its processor time in ns, or 0 if /proc does not show it."""
+    """Returns the processor time of a runnable thread in ns, or 0 if /proc does not show it. Returns None if the thread
+    sleeps or has ended."""
     try:
         if b"\nState:\tR" not in Path(f"/proc/{thread}/status").read_bytes():
             return None
@@ -19,7 +20,7 @@ def time_if_runnable(thread: int) -> int | None:
 
 
 def _exists(thread: int) -> bool:
-    """/proc may hide the threads of other users."""
+    """Returns whether a thread exists, without /proc, which may hide the threads of other users."""
     try:
         os.sched_getscheduler(thread)
     except OSError as error:

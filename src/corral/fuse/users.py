@@ -35,6 +35,6 @@ def _places(pid: int) -> Iterator[str]:
 
 
 def named(users: dict[int, str]) -> str:
-    """bash (123), vim (456) and 7 more."""
+    """Returns a text such as "bash (123), vim (456) and 7 more"."""
     first = [f"{name} ({pid})" for pid, name in list(users.items())[:NAMED_MAX]]
     return ", ".join(first) + (f" and {len(users) - NAMED_MAX} more" if len(users) > NAMED_MAX else "")

@@ -49,18 +49,18 @@ class TransferWindow:
         self.payload = 0
         self._limits: Final = limits
         self._set_background: Final = set_background
-        self._background = limits.max_background  # as the kernel has it
+        self._background = limits.max_background  # `max_background` as the kernel has it
         self._cost = 0
         self._lifted = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether no request may be read."""
+        """True if no request may be read."""
         return self.payload > PAYLOAD_MAX and not self._lifted
 
     @property
     def may_hold_back(self) -> bool:
-        """Whether the kernel may have requests that it does not send because of the waiting ones."""
+        """True if the kernel may have requests that it does not send because of the waiting ones."""
         return len(self.transfers) >= BACKGROUND_MIN
 
     def enter(self, now: Instant, unique: int, size: int, *, write: bool) -> None:
@@ -70,7 +70,7 @@ class TransferWindow:
         self.adjust()
 
     def leave(self, unique: int) -> None:
-        """Called before the reply, at which the kernel sends the next requests."""
+        """Ends a transfer. It is called before the reply, at which the kernel sends the next requests."""
         self._discount(self.transfers.pop(unique))
         self.adjust()
 
@@ -82,7 +82,7 @@ class TransferWindow:
         self.adjust()
 
     def lift(self) -> None:
-        """There is no bound until `restore` has been called as often."""
+        """Removes the bound until `restore` has been called as often as `lift`."""
         self._lifted += 1
         self.adjust()
 

@@ -1,4 +1,4 @@
-"""Blocks for files: which resource group gives them, and the group held while one step takes and frees blocks.
+"""Allocates blocks for files: chooses the resource group, and holds it while one step takes and frees blocks.
 
 Each slot fills the resource groups in an order of its own (`placement.py`), so that nodes seldom need the same group.
 
@@ -23,7 +23,7 @@ from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
 FREEING_WAIT: Final = SECOND  # how long a full filesystem waits for files that are being freed
-BITMAPS_MAX: Final = 1024  # in memory, apart from those in use or with changes: 12 MB, for 62 GiB of the disk
+BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
 
 
 @final
@@ -101,8 +101,8 @@ class Allocation:
         return True
 
     async def space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
-        """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that they are
-        for. Raises ENOSPC if there is none."""
+        """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
+        blocks. Raises ENOSPC if there is no such group."""
         volume = self.volume
         journal = volume.journal
         if need > journal.step_max:
@@ -148,8 +148,8 @@ class Allocation:
             self.volume.locks.drop(rgrp.glock, EX)
 
     def _candidates(self, goal: int) -> Iterator[Rgrp]:
-        """All groups in this slot's order; those that were full when they were last examined come last. Before them
-        comes the group of `goal`, if it belongs to this slot's own share or this node has its lock anyway:
+        """Yields all groups in this slot's order; the groups that were full when they were last examined come last.
+        Before them comes the group of `goal`, if it belongs to this slot's own share or this node has its lock anyway:
         taking its lock from another node for each block would cost more than blocks that lie apart."""
         rgrps = self.volume.rgrps
         count = len(rgrps)
@@ -166,7 +166,7 @@ class Allocation:
         self._full = start
 
     def _current_order(self) -> GroupOrder:
-        """The shares change when journals are added."""
+        """Returns this slot's order of the groups. The shares change when journals are added."""
         volume, order = self.volume, self._order
         count, slots = len(volume.rgrps), max(1, volume.superblock.journals)
         if order.count != count or order.slots != slots:
@@ -212,7 +212,7 @@ class HeldGroups:
         return self.allocate(1, 0)[0]
 
     def free_block(self, meta: Meta) -> None:
-        """A metadata block in one of the groups."""
+        """Frees a metadata block that lies in one of the held groups."""
         self._volume.journal.free(meta.number, meta)
         self.free_run(meta.number, 1)
 

@@ -13,8 +13,8 @@ from corral.base.world import Timer
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
-PUBLISH_INTERVAL: Final = 30 * SECOND  # how old the totals may be that another node reports
-SIGN_INTERVAL: Final = 5 * SECOND  # between two headers of a journal, at the most
+PUBLISH_INTERVAL: Final = 30 * SECOND  # the greatest age of the totals that another node reports
+SIGN_INTERVAL: Final = 5 * SECOND  # the longest time between two headers of a journal
 
 
 @final
@@ -28,10 +28,10 @@ class PeriodicCommits:
         self._totals_timer: Timer | None = None  # for the totals alone, when nothing else is to be committed
         self._totals_due: Instant = volume.world.now() + PUBLISH_INTERVAL
         self._sign_timer: Timer | None = None
-        self._signed = 0  # commits when the timer was set
+        self._signed = 0  # the number of commits when the sign timer was set
 
     def start(self) -> None:
-        """When the mount begins to work."""
+        """Sets the timer for the next header. It is first called when the mount begins to work."""
         volume = self.volume
         self._signed = volume.journal.counts["commits"]
         self._sign_timer = volume.world.call_at(volume.world.now() + SIGN_INTERVAL, self._sign_due)
@@ -72,7 +72,7 @@ class PeriodicCommits:
     async def _sign(self) -> None:
         with suppress(OSError):  # the journal itself has reported it
             await self.volume.journal.sign()
-        if self._sign_timer is not None:  # else it was stopped in the meantime
+        if self._sign_timer is not None:  # otherwise the timers were stopped in the meantime
             self.start()
 
     async def _commit(self) -> None:

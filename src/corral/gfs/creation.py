@@ -29,12 +29,12 @@ class Creation:
         self.end_formal = 0
         self._range: Inode  # the system file with this slot's range
         self._ahead: set[int] = set()  # blocks whose glocks were requested because dinodes will be created there
-        self._useless: set[int] = set()  # the same, but no dinode is created there after all
+        self._useless: set[int] = set()  # such blocks in which no dinode is created after all
 
     # --- formal numbers ----------------------------------------------------------------------------------------------
 
     async def load_range(self) -> None:
-        """Once, after the first round of recovery."""
+        """Loads this slot's range of formal numbers. It is called once, after the first round of recovery."""
         self._range = await self.volume.keep_system(b"inum_range%d" % self.volume.slot)
         self.next_formal, self.end_formal = self.volume.record(self._range, fmt.INUM_RANGE)
 
@@ -67,12 +67,12 @@ class Creation:
     # --- the block ---------------------------------------------------------------------------------------------------
 
     async def find_free(self, rgrp: Rgrp, goal: int) -> Glock | None:
-        """A free block that is to become a dinode, near `goal`: its glock, held in EX. The block stays put aside until
-        `take_dinode` or `put_back`.
+        """Finds a free block near `goal` that is to become a dinode, and returns its glock, held in EX. The block stays
+        put aside until `take_dinode` or `put_back`.
 
-        None if other nodes have the glocks of all blocks that were tried. They may be freeing inodes there, and wait
-        for the resource group that this node holds, against the lock order. So the caller must drop the group before it
-        tries again."""
+        Returns None if other nodes have the glocks of all blocks that were tried. Those nodes may be freeing inodes
+        there, and wait for the resource group that this node holds, against the lock order. So the caller must drop the
+        group before it tries again."""
         rejected: list[int] = []
         try:
             while len(rejected) < BUSY_MAX:
@@ -91,7 +91,7 @@ class Creation:
                 rgrp.put_back(number)
 
     async def hold_free(self, number: int) -> Glock | None:
-        """The glock of a free block, held in EX. None if another node has it."""
+        """Holds the glock of a free block in EX, and returns it. Returns None if another node has the glock."""
         locks = self.volume.locks
         glock = locks.table.get(INODE, number)
         if locks.try_hold(glock, EX) or await locks.hold(glock, EX, TRY | TRY_CALLBACK):
@@ -117,7 +117,7 @@ class Creation:
         locks.pump()
 
     def _discard(self, needed: set[int]) -> None:
-        """Unlocks the useless glocks. Those that are still being requested wait for the next call."""
+        """Unlocks the useless glocks. A glock that is still being requested waits for the next call."""
         locks = self.volume.locks
         self._useless -= needed
         for number in sorted(self._useless):
@@ -131,7 +131,7 @@ class Creation:
     # --- the content -------------------------------------------------------------------------------------------------
 
     def fill(self, inode: Inode, parent: Inode, mode: int, caller: Caller, rdev: int, target: bytes) -> None:
-        """`target`: the content of a symbolic link or system file."""
+        """Sets the first content of a new inode. `target`: the content of a symbolic link or system file."""
         now = self.volume.world.wall_ns()
         kind = mode & S_IFMT
         inode.uid, inode.gid = caller.uid, caller.gid

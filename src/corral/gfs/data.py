@@ -53,9 +53,9 @@ def mask_runs(mask: int) -> Iterable[tuple[int, int]]:
 
 @final
 class Chunk:
-    """`data` covers the valid blocks, and begins `begin` bytes behind the start of the chunk. While a write to the
-    device reads the buffer, it is also `lent` and does not change: new bytes go into a copy. So a block on the device
-    never has one half from one write and the other half from the next."""
+    """The cached blocks of one chunk of a file. `data` covers the valid blocks, and begins `begin` bytes behind the
+    start of the chunk. While a write to the device reads the buffer, it is also `lent` and does not change: new bytes
+    go into a copy. So a block on the device never has one half from one write and the other half from the next."""
 
     __slots__ = ("begin", "data", "dirty", "file", "lent", "valid", "writing")
 
@@ -81,7 +81,7 @@ class Chunk:
             self.lent = None
 
     def own(self) -> None:
-        """Before `data` is changed."""
+        """Copies `data` if a write to the device still reads it. It must be called before `data` is changed."""
         if self.lent is self.data:
             self.data = bytearray(self.data)
 
@@ -117,9 +117,9 @@ class FileData:
         self.inode = inode
         self.chunks: dict[int, Chunk] = {}
         self.dirty_blocks = 0
-        self.dirty_chunks: set[int] = set()  # the indices of the chunks with these blocks
-        self.writing = 0  # the sum for its chunks
-        self.load = 0  # of the dirty blocks (room.py)
+        self.dirty_chunks: set[int] = set()  # the indices of the chunks with dirty blocks
+        self.writing = 0  # the sum of `writing` over the chunks
+        self.load = 0  # the load of the dirty blocks (room.py)
         self.ahead = -1  # block where the newest read-ahead began
         self.next_read = 0  # where a sequential reader would go on
 
@@ -307,7 +307,8 @@ class DataCache:
     )
 
     def __init__(self, world: World, device: Device, failed: Callable[[str], None]) -> None:
-        """`failed(reason)` is called if the device did not write data whose write was already acknowledged."""
+        """Makes an empty cache. `failed(reason)` is called if the device did not write data whose write was already
+        acknowledged."""
         self._failed = failed
         self.broken = ""  # the reason, if a write has failed
         self.world = world
@@ -319,7 +320,7 @@ class DataCache:
         self.passes = 0
         self.room = Room(world, self.start_pass)
         self._running: Pass | None = None
-        self._taken: Pass | None = None  # the running one, if a commit writes it
+        self._taken: Pass | None = None  # the running pass, if a commit writes it
         self._next: Pass | None = None  # begins when the running one ends
 
     # --- bookkeeping -------------------------------------------------------------------------------------------------
@@ -376,8 +377,9 @@ class DataCache:
             self._request(self._dirty_files())
 
     def take(self) -> list[tuple[int, Buffer]] | None:
-        """For a commit, which writes these blocks itself and then calls `taken_ended`: everything that is dirty, if it
-        is little and no pass is under way. Until that call no pass begins. None: call `write_all`."""
+        """Hands all dirty blocks to a commit, if they are few and no pass is under way. The commit writes them itself
+        and then calls `taken_ended`; until that call no pass begins. Otherwise returns None, and the commit must call
+        `write_all`."""
         if self._running is not None or self.broken or self.dirty_bytes > TAKE_MAX:
             return None
         if not self.dirty:
@@ -389,28 +391,28 @@ class DataCache:
         return taken.sorted_runs()
 
     def taken_ended(self, error: OSError | None = None) -> None:
-        """Does nothing if nothing is taken."""
+        """Ends the pass that `take` has begun. Does nothing if nothing is taken."""
         taken, self._taken = self._taken, None
         if taken is not None:
             self._end(taken, error)
 
     async def write_all(self) -> None:
-        """On return, everything that was dirty at the call is on the device, and so are writes that were under way.
+        """Writes everything that was dirty at the call to the device, and waits for the writes that were under way.
         Raises OSError if a write has failed, now or earlier."""
         if self.dirty:
             self._request(self._dirty_files())
         await self._wait_ended(self._next or self._running)
 
     async def write_clean(self, data: FileData) -> None:
-        """On return, nothing of this file is dirty or under way. No program may write to it in the meantime, otherwise
-        this can take for ever. Raises OSError if a write has failed, now or earlier."""
+        """Writes a file back until none of its blocks is dirty or being written. No program may write to it in the
+        meantime, otherwise this can take for ever. Raises OSError if a write has failed, now or earlier."""
         while not data.is_clean:
             await self._write_file(data, flush=False)
 
     async def write_and_flush(self, data: FileData) -> None:
-        """On return, everything of this file that was dirty at the call is on the device, and what this call has
-        written is durable. Another pass may have written the data already, so check `device.unflushed`. Raises OSError
-        as above."""
+        """Writes everything of this file that was dirty at the call to the device, and makes durable what this call has
+        written. Another pass may have written the data already, so check `device.unflushed`. Raises OSError if a write
+        has failed, now or earlier."""
         if not data.is_clean:
             await self._write_file(data, flush=True)
 

@@ -19,7 +19,8 @@ from corral.gfs.volume import Volume
 
 @final
 class Demotion:
-    """`reclaim(number, formal)` frees an inode if it has no names left and is not in use."""
+    """Carries out the demotions of a mount. `reclaim(number, formal)` frees an inode if it has no names left and is not
+    in use."""
 
     def __init__(
         self, volume: Volume, records: RecordLocks, reclaim: Callable[[int, int], Coroutine[Any, Any, None]]
@@ -61,7 +62,7 @@ class Demotion:
             volume.world.spawn(self._reclaim(glock.number, 0), "gfs: reclaim")
 
     async def _publish_use(self, inode: Inode) -> None:
-        """From here on the iopen glock shows that the file is in use on this node."""
+        """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
         if not inode.in_use() or inode.iopen is not None or inode.number == self.volume.root:
             return
         locks = self.volume.locks

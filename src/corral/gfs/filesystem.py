@@ -140,12 +140,12 @@ class GfsFilesystem:
 
     @property
     def withdrawn(self) -> str | None:
-        """The reason, or None."""
+        """The reason for the withdrawal, or None."""
         return self.volume.withdrawn
 
     @property
     def lost_changes(self) -> bool:
-        """It has withdrawn with changes that were not durable, so they may be lost."""
+        """True if the mount has withdrawn with changes that were not durable, so they may be lost."""
         return self.volume.withdrawn is not None and not self.volume.journal.all_durable
 
     # --- recovery ----------------------------------------------------------------------------------------------------
@@ -167,8 +167,8 @@ class GfsFilesystem:
                 self._tidy_up()
 
     async def go_live(self) -> None:
-        """After the first `finish`: takes this slot's statfs changes and formal numbers, and holds them in EX until the
-        unmount. It must not do so earlier. Another node that recovered this slot may have changed them and then failed,
+        """Takes this slot's statfs changes and formal numbers, and holds them in EX until the unmount. It must not be
+        called before the first `finish`. Another node that recovered this slot may have changed them and then failed,
         so that the change is only in that node's journal (GFS-13)."""
         if not self.volume.options.read_only:
             await self.volume.journal.open()
@@ -194,14 +194,15 @@ class GfsFilesystem:
                 counts["tidying_failed"] = counts.get("tidying_failed", 0) + 1
 
     async def _stop_tidying(self) -> None:
-        """Ends it between two steps. Another mount, or the next mount of this slot, does the rest."""
+        """Ends the tidying between two steps. Another mount, or the next mount of this slot, does the rest."""
         self.recovery.give_up_work()
         if self._tidying is not None and not self._tidying.done():
             await self._ended(self._tidying)
 
     async def _ended(self, task: Any) -> None:
         """Waits until a task has ended that may need cluster locks. A closed gate cancels it, because the gate may stay
-        closed: perhaps all machines are being shut down, and this one has no quorum any more. So does a withdrawal."""
+        closed: perhaps all machines are being shut down, and this one has no quorum any more. A withdrawal cancels it
+        too."""
         ended = self.volume.world.future()
         task.add_done_callback(lambda _task: ended.set_result(None))
         self.volume.ending = task
@@ -213,7 +214,7 @@ class GfsFilesystem:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     async def sync(self) -> None:
-        """Everything done before the call is durable on return."""
+        """Makes everything durable that was done before the call."""
         volume = self.volume
         volume.refuse()
         await volume.journal.commit()
@@ -268,7 +269,7 @@ class GfsFilesystem:
     # --- figures -----------------------------------------------------------------------------------------------------
 
     def statistics(self) -> dict[str, Any]:
-        """Figures, and the reason for each state in which operations wait."""
+        """Returns the metrics of the mount, and the reason for each state in which operations wait."""
         return {
             **self.volume.statistics(),
             "gate_closed": self.volume.locks.table.gate_closed,

@@ -19,7 +19,7 @@ SHED_STEP: Final = 4  # inodes examined for each new one above INODES_MAX
 
 @final
 class InodeTable:
-    """`blocks`: the size of the filesystem; no inode lies behind it."""
+    """The inodes that a mount has in memory. `blocks`: the size of the filesystem; no inode lies behind it."""
 
     def __init__(self, locks: Glocks, kernel: KernelCaches, blocks: int) -> None:
         self.by_number: OrderedDict[int, Inode] = OrderedDict()  # the inode to be examined next comes first
@@ -43,7 +43,7 @@ class InodeTable:
             elif inode.loaded:
                 raise OSError(ESTALE, "stale file handle")
             else:
-                # One of the two is stale. Reading the block shows which file it belongs to.
+                # One of the two formal numbers is stale. Reading the block shows which file it belongs to.
                 inode = Inode(number, inode.glock, formal)
         return inode
 
@@ -62,8 +62,8 @@ class InodeTable:
         return inode
 
     def path_of(self, ino: int) -> bytes:
-        """The path by which the kernel has found a file last, from what is in memory. Without a / at its beginning some
-        directories above are missing; empty: not known."""
+        """The path by which the kernel has found a file last, from what is in memory. If the path does not begin with
+        /, some directories above it are missing. It is empty if nothing is known."""
         names: list[bytes] = []
         while ino != ROOT and len(names) < DEPTH_MAX:
             inode = self.by_number.get(self._kernel.number_of(ino))

@@ -39,7 +39,7 @@ async def mount(
     guard: Guard | None = None,
     repair: bool = False,
 ) -> GfsFilesystem:
-    """`attach` and `begin` in one."""
+    """Mounts a filesystem by calling `attach` and then `begin`."""
     filesystem = await attach(
         world,
         disk,
@@ -86,9 +86,9 @@ async def attach(
 
 
 async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -> None:
-    """Replays this slot's journal. The gate stays closed; a round follows, and then `go_live`. `ownership`: of this
-    mount, if others may reach the disk. Raises MountRefused, JournalDamaged or OSError, each with a sentence for the
-    operator."""
+    """Replays this slot's journal. The gate stays closed; a round follows, and then `go_live`. `ownership` is this
+    mount's right to write, if others may reach the disk. Raises MountRefused, JournalDamaged or OSError, each with a
+    sentence for the operator."""
     if ownership is not None:
         # The scan has read the journal before the record is read, so a journal of another cluster cannot pass.
         filesystem.recovery.permit = ownership.verify
@@ -105,7 +105,8 @@ async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -
 
 
 def _name_writer(volume: Volume, ownership: Ownership) -> None:
-    """From now on every header of this mount's journal names it, so a header without that name is another writer's."""
+    """Puts the name of this mount into every further header of its journal, so a header without that name is another
+    writer's."""
     journal, first = volume.journal, volume.journal.sequence
     journal.ring.writer = ownership.me.pack()
 
@@ -154,7 +155,7 @@ def make_journal(filesystem: GfsFilesystem, ring: Ring, state: JournalState) -> 
 
 
 async def read_rindex(volume: Volume) -> list[Rgrp]:
-    """Raises BlockDamaged."""
+    """Reads the list of the resource groups. Raises BlockDamaged."""
     entries = await read_rindex_entries(volume.device, volume.superblock, volume.system)
     table = volume.locks.table
     rgrps: list[Rgrp] = []

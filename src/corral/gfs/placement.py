@@ -12,7 +12,7 @@ from typing import Final, final
 
 @final
 class GroupOrder:
-    """Of `count` groups, for one of `slots`. Its share is [first, end)."""
+    """The order of `count` groups for one of `slots` slots. The slot's own share is [first, end)."""
 
     def __init__(self, slot: int, slots: int, count: int) -> None:
         self.slots: Final = slots
@@ -36,7 +36,7 @@ class GroupOrder:
 
 
 def _stride(slot: int, groups: int) -> int:
-    """It has no common divisor with the number of groups, so it reaches each of them once."""
+    """Returns a slot's stride. It has no common divisor with the number of groups, so it reaches each group once."""
     stride = 1 + groups // 3
     for _ in range(slot + 1):
         stride += 1

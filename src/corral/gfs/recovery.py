@@ -1,4 +1,5 @@
-"""Recovery of journals: a node's own when it mounts, and those of failed nodes in a round (docs/design/recovery.md).
+"""Recovery of journals: a node's own when it mounts, and the journals of failed nodes in a round
+(docs/design/recovery.md).
 
 For each slot: hold the journal's glock in EX, scan the journal, replay it and write a clean header. A living owner
 holds that glock, so it is granted only when the owner is gone. After the gate has opened, this node adds the slot's
@@ -46,7 +47,7 @@ class JournalRecovery:
         self.totals: Final = totals
         self.started = -1
         self.replayed: list[int] = []  # slots, for the statistics
-        self.scan_wanted = False  # unlinked inodes may be left by a failed node, or by mounts before the first of these
+        self.scan_wanted = False  # a failed node, or an earlier mount, may have left unlinked inodes
         self.unmerged: set[int] = set()  # slots recovered here whose statfs changes are not in the totals yet
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
         self.replaying: int | None = None  # the slot whose journal is being replayed, or waited for
@@ -54,8 +55,9 @@ class JournalRecovery:
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
 
     async def start(self, round: Round | None) -> None:
-        """`round` None: no other node can mount the filesystem. Raises JournalDamaged or BlockDamaged if no node can
-        replay a journal, OSError if this node cannot do so now. May be called again."""
+        """Replays the journals that this node must replay in a round. `round` is None if no other node can mount the
+        filesystem. Raises JournalDamaged or BlockDamaged if no node can replay a journal, OSError if this node cannot
+        do so now. May be called again."""
         identity = round.id if round is not None else 0
         self.started = -1
         self.failed.clear()
@@ -76,7 +78,8 @@ class JournalRecovery:
         self.started = identity
 
     async def _count_journals(self) -> None:
-        """Other nodes may have added journals, and used them, since this node read the superblock."""
+        """Reads the superblock again, because other nodes may have added journals, and used them, since this node read
+        it."""
         self.replaying = self.volume.slot  # the status shows this as a replay too
         try:
             await self.journals.reread_superblock()
@@ -84,7 +87,7 @@ class JournalRecovery:
             self.replaying = None
 
     def _slots(self, round: Round | None) -> list[int]:
-        """The journals for this node to replay. A survivor replays those of the failed members. If there is no
+        """The journals for this node to replay. A survivor replays the journals of the failed members. If there is no
         survivor, the members replay all. Journals with a living owner are left to it."""
         own = self.volume.slot
         every = range(self.volume.superblock.journals)
@@ -101,7 +104,8 @@ class JournalRecovery:
         return [slot for slot in sorted({entry.slot for entry in round.failed}) if slot not in alive]
 
     def finish(self, round: Round | None) -> bool:
-        """False for a round that is not the one last started, or if a journal could not be replayed."""
+        """Returns whether the gate may open: not for a round other than the one last started, and not if a journal
+        could not be replayed."""
         identity = round.id if round is not None else 0
         return identity == self.started and not self.failed
 
@@ -120,7 +124,7 @@ class JournalRecovery:
             raise error
 
     async def _carry_out(self, slot: int, glock: Glock) -> None:
-        """Runs in a task of its own, so that cancelling a round does not interrupt the writes."""
+        """Replays a journal in a task of its own, so that cancelling a round does not interrupt the writes."""
         failure: Exception | None = None
         try:
             await self._replay(slot)

@@ -44,8 +44,8 @@ class Room:
 
     def __init__(self, world: World, make_room: Callable[[], None]) -> None:
         self.limit = LOAD_MAX
-        self.load = 0  # of the data that no pass has begun to write
-        self.waiting = 0  # writes
+        self.load = 0  # the load of the data that no pass has begun to write
+        self.waiting = 0  # the number of waiting writes
         self._world: Final = world
         self._make_room: Final = make_room
         self._loads: Final[dict[int, int]] = {}  # the parts of `load`, by file
@@ -68,7 +68,7 @@ class Room:
         self._give_turns()
 
     def passed(self, load: int, took: Nanoseconds) -> None:
-        """A pass has ended. A short and small one does not show how fast the device is."""
+        """A pass has ended. A short and small pass does not show how fast the device is."""
         if took > PASS_NS or load >= self.limit // 4:
             self.limit = min(LOAD_MAX, max(LOAD_MIN, load * PASS_NS // max(1, took)))
         self._give_turns()
@@ -76,7 +76,7 @@ class Room:
     # --- writers -----------------------------------------------------------------------------------------------------
 
     def admits(self, file: int) -> bool:
-        """Whether a new write may go on. It does not overtake the writes of its file that wait."""
+        """Returns whether a new write may go on. It does not overtake the writes of its file that wait."""
         return self.has_room(file) and file not in self._queues
 
     def has_room(self, file: int, promised: int = 0) -> bool:

@@ -19,12 +19,12 @@ from corral.gfs.volume import Volume
 class Totals:
     def __init__(self, volume: Volume) -> None:
         self.volume: Final = volume
-        self.free_change = 0  # of this slot, since it last added its changes to the totals
+        self.free_change = 0  # this slot's change since it last added its changes to the totals
         self.dinode_change = 0
         self._change: Inode  # the system file with these two numbers
 
     async def load(self) -> None:
-        """Once, after the first round of recovery."""
+        """Loads this slot's changes. It is called once, after the first round of recovery."""
         volume = self.volume
         self._change = await volume.keep_system(b"statfs_change%d" % volume.slot)
         _, self.free_change, self.dinode_change = volume.record(self._change, fmt.STATFS)
@@ -39,7 +39,7 @@ class Totals:
 
     @property
     def unpublished(self) -> bool:
-        """Whether this slot has changes that other nodes do not see yet."""
+        """True if this slot has changes that other nodes do not see yet."""
         return bool(self.free_change or self.dinode_change)
 
     async def publish(self) -> None:

@@ -40,10 +40,10 @@ def _never() -> bool:
 
 
 class VolumeOptions:
-    """`commit_ns`: the longest time until an acknowledged change of names is durable without fsync.
-    `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is. It only
-    replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may keep
-    the names of much used directories for a moment (kernel/keptnames.py)."""
+    """The options of a mount. `commit_ns`: the longest time until an acknowledged change of names is durable without
+    fsync. `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is.
+    It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
+    keep the names of much used directories for a moment (kernel/keptnames.py)."""
 
     def __init__(
         self,
@@ -101,9 +101,9 @@ class Volume:
     # --- failing -----------------------------------------------------------------------------------------------------
 
     def withdraw(self, reason: str) -> None:
-        """This node can no longer trust its own writes. From here on it reads, writes and grants nothing, and does not
-        commit what a bug has left half done. `options.withdrawn` ends the mount, with the kernel's caches. A
-        notification from here could wait for a page whose read is never answered."""
+        """Withdraws the mount, because this node can no longer trust its own writes. From here on it reads, writes and
+        grants nothing, and does not commit what a bug has left half done. `options.withdrawn` ends the mount, with the
+        kernel's caches. A notification from here could wait for a page whose read is never answered."""
         if self.withdrawn is None:
             self.withdrawn = reason
             self.refusal = f"withdrawn: {reason}"
@@ -115,7 +115,7 @@ class Volume:
                 self.options.withdrawn(reason)
 
     def stop_ending(self) -> None:
-        """No lock is granted for now, or none any more."""
+        """Cancels the task for which an unmount waits, because no lock is granted for now, or none any more."""
         if self.ending is not None:
             self.ending.cancel()
 
@@ -153,7 +153,7 @@ class Volume:
             timer.cancel()
 
     async def drain(self) -> None:
-        """At unmount: waits until the operations under way have dropped their locks. New operations fail."""
+        """Waits at an unmount until the operations under way have dropped their locks. New operations fail."""
         self.refusal = "unmounted"
         for _ in range(DRAIN_TURNS):
             if not any(
@@ -188,8 +188,8 @@ class Volume:
         return self.rgrps[index]
 
     async def _is_dinode(self, number: int) -> bool:
-        """According to the bitmap on the disk, read without its glock. That is enough to distinguish a stale reference
-        from a damaged block."""
+        """Returns whether the bitmap on the disk, read without its glock, shows a dinode in this block. That is enough
+        to distinguish a stale reference from a damaged block."""
         try:
             rgrp = self.rgrp_of(number)
             if rgrp.loaded:
@@ -215,7 +215,8 @@ class Volume:
             await self.load_held(inode, state)
 
     def glock_of(self, inode: Inode) -> Glock:
-        """Its glock in the table, also if that has forgotten the one to which the inode still refers."""
+        """Returns the inode's glock in the table, also if the table has forgotten the glock to which the inode still
+        refers."""
         if inode.glock.forgotten:
             inode.glock = self.locks.table.get(INODE, inode.number)
         return inode.glock
@@ -310,12 +311,12 @@ class Volume:
             raise self.damage(error, f"inode {extents.inode}") from None
 
     async def last_extent(self, extents: ExtentTree) -> Extent | None:
-        """Loads it as `load_extents` does."""
+        """Returns the last extent, after loading it as `load_extents` does."""
         await self.load_extents(extents, END, END)
         return extents.last
 
     async def run_end(self, extents: ExtentTree, block: int) -> tuple[bool, int]:
-        """`ExtentTree.run_end`, after the block has been loaded as by `load_extents`."""
+        """Returns the result of `ExtentTree.run_end`, after loading the block's extents as `load_extents` does."""
         await self.load_extents(extents, block, block + 1)
         return extents.run_end(block)
 
@@ -342,7 +343,7 @@ class Volume:
         return await self.hold_named(number, formal, state, flags)
 
     async def keep_system(self, name: bytes) -> Inode:
-        """The same, held in EX until the unmount."""
+        """Returns a file of the master directory, loaded and held in EX until the unmount."""
         inode = await self.hold_system(name, EX)
         self.kept.append(inode)
         return inode
@@ -356,7 +357,7 @@ class Volume:
     # --- pace --------------------------------------------------------------------------------------------------------
 
     async def throttle(self) -> None:
-        """Before an operation changes anything: waits for room in the running transaction."""
+        """Waits for room in the running transaction. Every operation calls this before it changes anything."""
         if self.refusal is not None:
             self.refuse()
         if self.options.read_only:
@@ -366,7 +367,7 @@ class Volume:
 
     @property
     def must_throttle(self) -> bool:
-        """Whether `throttle` has anything to do. A write asks first, because it seldom has."""
+        """True if `throttle` has anything to do. A write asks this first, because `throttle` seldom has."""
         return self.journal.full or self.refusal is not None or self.options.read_only
 
     async def sync_inode(self, inode: Inode, *, data_only: bool) -> None:

@@ -21,7 +21,7 @@ Run = tuple[int, list[Buffer]]  # block number, and buffers for one gathered wri
 
 
 def gather(runs: Iterable[tuple[int, Buffer]]) -> list[Run]:
-    """`runs`: (block number, whole blocks) in ascending order. Neighbours become one write."""
+    """Joins neighbouring runs into one write. `runs`: (block number, whole blocks) in ascending order."""
     gathered: list[Run] = []
     end = -1
     size = 0
@@ -67,13 +67,13 @@ class Device:
         self.read_bytes = 0
         self.writes = 0
         self.write_bytes = 0
-        self.flushes = 0  # begun
-        self.flushed = 0  # the newest of them that has succeeded: everything written before it began is durable
+        self.flushes = 0  # the number of flushes begun
+        self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
         self.unplaced: dict[int, bytes] = {}  # images in a journal that a check without repair reads as the blocks
         self._blocks = 0  # the newest known size, because asking for it is a system call
         self._under_way: list[Instant] = []  # when each transfer began, oldest first
         self._written = 0  # writes completed
-        self._writes_durable = 0  # how many of them a flush has made durable
+        self._writes_durable = 0  # the number of writes that a flush has made durable
 
     @property
     def blocks(self) -> int:
@@ -123,8 +123,8 @@ class Device:
         return [found[run] for run in runs]
 
     async def write(self, number: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
-        """One gathered write of whole blocks. `flush`: on return, it and all writes that had returned before the call
-        are durable."""
+        """Writes whole blocks in one gathered write. With `flush`, this write and all writes that had returned before
+        the call are durable on return."""
         while self.guard is not None and (wait := self.guard()) is not None:
             await wait
         self.writes += 1
@@ -162,7 +162,7 @@ class Device:
             writes = writes[done:]
 
     async def flush(self) -> None:
-        """Everything whose write had returned before the call is durable."""
+        """Makes every write durable that had returned before the call."""
         self.flushes += 1
         begun, covered = self.flushes, self._written
         since = self._begin()
@@ -173,12 +173,12 @@ class Device:
         self._durable(begun, covered)
 
     def _durable(self, flush: int, writes: int) -> None:
-        """Another flush may have ended first."""
+        """Records a flush that has succeeded. A later flush may have ended first."""
         self.flushed = max(self.flushed, flush)
         self._writes_durable = max(self._writes_durable, writes)
 
     async def write_runs(self, runs: Iterable[tuple[int, Buffer]]) -> None:
-        """`runs`: as for `gather`. Several writes run at the same time."""
+        """Joins the runs with `gather` and writes them. Several writes run at the same time."""
         await self.write_gathered(gather(runs))
 
     async def write_gathered(self, gathered: Sequence[Run]) -> None:

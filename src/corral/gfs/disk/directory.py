@@ -127,14 +127,14 @@ class Directory:
         self.seen: dict[bytes, Found] = {}  # names that were looked up, as they are now
         # The formal numbers of the files that were listed lately, by block (ops/prefetch.py).
         self.listed: dict[int, int] = {}
-        self.searches = 0  # lookups in it
-        self.names_compared = False  # it has all the names that the kernel keeps of it (kernel/keptnames.py)
+        self.searches = 0  # the number of lookups in this directory
+        self.names_compared = False  # the directory has all the names that the kernel keeps of it (kernel/keptnames.py)
         self._listing: Dirents | None = None  # the leaf that was listed last
 
     # --- bytes -------------------------------------------------------------------------------------------------------
 
     def take(self, payload: bytearray, *, stuffed: bool, items: int, depth: int, entries: int, leaf_count: int) -> None:
-        """From the dinode. Raises BlockDamaged."""
+        """Loads the directory from the fields and the payload of its dinode. Raises BlockDamaged."""
         self.entries = entries
         if stuffed:
             self.area = Dirents(payload, 0, fmt.PAYLOAD)
@@ -228,7 +228,8 @@ class Directory:
             raise BlockDamaged(number, f"leaf chain of directory {self.number} has no end")
 
     async def prepare_growth(self, name: bytes, hashed: int, read: Read) -> None:
-        """After `prepare`, if there is no room for the name: loads the table blocks that `add` will change."""
+        """Loads the table blocks that `add` will change. It is called after `prepare`, if there is no room for the
+        name."""
         leaf = self._areas(hashed)[0][0]
         if leaf is None or not self.tables:
             return
@@ -240,7 +241,7 @@ class Directory:
             await _load_table(table, read)
 
     def _areas(self, hashed: int) -> list[tuple[Leaf | None, Dirents]]:
-        """Where a name may be; everything is loaded (`prepare`)."""
+        """Returns the areas in which a name with this hash may be. `prepare` has loaded them."""
         if self.area is not None:
             return [(None, self.area)]
         number = self.pointer(self.index_of(hashed))
@@ -254,7 +255,8 @@ class Directory:
     # --- names -------------------------------------------------------------------------------------------------------
 
     def ready(self, hashed: int) -> bool:
-        """Nothing needs to be read for this hash (chains apart, which `prepare` follows)."""
+        """Returns whether nothing needs to be read for this hash. For a chain of leaves it returns False, because only
+        `prepare` follows chains."""
         if self.area is not None:
             return True
         index = self.index_of(hashed)
@@ -271,7 +273,7 @@ class Directory:
         return None
 
     def remember(self, name: bytes, found: Found) -> None:
-        """The next lookup of this name begins with `seen`."""
+        """Caches the entry of a name in `seen`, where the next lookup begins."""
         if len(self.seen) >= SEEN_MAX:
             self.seen.clear()
         self.seen[name] = found
@@ -281,7 +283,7 @@ class Directory:
         return [one for _, area in self._areas(hashed) for one in area.listing()]
 
     def in_one_leaf(self, hashed: int, other: int) -> bool:
-        """Needs `ready` or `prepare` for `hashed` only."""
+        """Returns whether two hashes belong to the same leaf. Needs `ready` or `prepare` for `hashed` only."""
         leaf = self._areas(hashed)[0][0]
         return leaf is None or (hashed ^ other) >> 32 - leaf.depth == 0
 
@@ -291,7 +293,7 @@ class Directory:
         return self._growth(name, hashed)[0]
 
     def _growth(self, name: bytes, hashed: int) -> tuple[int, int]:
-        """These blocks, and the depth that the table needs at least."""
+        """Returns the number of blocks that `add` will take, and the depth that the table needs at least."""
         length = dirent_length(name)
         areas = self._areas(hashed)
         if any(area.has_room(length) for _, area in areas):
@@ -311,8 +313,8 @@ class Directory:
         return blocks + max(0, tables - len(self.tables)), depth
 
     def add(self, space: BlockSource, name: bytes, hashed: int, formal: int, number: int, kind: int) -> None:
-        """The directory does not have the name yet. `space` must have as many free blocks as `growth` returned, because
-        this cannot be undone halfway."""
+        """Adds a name that the directory does not have yet. `space` must have as many free blocks as `growth` returned,
+        because this cannot be undone halfway."""
         length = dirent_length(name)
         while True:
             for leaf, area in self._areas(hashed):
@@ -346,7 +348,7 @@ class Directory:
         raise KeyError(name)
 
     def _forget(self, name: bytes, hashed: int) -> None:
-        """Before this name stops naming its file."""
+        """Drops what is cached of a name, before the name is removed or given to another file."""
         self.seen.pop(name, None)
         if self.listed and (found := self.find(name, hashed)) is not None:
             self.listed.pop(found.number, None)
@@ -354,7 +356,8 @@ class Directory:
     # --- growth ------------------------------------------------------------------------------------------------------
 
     def _grow(self, space: BlockSource, hashed: int) -> None:
-        """One step: to a table, a split, a doubling or a longer chain. Each leaves a sound directory."""
+        """Grows the directory by one step: a first leaf, a split, a doubled table or a longer chain. Each step leaves a
+        sound directory."""
         if self.area is not None:
             self._unstuff(space)
             return
@@ -391,7 +394,8 @@ class Directory:
             leaf.area.add(entry.name, entry.cookie - 3 >> 20, entry.formal, entry.number, entry.type)
 
     def _split(self, space: BlockSource, leaf: Leaf, index: int) -> None:
-        """Half of the pointers that share this leaf get a new one; chains do not occur below the greatest depth."""
+        """Splits a leaf: half of the pointers that share it get a new leaf. Chains do not occur below the greatest
+        depth."""
         first, share = self._pointers_to(leaf, index)
         other = self._new_leaf(space, leaf.depth + 1)
         middle = (first + share // 2) << 32 - self.depth  # hashes from here on move
@@ -451,7 +455,7 @@ class Directory:
         return listing, ((following << 32 - self.depth) << 20) + 3
 
     def reset(self) -> None:
-        """Empty and stuffed again: its blocks were freed."""
+        """Makes the directory empty and stuffed again, after its blocks were freed."""
         self.area = Dirents(bytearray(fmt.PAYLOAD), 0, fmt.PAYLOAD)
         self.depth = self.entries = self.leaf_count = 0
         self.pointers, self.tables, self.leaves = [], [], {}

@@ -30,7 +30,8 @@ def dirent_length(name: bytes) -> int:
 
 @final
 class Dirents:
-    """`buffer[base : base + limit]` holds `used` bytes of dirents, `live` of them not holes, for `entries` names."""
+    """An area of dirents. `buffer[base : base + limit]` holds `used` bytes of dirents for `entries` names; `live` of
+    these bytes are not holes."""
 
     __slots__ = ("_listing", "base", "buffer", "entries", "limit", "live", "names", "used")
 

@@ -19,14 +19,14 @@ from corral.gfs.locking.glock import Glock
 
 COUNT_MAX: Final = (1 << 32) - 1
 END: Final = 1 << 51  # no extent reaches this block of a file, so the range from here on leads to the last extent
-_LAST: Final = (1 << 64,)  # after any item that begins at the same block
+_LAST: Final = (1 << 64,)  # sorts after any item that begins at the same block
 
 Extent = tuple[int, int, int]  # logical, physical, count
 
 
 @final
 class ExtentNode(Meta):
-    """`content` None: the block has not been read."""
+    """A block of an extent tree. `content` is None until the block has been read."""
 
     __slots__ = ("content", "inode", "level")
 
@@ -66,7 +66,7 @@ def pack_items(block: bytearray, at: int, level: int, items: list[Any]) -> None:
 
 
 def parse_extents(block: bytes | bytearray, at: int, count: int, number: int) -> list[Extent]:
-    """Raises BlockDamaged unless ordered, disjoint and not empty."""
+    """Returns the extents in a block. Raises BlockDamaged unless they are ordered, disjoint and not empty."""
     items: list[Extent] = []
     end = 0
     for index in range(count):
@@ -80,12 +80,12 @@ def parse_extents(block: bytes | bytearray, at: int, count: int, number: int) ->
 
 @final
 class ExtentTree:
-    """`height` levels of nodes below the root. `root` holds the dinode's items."""
+    """The extent tree of one file. `root` holds the dinode's items, and `height` levels of nodes lie below it."""
 
     __slots__ = ("_blocks", "glock", "height", "inode", "root", "wrong_entries")
 
     def __init__(self, inode: int, glock: Glock) -> None:
-        self._blocks = 0  # of the filesystem, if nodes may have to be read
+        self._blocks = 0  # the size of the filesystem, if nodes may have to be read
         self.inode = inode
         self.glock = glock
         self.height = 0
@@ -95,7 +95,7 @@ class ExtentTree:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def take(self, payload: bytes | bytearray, height: int, items: int, blocks: int) -> None:
-        """The root, from the dinode's payload. `blocks`: the size of the filesystem. Raises BlockDamaged."""
+        """Loads the root from the dinode's payload. `blocks`: the size of the filesystem. Raises BlockDamaged."""
         if height > fmt.HEIGHT_MAX or items > fmt.ROOT_ITEMS:
             raise BlockDamaged(self.inode, "extent tree is too high or too wide")
         self._blocks = blocks
@@ -103,7 +103,7 @@ class ExtentTree:
         self.height = height if items else 0
 
     def is_loaded(self, first: int, end: int) -> bool:
-        """Whether the nodes for the blocks [first, end) are in memory."""
+        """Returns whether the nodes for the blocks [first, end) are in memory."""
         return not self.height or _is_loaded(self.root, first, end)
 
     async def load(self, first: int, end: int, read: Read) -> None:
@@ -141,8 +141,8 @@ class ExtentTree:
                 continue
             first = node.items[0][0]
             self.wrong_entries += bool(sound) and not _end_of(sound[-1][1]) <= logical <= first
-            # Not `logical`. If that lay in a hole, a new extent of the node before could reach beyond it, where no
-            # lookup would find it.
+            # The entry gets `first`, not `logical`. If `logical` lay in a hole, a new extent of the node before could
+            # reach beyond it, where no lookup would find it.
             sound.append((first, node))
         return sound
 
@@ -171,7 +171,7 @@ class ExtentTree:
     # --- looking up --------------------------------------------------------------------------------------------------
 
     def runs(self, first: int, count: int) -> list[Extent]:
-        """Covers [first, first + count). Holes have physical 0."""
+        """Returns the runs that cover the blocks [first, first + count). A hole has the physical block 0."""
         out: list[Extent] = []
         end = first + count
         at = first
@@ -192,7 +192,8 @@ class ExtentTree:
         return self._leaf(block)[1]
 
     def run_end(self, block: int) -> tuple[bool, int]:
-        """Whether a block is mapped, and the end of its extent or hole. A hole ends at `leaf_end` at the latest."""
+        """Returns whether a block is mapped, and the end of its extent or hole. A hole ends at `leaf_end` at the
+        latest."""
         items, end = self._leaf(block)
         index = bisect_right(items, (block, *_LAST))
         if index and items[index - 1][0] + items[index - 1][2] > block:
@@ -222,7 +223,7 @@ class ExtentTree:
 
     @property
     def last(self) -> Extent | None:
-        """None also if the last extent is not loaded."""
+        """The last extent. None if there is none, and also if it is not loaded."""
         items: list[Any] | None = self.root
         for _ in range(self.height):
             items = items[-1][1].content if items else None
@@ -243,7 +244,7 @@ class ExtentTree:
 
     @property
     def insert_cost(self) -> int:
-        """Most blocks that one `insert` may need for nodes."""
+        """The most blocks that one `insert` may need for nodes."""
         return self.height + 2
 
     def insert(self, blocks: BlockSource, logical: int, physical: int, count: int) -> None:
@@ -344,12 +345,13 @@ def _end_of(node: ExtentNode) -> int:
 
 
 def _index(items: list[Any], block: int) -> int:
-    """Of the index entry that is responsible for a block. The first one is also for all blocks before it."""
+    """Returns the position of the index entry that is responsible for a block. The first entry is also responsible for
+    all blocks before it."""
     return bisect_right(items, block, 1, key=_logical) - 1
 
 
 def _children(items: list[Any], first: int, end: int) -> list[ExtentNode]:
-    """Of these index entries, the nodes that are responsible for the blocks [first, end)."""
+    """Returns the nodes below the index entries `items` that are responsible for the blocks [first, end)."""
     begin = _index(items, first)
     upto = begin + 1
     while upto < len(items) and items[upto][0] < end:

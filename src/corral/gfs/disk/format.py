@@ -81,7 +81,7 @@ OPEN: Final = 0x1
 # Flags of an extent.
 UNWRITTEN: Final = 0x1
 
-# Features. A mount refuses unknown INCOMPATIBLE bits, and to write with unknown READ_ONLY_COMPATIBLE ones.
+# Features. A mount refuses unknown INCOMPATIBLE bits, and refuses to write with unknown READ_ONLY_COMPATIBLE bits.
 FEATURES_COMPATIBLE: Final = 0
 FEATURES_READ_ONLY: Final = 0
 FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of version 1
@@ -124,7 +124,7 @@ class StructLayout:
         return [name for _, _, name in self.fields if name != "reserved"]
 
     def read(self, block: Any, offset: int = 0) -> dict[str, Any]:
-        """By name; for tools and tests (hot paths use `unpack_from`)."""
+        """Returns the fields by name, for tools and tests. Hot paths use `unpack_from`."""
         return dict(zip(self.names(), self.unpack_from(block, offset), strict=True))
 
 
@@ -353,7 +353,7 @@ def checksum_of(image: bytes) -> int:
 
 
 def verified(image: bytes) -> bool:
-    """Magic and checksum are right, whatever the type and the place."""
+    """Returns whether the magic and the checksum of an image are right, whatever its type and its place."""
     if len(image) != BLOCK or HEADER.unpack_from(image)[0] != MAGIC:
         return False
     plain = bytearray(image)
@@ -383,5 +383,6 @@ def name_hash(name: bytes) -> int:
 
 
 def name_cookie(name: bytes, hashed: int) -> int:
-    """Where readdir goes on: ordered by hash, then by a second hash of 20 bits; 0, 1 and 2 belong to ".", ".."."""
+    """Returns the position of a name for readdir. Positions are ordered by hash, then by a second hash of 20 bits; 0, 1
+    and 2 belong to "." and ".."."""
     return (hashed << 20 | zlib.crc32(name) & 0xFFFFF) + 3

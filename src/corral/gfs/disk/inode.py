@@ -92,8 +92,8 @@ class Inode(ExtentOwner):
         self.write_opens = 0
         self.never_shared = False  # this node has kept the glock in EX since it made the file, so no other has it open
         self.iopen: Glock | None = None  # held in SH to show other nodes that the file is in use here
-        self.transaction = 0  # newest transaction with a change of it
-        self.metadata_transaction = 0  # the same without changes of times alone: fdatasync waits for this one
+        self.transaction = 0  # the newest transaction that has changed the inode
+        self.metadata_transaction = 0  # likewise, but changes of times alone do not count; for fdatasync
         self.truncated_in = 0  # the newest transaction that cut off a part of a block
         self.content_version = 0  # rises with every change of the content; a read-ahead under way is then dropped
         self.version_at_grant = 0  # the version when this node got the glock
@@ -148,8 +148,8 @@ class Inode(ExtentOwner):
     async def load(
         self, block: bytearray, read: Read, blocks: int, lost: list[tuple[int, BlockDamaged]] | None = None
     ) -> None:
-        """Like `take`, and reads the whole extent tree or hash table. `lost`: as in `ExtentTree.load_sound` and
-        `Directory.load_tables`."""
+        """Takes the content of a block as `take` does, and reads the whole extent tree or hash table. `lost`: as in
+        `ExtentTree.load_sound` and `Directory.load_tables`."""
         self.take(block, blocks)
         if self.directory is not None:
             await self.directory.load_tables(read, lost)
@@ -223,12 +223,12 @@ class Inode(ExtentOwner):
         return self.mode & S_IFMT == S_IFREG
 
     def in_use(self) -> bool:
-        """Whether a process on this node may use it, with or without a name."""
+        """True if a process on this node may use the file, with or without a name."""
         return bool(self.opens or self.view.lookups)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing refers to it, so that it may leave the table."""
+        """True if nothing refers to the inode, so that it may leave the table."""
         return not (self.in_use() or self.dirty) and (self.data is None or self.data.is_clean)
 
     def attributes(self, ino: int) -> Attributes:

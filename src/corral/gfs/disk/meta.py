@@ -37,8 +37,8 @@ class Meta:
 
 
 class BlockSource(Protocol):
-    """For a directory or an extent tree that grows or shrinks: blocks from a resource group that the caller holds, and
-    the journal."""
+    """The source of blocks for a directory or an extent tree that grows or shrinks: a resource group that the caller
+    holds, and the journal."""
 
     def allocate_block(self) -> int: ...
     def free_block(self, meta: Meta) -> None: ...

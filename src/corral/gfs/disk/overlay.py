@@ -43,7 +43,7 @@ class Overlay:
         return len(writes)
 
     async def flush(self) -> None:
-        """Nothing is ever durable."""
+        """Does nothing, because no write to an overlay is ever durable."""
 
     async def discard(self, offset: int, length: int) -> None:
         """The blocks stay, as on a device that cannot discard."""

@@ -57,7 +57,7 @@ UNNAMED: Final = Writer(bytes(16))  # earlier versions, commands, and the loser 
 
 
 class Record(NamedTuple):
-    """`ticket` is new in every write of the record."""
+    """The content of the owner record. `ticket` is new in every write of the record."""
 
     writer: Writer
     is_open: bool
@@ -81,7 +81,7 @@ async def read_ticket(device: Device, kind: int, number: int) -> int:
 
 
 async def read_record(device: Device, uuid: bytes) -> Record:
-    """The record of the filesystem `uuid`. That of an earlier filesystem on the disk does not count."""
+    """The record of the filesystem `uuid`. The record of an earlier filesystem on the disk does not count."""
     block = await device.read(OWNER_AT)
     try:
         ticket = fmt.check(block, fmt.OWNER, OWNER_AT)
@@ -92,7 +92,7 @@ async def read_record(device: Device, uuid: bytes) -> Record:
 
 
 async def write_record(device: Device, uuid: bytes, writer: Writer, *, is_open: bool) -> None:
-    """All of it lies in the first sector of its block, so a power failure cannot tear it."""
+    """Writes the owner record. All of it lies in the first sector of its block, so a power failure cannot tear it."""
     block = bytearray(fmt.BLOCK)
     fmt.OWNER_HEAD.pack_into(block, fmt.HEADER_SIZE, uuid, fmt.OPEN if is_open else 0)
     fmt.WRITER.pack_into(block, fmt.WRITER_AT, *writer)
@@ -125,7 +125,7 @@ class Ownership:
         self._world: Final = world
         self._proofs: Final = Device(world, disk, self.guard)
         self._lease: Final = lease
-        self._found = NO_RECORD  # when this mount began
+        self._found = NO_RECORD  # the record when this mount began
         self._opened = False
         self._valid_until: Instant = 0
         self._paused_at: Instant = 0  # the end of PAUSE after the last write
@@ -143,7 +143,8 @@ class Ownership:
         self._found = record
 
     async def open(self, *, beside: bool) -> None:
-        """`beside`: other mounts of this cluster write to the disk. Raises MountRefused, OSError."""
+        """Opens the record for this mount. `beside`: other mounts of this cluster write to the disk. Raises
+        MountRefused, OSError."""
         self.accept(await self.read())
         if not (beside and self._found.is_open):
             ticket = new_ticket(self._world)
@@ -161,13 +162,14 @@ class Ownership:
         self._opened = True
 
     async def close(self) -> None:
-        """Called by the last mount of its cluster, after its last write. Raises OSError."""
+        """Closes the record. The last mount of a cluster calls this after its last write. Raises OSError."""
         record = await self.read()
         if not self.lost and record.is_open and not self.is_foreign(record.writer):
             await write_record(self._proofs, self.uuid, self.me, is_open=False)
 
     def guard(self) -> Awaitable[None] | None:
-        """For the `Device` of the mount."""
+        """Checks a write of the mount's `Device`. Returns something to await if the lease or the record must be
+        confirmed first. Raises EIO if the disk is lost."""
         if self.lost:
             raise OSError(EIO, self.lost)
         wait = None if self._lease is None else self._lease()
@@ -181,11 +183,12 @@ class Ownership:
         return self._resume()
 
     def is_valid(self) -> bool:
-        """Called from any thread."""
+        """Returns whether the last look at the record still allows a write. Any thread may call this."""
         return self._world.now() < self._valid_until
 
     async def _resume(self) -> None:
-        """Earlier versions replay a journal without a look at the record, so after a pause the journal is read too."""
+        """Confirms the right to write. Earlier versions replay a journal without a look at the record, so after a pause
+        the journal is read too."""
         if self._world.now() >= self._paused_at and self.is_replayed is not None and await self.is_replayed():
             self.lose("another cluster or a repair has replayed the journal of this mount while it was paused")
         await self.verify()
@@ -222,7 +225,7 @@ class Ownership:
                 self.ended(self.lost)
 
     async def write_proof(self, number: int) -> None:
-        """Needs no flush, because every machine reads through the cache of the device."""
+        """Writes the proof block. This needs no flush, because every machine reads through the cache of the device."""
         await self._proofs.write(PROOF_AT, [fmt.seal(bytearray(fmt.BLOCK), fmt.PROOF, PROOF_AT, number)])
 
     async def read_proof(self) -> int:

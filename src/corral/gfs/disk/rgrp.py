@@ -21,13 +21,14 @@ _HAS_FREE: Final = re.compile(
     b"[" + b"".join(re.escape(bytes([b])) for b in range(256) if FREE in STATES[b]) + b"]", re.S
 )
 _NOT_FREE: Final = re.compile(rb"[^\x00]", re.S)
-_LOW_BITS: Final = int.from_bytes(b"\x55" * fmt.BITMAP_SIZE, "little")  # of each block's two
+_LOW_BITS: Final = int.from_bytes(b"\x55" * fmt.BITMAP_SIZE, "little")  # the lower of each block's two bits
 _EMPTY_CLUSTER: Final = bytes(fmt.CLUSTER_BYTES)
 _FULL_CLUSTER: Final = bytes([FILL[USED]]) * fmt.CLUSTER_BYTES
 
 
 def count_state(bits: bytes | bytearray, state: int) -> int:
-    """Of a whole bitmap or a part of it. One operation on a long integer is 20 times as fast as one for each byte."""
+    """Counts the blocks in one state, in a whole bitmap or a part of it. One operation on a long integer is 20 times as
+    fast as one for each byte."""
     whole = int.from_bytes(bits, "little")
     low, high = whole & _LOW_BITS, whole >> 1 & _LOW_BITS
     if state == FREE:
@@ -79,7 +80,7 @@ def first_free(bits: bytes | bytearray, start: int, end: int) -> int:
 
 
 def free_run(bits: bytes | bytearray, start: int, limit: int) -> int:
-    """How many entries from `start` are FREE, at most `limit`; `start` is FREE."""
+    """Returns the length of the run of FREE entries from `start`, at most `limit`. The entry at `start` is FREE."""
     count = 0
     index = start
     while index & 3 and count < limit:
@@ -146,14 +147,14 @@ class Rgrp(Meta):
     # --- bytes -------------------------------------------------------------------------------------------------------
 
     def make_empty(self) -> None:
-        """The state for mkfs: all blocks are free."""
+        """Marks all blocks as free, for mkfs."""
         self.bits = bytearray(fmt.BITMAP_SIZE)
         set_range(self.bits, self.blocks, fmt.RGRP_BLOCKS_MAX - self.blocks, USED)
         self.free = self.blocks
         self._start_allocating()
 
     def load(self, block: bytearray) -> None:
-        """Raises BlockDamaged when the block is not this group's header."""
+        """Loads the header and the bitmap. Raises BlockDamaged if the block is not this group's header."""
         self.generation = fmt.check(block, fmt.RGRP, self.number)
         head = fmt.RGRP_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         self.flags, self.free, self.dinodes, self.unlinked, data0, blocks, _, clusters = head
@@ -223,8 +224,8 @@ class Rgrp(Meta):
         self.free -= count
 
     def allocate(self, want: int, goal: int) -> tuple[int, int]:
-        """A run of up to `want` blocks, beginning at block number `goal` if that is free. (number, count), count ≥ 1;
-        (0, 0) when nothing is available."""
+        """Takes a run of up to `want` blocks, beginning at block number `goal` if that block is free. Returns (number,
+        count) with count ≥ 1, or (0, 0) if nothing is available."""
         start = goal - self.data0
         bits = self.data_bits
         if not (0 <= start < self.blocks and get(bits, start) == FREE):
@@ -240,8 +241,8 @@ class Rgrp(Meta):
         return self.data0 + start, count
 
     def _find_run(self, want: int) -> int:
-        """The first block: of a long enough hole behind the goal, otherwise of one anywhere, otherwise the first free
-        block."""
+        """Returns the start of a long enough free run behind the goal, otherwise of one anywhere, otherwise the first
+        free block."""
         goal = self.goal if self.goal < self.blocks else 0
         size = want >> 2
         while size >= 2:
@@ -271,9 +272,10 @@ class Rgrp(Meta):
         self.make_available(number, 1)
 
     def find_dinode(self, goal: int) -> int:
-        """A block for a dinode: in the cluster of block `goal` (of the newest dinode here, when the goal is in another
-        group), in a new cluster (at once when the goal is 0), in any cluster, anywhere. 0: none.
-        The block is only put aside, because the caller must get its glock and find more blocks before it takes it."""
+        """Finds a block for a dinode, and returns 0 if there is none. It searches the cluster of block `goal` (or of
+        the newest dinode here, if the goal is in another group), a new cluster (at once if the goal is 0), any cluster,
+        and then the whole group. The block is only put aside, because the caller must get its glock and find more
+        blocks before it takes it."""
         start = self.newest_dinode if goal and not self.contains(goal) else goal - self.data0
         index = -1
         if 0 <= start < self.blocks:
@@ -309,7 +311,8 @@ class Rgrp(Meta):
         return first_free(self.available_bits, first, first + fmt.CLUSTER)
 
     def _new_cluster(self) -> int:
-        """From the end of the group, away from data that grows from its start."""
+        """Begins a new inode cluster. The search starts at the end of the group, away from data, which grows from its
+        start."""
         at = self.blocks // 4 & ~(fmt.CLUSTER_BYTES - 1)
         while at > 0:
             at = self.data_bits.rfind(_EMPTY_CLUSTER, 0, at)
@@ -332,7 +335,7 @@ class Rgrp(Meta):
         self.pending += count
 
     def make_available(self, number: int, count: int) -> None:
-        """The commit that freed them is durable."""
+        """Lets freed blocks be given out again, after the commit that freed them has become durable."""
         if not self.loaded or not self.pending:
             return  # the group was loaded again since, and showed them as free
         start = number - self.data0

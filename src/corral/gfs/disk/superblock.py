@@ -16,7 +16,7 @@ TABLE: Final = re.compile("[ -9;-~]+:[ -9;-~]+")  # two names in printable ASCII
 
 
 class MountRefused(Exception):
-    """This device cannot be mounted. The message contains the reason and the next step."""
+    """The device cannot be mounted. The message contains the reason and the next step."""
 
 
 class Superblock(msgspec.Struct, frozen=True):
@@ -65,7 +65,8 @@ class Superblock(msgspec.Struct, frozen=True):
 
 
 def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: bool = False) -> Superblock:
-    """`repair`: accepts a filesystem that is under repair. Raises BlockDamaged or MountRefused."""
+    """Returns the checked superblock in a block. `repair` accepts a filesystem that is under repair. Raises
+    BlockDamaged or MountRefused."""
     fmt.check(block, fmt.SUPERBLOCK, number)
     superblock = Superblock(*SUPER.unpack_from(block, fmt.HEADER_SIZE))
     if superblock.version != fmt.VERSION:
@@ -117,7 +118,7 @@ async def read(device: Device, *, repair: bool = False) -> tuple[Superblock, lis
 
 
 def lock_table(table: str) -> bytes:
-    """The field for a filesystem that is called `table`. Raises OutOfRange if it cannot be called so."""
+    """Returns the superblock's field for the name `table`. Raises OutOfRange if the name is not valid."""
     if not TABLE.fullmatch(table) or len(table) >= TABLE_SIZE:
         raise OutOfRange(
             f"a filesystem is called CLUSTER:NAME, such as home:data, each part in ASCII and without a colon, together "

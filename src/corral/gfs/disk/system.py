@@ -15,7 +15,7 @@ from corral.gfs.locking.glock import INODE, Glock
 
 
 async def read_system_inode(device: Device, superblock: Superblock, number: int) -> Inode:
-    """Raises BlockDamaged."""
+    """Reads the inode of a system file. Raises BlockDamaged."""
     if not fmt.SUPERBLOCK_AT < number < superblock.blocks:
         raise BlockDamaged(number, "lies outside the filesystem")
     return await _load(device, superblock, number, await device.read(number))

@@ -119,7 +119,7 @@ class Transaction:
         self.revokes: set[int] = set()  # blocks whose older images a replay must not write
         self.freed_images: list[int] = []  # freed blocks with a committed image, which is not written in place any more
         self.freed_dinodes: list[int] = []
-        self.to_zero: list[int] = []  # of these, the blocks that are overwritten with zeros
+        self.to_zero: list[int] = []  # the freed dinodes that are overwritten with zeros
         self.when_durable: list[Callable[[], None]] = []  # make freed blocks available
         self.times_only = True  # nothing but times of files has changed
         # The number of a flush of the device that must come before the commit, or of a later one; see `_hand_over`.
@@ -141,8 +141,8 @@ class Job:
 
 
 class Journal:
-    """`begun()` is called at the first change of each transaction, `failed(reason)` once, if the journal cannot be
-    written.
+    """The journal of one slot. `begun()` is called at the first change of each transaction, `failed(reason)` once, if
+    the journal cannot be written.
 
     The writes of one batch of jobs are collected in `OrderedWrites`. The journal's own state (sequence, position, tail)
     changes when a write is added there, because the next one builds on it. What others rely on (`durable`, `pending`,
@@ -168,8 +168,8 @@ class Journal:
         self.ring = ring
         self.slot = slot
         self.uuid = uuid
-        self.sequence = sequence  # of the next commit
-        self.position = position  # of the next commit in the ring
+        self.sequence = sequence  # the sequence number of the next commit
+        self.position = position  # the place of the next commit in the ring
         self.durable = 0  # number of the newest durable transaction
         self.running = Transaction(1)
         self.limit = min(RUNNING_MAX, max(8, ring.blocks // 4))
@@ -178,7 +178,7 @@ class Journal:
         self.step_max = max(8, (ring.blocks - self.limit) // 2 - 16)
         self.commits: list[Commit] = []
         self.used = 0  # ring blocks at or after the durable tail
-        self._passed = 0  # of these, released by the newest header, which may not be durable yet
+        self._passed = 0  # the part of `used` that the newest header frees; that header may not be durable yet
         self.logged: dict[int, tuple[int, Glock]] = {}  # block -> (newest sequence with its image, its glock)
         self.pending: dict[int, PendingImage] = {}
         self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "handovers": 0, "revokes": 0}
@@ -208,7 +208,7 @@ class Journal:
             self.running.metas.append(meta)
 
     def free(self, number: int, meta: Meta | None = None) -> None:
-        """This step has freed a metadata block, so a replay must not write it any more."""
+        """Records that this step has freed a metadata block, so that a replay does not write it any more."""
         self.running.times_only = False
         if meta is not None:
             self.add(meta)  # has no image, but keeps the glock here until the commit that frees the block
@@ -220,9 +220,9 @@ class Journal:
             self.running.freed_images.append(number)
 
     def end_dinode(self, number: int, *, everywhere: bool) -> None:
-        """This step has freed a dinode. From now on, this node finds no file in its block, although the last image
-        still exists. `everywhere`: zeros are written to the block before it is used again, so that a stale reference on
-        another node finds no file either. A replay sees the revoke and does the same."""
+        """Records that this step has freed a dinode. From now on, this node finds no file in its block, although the
+        last image still exists. `everywhere`: zeros are written to the block before it is used again, so that a stale
+        reference on another node finds no file either. A replay sees the revoke and does the same."""
         self.running.times_only = False
         self.freed_dinodes.add(number)
         self.running.freed_dinodes.append(number)
@@ -235,12 +235,12 @@ class Journal:
 
     @property
     def full(self) -> bool:
-        """Whether the running transaction is as large as this journal allows. Operations then wait for a commit."""
+        """True if the running transaction is as large as this journal allows. Operations then wait for a commit."""
         return len(self.running.metas) >= self.limit
 
     @property
     def all_durable(self) -> bool:
-        """Whether every change up to now is durable, file data included."""
+        """True if every change up to now is durable, file data included."""
         return self.durable >= self.running.number - 1 and not self.running
 
     def newest_image(self, number: int) -> bytes | None:
@@ -257,12 +257,12 @@ class Journal:
     # --- jobs, for which the caller waits ----------------------------------------------------------------------------
 
     async def commit(self) -> None:
-        """On return, every change made before the call is durable."""
+        """Makes every change durable that was made before the call."""
         if not self.all_durable:
             await self._request(COMMIT, None)
 
     async def checkpoint(self) -> None:
-        """On return, all committed images are in place and behind the tail."""
+        """Writes all committed images to their places, and moves the tail past them."""
         await self._request(CHECKPOINT, None)
 
     async def sign(self) -> None:
@@ -271,19 +271,20 @@ class Journal:
         await self._request(SIGN, None)
 
     async def handover(self, glock: Glock) -> None:
-        """On return, no block of this glock has yet to be committed or written in place, or can be replayed (GFS-8)."""
+        """Prepares a glock for another node. On return, none of its blocks has yet to be committed or written in place,
+        or can be replayed (GFS-8)."""
         if glock.dirty or glock.logged or self._serving:
             await self._request(HANDOVER, glock)
 
     async def open(self) -> None:
-        """Before the first operation. From now until `close`, the newest header is without the mark UNMOUNT, which
-        shows every machine that the journal has an owner (tools/inuse.py)."""
+        """Writes a header before the first operation. From now until `close`, the newest header is without the mark
+        UNMOUNT, which shows every machine that the journal has an owner (tools/inuse.py)."""
         await self._write_header(flush=False)
 
     async def close(self) -> None:
-        """After the last operation. On return, everything is in place and the newest header is marked UNMOUNT. If this
-        mount has written none, the newest header is from the mount before or from the replay, and has that mark
-        already."""
+        """Closes the journal after the last operation. On return, everything is in place and the newest header is
+        marked UNMOUNT. If this mount has written no header, the newest header is from the mount before or from the
+        replay, and has that mark already."""
         while self.running or self._serving:
             await self._request(COMMIT, None)
         await self.checkpoint()
@@ -354,7 +355,7 @@ class Journal:
         try:
             await self.device.write(self.ring.address(self.position), log.blocks, flush=True)
         except OSError:
-            return  # nothing is missing on the disk, and it may work again when the next one is due
+            return  # nothing is missing on the disk, and it may work again when the next header is due
         _release(self._enter(log, [], durable=True))
 
     async def _commit(self, writes: OrderedWrites) -> None:
@@ -388,7 +389,8 @@ class Journal:
         writes.then(lambda: self._committed(transaction))
 
     async def _add_data(self, writes: OrderedWrites, transaction: Transaction) -> None:
-        """GFS-6. Writes all dirty data. Otherwise a crash could lose an older write and keep a newer one."""
+        """Writes all dirty data before the commit (GFS-6). Otherwise a crash could lose an older write and keep a newer
+        one."""
         runs = self._data.take()
         if runs is None:
             await self._data.write_all()
@@ -421,8 +423,8 @@ class Journal:
         *,
         flush: bool = True,
     ) -> None:
-        """One commit, which moves the tail as far as possible. An empty commit needs no `flush` if its space is not
-        needed yet."""
+        """Adds the writes of one commit, which moves the tail as far as possible. An empty commit needs no `flush` if
+        its space is not needed yet."""
         log = self._log(images, revokes, flags)
         at = 0
         for number, count in self.ring.runs(self.position, len(log.blocks)):
@@ -449,7 +451,7 @@ class Journal:
         return CommitBlocks(blocks, passed)
 
     def _enter(self, log: CommitBlocks, images: list[tuple[Meta, bytes]], *, durable: bool) -> list[tuple[int, Glock]]:
-        """The journal goes on behind this commit. Returns what `_move_tail` does."""
+        """Advances the journal past this commit. Returns the result of `_move_tail`."""
         length = len(log.blocks)
         commit = Commit(self.sequence, self.position, length, [meta.number for meta, _ in images])
         for meta, image in images:
@@ -469,8 +471,8 @@ class Journal:
         return passed
 
     def _move_tail(self, passed: int, *, durable: bool) -> list[tuple[int, Glock]]:
-        """The header has the new tail. Commits before the tail cannot be replayed any more, and need no revokes.
-        Returns their blocks, for `_release` when the header is written."""
+        """Moves the tail to where the new header has it. Commits before the tail cannot be replayed any more, and need
+        no revokes. Returns their blocks, for `_release` when the header is written."""
         self._passed += sum(commit.length for commit in self.commits[:passed])
         if durable:
             self.used -= self._passed
@@ -533,6 +535,7 @@ class Journal:
 
 
 def _release(blocks: list[tuple[int, Glock]]) -> None:
-    """No image of these blocks can be replayed any more, and none is missing in its place, so the glocks may go."""
+    """Releases the blocks from their glocks, which may then be handed over: no image of these blocks can be replayed
+    any more, and none is missing in its place."""
     for number, glock in blocks:
         glock.logged.discard(number)

@@ -7,7 +7,7 @@ from corral.gfs.journal.ring import Ring
 
 
 class Head(NamedTuple):
-    """What a log header says besides places and lengths."""
+    """The fields of a log header other than places and lengths."""
 
     slot: int
     uuid: bytes
@@ -27,7 +27,8 @@ def blocks(
     images: list[tuple[int, bytes]],
     revokes: list[int],
 ) -> list[bytes]:
-    """`place` and `tail`: position in the ring and sequence number. `images`: with their block numbers."""
+    """Returns the blocks of one commit. `place` and `tail` are each a position in the ring and a sequence number.
+    `images` has each image with its block number."""
     position, sequence = place
     tags = [fmt.LOG_TAG.pack(number, fmt.checksum_of(image), 0) for number, image in images]
     descriptors = _lists(sequence, tags, fmt.LOG_TAGS_MAX)

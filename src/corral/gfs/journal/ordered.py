@@ -12,8 +12,8 @@ from corral.base.world import Buffer, Write
 from corral.gfs.disk.device import Device, Run, gather
 from corral.gfs.disk.format import BLOCK
 
-FEW: Final = 8  # places that one thread writes one after the other
-LITTLE: Final = 512 << 10  # bytes that it writes there
+FEW: Final = 8  # the most places that one thread writes one after the other
+LITTLE: Final = 512 << 10  # the most bytes that one thread writes to these places
 
 
 @final
@@ -29,7 +29,7 @@ class OrderedWrites:
         self._writes.append(Write(number * BLOCK, buffers))
 
     def flush(self) -> None:
-        """What was added before is durable before the next write begins."""
+        """Makes the writes that were added so far durable before the next write begins."""
         if self._writes:
             offset, buffers, _ = self._writes.pop()
             self._writes.append(Write(offset, buffers, flush=True))
@@ -37,7 +37,8 @@ class OrderedWrites:
             self._writes.append(Write(0, (), flush=True))
 
     async def add_runs(self, runs: Iterable[tuple[int, Buffer]]) -> None:
-        """`runs`: as for `Device.write_runs`. If this is much, it is on the device when this returns."""
+        """Adds runs like those of `Device.write_runs`. If they are many or large, they are on the device when this
+        returns."""
         gathered = gather(runs)
         if len(gathered) > FEW or (len(gathered) > 1 and _size(gathered) > LITTLE):
             await self.carry_out()
@@ -47,11 +48,12 @@ class OrderedWrites:
                 self.add(number, buffers)
 
     def then(self, call: Callable[[], None]) -> None:
-        """Calls it when everything that was added before is on the device, and flushed where that was wanted."""
+        """Calls `call` when everything that was added before is on the device, and flushed where that was wanted."""
         self._calls.append(call)
 
     async def carry_out(self) -> None:
-        """Raises OSError if a write has failed. Then no later one was begun, and nothing is called."""
+        """Carries the writes out. Raises OSError if a write has failed; then no later write was begun, and nothing is
+        called."""
         writes, self._writes = self._writes, []
         if writes:
             await self._device.write_in_order(writes)

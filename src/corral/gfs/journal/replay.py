@@ -17,7 +17,7 @@ SCAN: Final = 256  # blocks read at a time
 
 
 class JournalDamaged(Exception):
-    """The message names the slot and the position, and tells the operator what to do."""
+    """A journal cannot be replayed. The message names the slot and the position, and tells the operator what to do."""
 
 
 @final
@@ -185,7 +185,7 @@ async def _read_commit(
 
 
 def _is_image(image: bytes, number: int, checksum: int) -> bool:
-    """Whether this is the image that the tag names: valid in itself, of this block, and with this checksum."""
+    """Returns whether `image` is the one that the tag names: valid in itself, of this block, and with this checksum."""
     return fmt.checksum_of(image) == checksum and fmt.HEADER.unpack_from(image)[3] == number and fmt.verified(image)
 
 

@@ -11,7 +11,8 @@ class Ring:
     __slots__ = ("blocks", "extents", "writer")
 
     def __init__(self, extents: Iterable[tuple[int, int, int]]) -> None:
-        """`extents`: (position, block number, count), as in `ExtentTree.extents`."""
+        """Makes the ring from the extents of the journal file: (position, block number, count), as in
+        `ExtentTree.extents`."""
         self.extents = sorted(extents)
         self.blocks = sum(count for _, _, count in self.extents)
         self.writer = b""  # the mount that owns this ring, as its headers name it (disk/owner.py); empty: not named

@@ -38,8 +38,9 @@ FOREVER_VALID: Final = 3600 * SECOND  # how long the kernel may use what a cache
 
 @final
 class KernelCaches:
-    """`notifier` None: the kernel cannot be notified, and may cache attributes only if no other node can mount this
-    filesystem. `root`: the block of the root directory, which the kernel knows by another number."""
+    """The kernel's caches of one mount. If `notifier` is None, the kernel cannot be notified, and may cache attributes
+    only if no other node can mount this filesystem. `root`: the block of the root directory, which the kernel knows by
+    another number."""
 
     def __init__(self, world: World, locks: Glocks, notifier: Notifier | None, root: int) -> None:
         self.notifier = notifier
@@ -63,10 +64,10 @@ class KernelCaches:
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def attributes_valid(self, inode: Inode) -> int:
-        """How long the kernel may use the attributes in a reply that is made now, under the inode's glock. If it may,
-        they are invalidated before the glock is given up. The kernel must ask each time after the file has shrunk on
-        another node, and while a file that is open for writing here is not held in EX: see `notify`. It must also
-        ask before it uses a directory of which it may keep a wrong name."""
+        """Returns how long the kernel may use the attributes in a reply that is made now, under the inode's glock. If
+        it may, they are invalidated before the glock is given up. The kernel must ask each time after the file has
+        shrunk on another node, and while a file that is open for writing here is not held in EX: see `notify`. It must
+        also ask before it uses a directory of which it may keep a wrong name."""
         view, glock, local = inode.view, inode.glock, self._locks.table.local
         if glock.phase == INVALIDATING or view.hides_size:
             cached = False  # otherwise they would have to be invalidated again
@@ -78,20 +79,23 @@ class KernelCaches:
         return FOREVER_VALID if cached and (local or self.notifier is not None) else 0
 
     def size_too_small(self, inode: Inode) -> bool:
-        """Whether the kernel's size may be too small, because the file has grown on another node since that size was
-        last known. While the kernel learns the size, it can be read; a notification could wait for the same page."""
+        """Returns whether the kernel's size may be too small, because the file has grown on another node since that
+        size was last known. While the kernel learns the size, it can be read; a notification could wait for the same
+        page."""
         if not inode.view.too_small(inode.size) or not inode.is_regular or self.notifier is None:
             return False
         known = self.notifier.size_learned(self.ino_of(inode.number))
         return known is None or known < inode.view.shown(inode.size)
 
     def raises_before_setattr(self, inode: Inode) -> bool:
-        """Whether the kernel must know the size before a reply to SETATTR, which would zero cached bytes."""
+        """Returns whether the kernel must learn the size before a reply to SETATTR, which would otherwise zero cached
+        bytes."""
         return inode.view.too_small_to_set(inode.size) and inode.is_regular and self.notifier is not None
 
     def raise_size(self, inode: Inode, after: Any = None) -> Any:
-        """To be called while the glock is held, as for `notify`. Returns a future that completes when the kernel knows
-        the size. `after`: it may not know the size before this future is done."""
+        """Raises the kernel's size of a file. The caller holds the glock, as for `notify`. Returns a future that
+        completes when the kernel knows the size. If the future `after` is given, the kernel must not learn the size
+        before it is done."""
         view = inode.view
         if after is None:
             view.raise_begun()
@@ -105,7 +109,7 @@ class KernelCaches:
             while not after.done():  # not awaited itself, because its request may be cancelled
                 await self._next_end(inode)
             if view.truncations != truncations:
-                return  # a truncation does not wait for what waits for dirty pages
+                return  # a truncation does not wait for a notification that waits for dirty pages
             view.raise_begun()
         try:
             if view.raise_needs_voiding(size):
@@ -116,8 +120,8 @@ class KernelCaches:
             view.raise_ended()
 
     def learn_size(self, inode: Inode, path: bytes) -> Coroutine[Any, Any, None]:
-        """To be called while the glock is held, and awaited without it: makes the kernel learn a size that is smaller
-        than the one it knows. Raises OSError if the file cannot be reached."""
+        """Makes the kernel learn a size that is smaller than the one it knows. The caller calls this while it holds the
+        glock, and awaits the result without the glock. Raises OSError if the file cannot be reached."""
         return self._learn_size(inode, path, inode.size, inode.view.epoch)
 
     async def _learn_size(self, inode: Inode, path: bytes, size: int, epoch: int) -> None:
@@ -128,10 +132,10 @@ class KernelCaches:
     # --- invalidation ------------------------------------------------------------------------------------------------
 
     async def invalidate(self, inode: Inode) -> None:
-        """Before the glock is given up. On return, the kernel caches nothing that it received under this glock, and has
-        applied all replies to SETATTR. A read that is served during one pass can bring an old page back, so another
-        pass follows, and then a sweep. Replies that the kernel has not applied are void, but for those that are made
-        during a pass."""
+        """Invalidates the kernel's caches of a file before its glock is given up. On return, the kernel caches nothing
+        that it received under this glock, and has applied all replies to SETATTR. A read that is served during one pass
+        can bring an old page back, so another pass follows, and then a sweep. Replies that the kernel has not applied
+        are void, except the replies that are made during a pass."""
         notifier, glock, view = self.notifier, inode.glock, inode.view
         waits = 0 if notifier is None or notifier.waits_for_writes else RECEIVED_MAX
         if notifier is not None:
@@ -177,16 +181,17 @@ class KernelCaches:
             del self.sweeps[inode.number]
 
     async def take_mapped(self, inode: Inode, offset: int, length: int = 0) -> None:
-        """Before a direct read or a search for holes: a program may have written through a mapping, and only the kernel
-        has these pages. An invalidation writes them back. `length` 0: up to the end of the file."""
+        """Fetches changed pages from the kernel before a direct read or a search for holes. A program may have written
+        through a mapping, and only the kernel has these pages. An invalidation writes them back. `length` 0: up to the
+        end of the file."""
         if inode.view.caches and inode.glock.state == EX and self.notifier is not None:
             first = max(0, offset) // BLOCK * BLOCK
             length = length and offset + length - first
             await self.notify(inode, self.notifier.invalidate_inode(self.ino_of(inode.number), first, length))
 
     async def void_replies(self, inode: Inode, *, pages: bool = False) -> None:
-        """From now on the kernel ignores the attributes in all earlier replies. `pages`: also drops the cached pages,
-        and waits for them."""
+        """Makes the kernel ignore the attributes in all earlier replies. `pages`: also drops the cached pages, and
+        waits for them."""
         if self.notifier is None:
             return
         view, ino = inode.view, self.ino_of(inode.number)
@@ -196,10 +201,10 @@ class KernelCaches:
         view.replies_voided(epoch)
 
     def notify(self, inode: Inode, notification: Coroutine[Any, Any, Any]) -> Any:
-        """A notification that is right only while this node keeps the glock, so a demotion waits for its end. If the
-        file is open for writing here, the glock must be held in EX: the notification may wait for a page, and a write
-        of that page waits for EX. Returns a future that completes at the end of the notification. It has a task of its
-        own, because the kernel carries it out even if the waiting request is cancelled."""
+        """Sends a notification that is right only while this node keeps the glock, so a demotion waits for its end. If
+        the file is open for writing here, the glock must be held in EX: the notification may wait for a page, and a
+        write of that page waits for EX. Returns a future that completes at the end of the notification. It has a task
+        of its own, because the kernel carries it out even if the waiting request is cancelled."""
         ended = self._world.future()
         inode.view.notification_begun()
         self._world.spawn(self._notify(inode, notification, ended), "gfs: notify the kernel")
@@ -244,7 +249,7 @@ class KernelCaches:
             self._world.spawn(self.forget_unused(unwanted), "gfs: ask the kernel to forget files")
 
     async def forget_unused(self, numbers: list[int]) -> None:
-        """Asks the kernel to forget those of these inodes that it does not use. Before Linux 6.18 this does nothing."""
+        """Asks the kernel to forget each of these inodes unless it uses it. Before Linux 6.18 this does nothing."""
         for first in range(0, len(numbers), UNWANTED_MAX):
             if self.notifier is not None and self._forgets:
                 with suppress(OSError):

@@ -31,25 +31,26 @@ VALID: Final = 20 * MILLISECOND
 # The kernel counts in ticks of up to 10 ms. It rounds up by two of them, and its count may be six behind.
 LASTING: Final = VALID + 80 * MILLISECOND
 LATE: Final = 10 * SECOND
-PAUSE: Final = 5 * SECOND  # without new leases in a directory, after programs had to wait for one
-LOOK: Final = 25 * MILLISECOND  # between two looks at the threads that may not have run
-PROGRESS: Final = 10 * MILLISECOND  # of processor time; the kernel applies a reply within microseconds
-SWEEP: Final = 200 * MILLISECOND  # between two searches for leases that have ended
-NAMES_MAX: Final = 32  # with a lease in one directory: each is compared when the directory comes back from another node
-LEASES_MAX: Final = 1024  # and as many threads that may not have run
+PAUSE: Final = 5 * SECOND  # the time without new leases in a directory, after programs had to wait for a lease
+LOOK: Final = 25 * MILLISECOND  # the time between two looks at the threads that may not have run
+PROGRESS: Final = 10 * MILLISECOND  # processor time that proves a run; a reply is applied within microseconds
+SWEEP: Final = 200 * MILLISECOND  # the time between two searches for leases that have ended
+NAMES_MAX: Final = 32  # leases in one directory; each name is compared when the directory returns from another node
+LEASES_MAX: Final = 1024  # limits both the leases and the replies that may not be applied yet
 
-Name: TypeAlias = tuple[bytes, int]  # and the formal number of the directory that it names
+Name: TypeAlias = tuple[bytes, int]  # a name, and the formal number of the directory that it names
 
 
 @final
 class NameLease:
-    """Of one directory. The kernel has one name for a directory, and the validity moves with it to a new name."""
+    """The lease of one directory's name. The kernel has one name for a directory, and the validity moves with it to a
+    new name."""
 
     __slots__ = ("ending", "threads", "until")
 
     def __init__(self) -> None:
-        self.until: Instant = 0  # for the threads that have run again
-        self.threads = 0  # that have got it, and may not have run again
+        self.until: Instant = 0  # the end of the lease for the threads that have run again
+        self.threads = 0  # the number of threads that have got the lease and may not have run again
         self.ending = False  # the directory has lost a name that the kernel may keep, so this lease is not renewed
 
     def has_ended(self, now: Instant) -> bool:
@@ -58,7 +59,7 @@ class NameLease:
 
 @final
 class Reply:
-    """With a lease, to a thread that may not have run since."""
+    """A LOOKUP reply that carried a lease, and that its thread may not have applied yet."""
 
     __slots__ = ("lease", "made", "used")
 
@@ -84,7 +85,7 @@ class Parent:
 
 @final
 class KeptNames:
-    """`runnable` is `Notifier.runnable`. Each `directory` that a method receives is held."""
+    """The leases of one mount. `runnable` is `Notifier.runnable`. Each `directory` that a method receives is held."""
 
     def __init__(self, world: World, runnable: Callable[[Sequence[int]], Awaitable[dict[int, int]]]) -> None:
         self._world: Final = world
@@ -187,7 +188,8 @@ class KeptNames:
     # --- after a directory has come back from another node -----------------------------------------------------------
 
     def in_doubt(self, directory: Directory) -> bool:
-        """Whether the kernel may keep a name that the directory does not have. Then it may not use the directory."""
+        """Returns whether the kernel may keep a name that the directory does not have. Then the kernel may not use the
+        directory."""
         if directory.names_compared:
             return False
         parent = self._parents.get(directory.number)

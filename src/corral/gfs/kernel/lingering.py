@@ -30,15 +30,15 @@ class Lingering:
     def __init__(self, volume: Volume) -> None:
         self._volume: Final = volume
         self._inodes: Final[dict[int, Inode]] = {}
-        self._unpruned: list[int] = []  # that other nodes have just removed
-        self._young: list[int] = []  # that were added since the last pause began
-        self._old: set[int] = set()  # that were still in use after PAUSE_MIN
+        self._unpruned: list[int] = []  # files that other nodes have just removed
+        self._young: list[int] = []  # files that were added since the last pause began
+        self._old: set[int] = set()  # files that were still in use after PAUSE_MIN
         self._missed: Final[dict[Place, None]] = {}  # names that were looked up in removed directories
         self._pruning = self._dropping = self._repeating = self._clearing = False
         self._pause = PAUSE_MIN
 
     def add(self, inode: Inode, *, here: bool) -> None:
-        """`here`: a request of this kernel has removed the file."""
+        """Adds a removed file that is still in use. `here`: a request of this kernel has removed the file."""
         world = self._volume.world
         if inode.number in self._inodes:
             return
@@ -107,7 +107,7 @@ class Lingering:
             self._volume.world.spawn(self._prune_again(), "gfs: ask the kernel again to forget removed files")
 
     async def _prune_again(self) -> None:
-        """For the other names of a file with hard links, and for names from which the file was moved."""
+        """Repeats PRUNE, for the other names of a file with hard links, and for names from which the file was moved."""
         volume, world = self._volume, self._volume.world
         while self._old and not volume.refuses():
             await volume.kernel.forget_unused(sorted(self._old))

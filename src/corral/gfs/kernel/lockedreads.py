@@ -24,7 +24,8 @@ class LockedReads:
         self._volume: Final = volume
 
     async def prepare(self, inode: Inode) -> None:
-        """The process already holds its lock, so interrupts are ignored until the size is correct."""
+        """Corrects the kernel's size of a file. The process already holds its lock, so interrupts are ignored until the
+        size is correct."""
         volume = self._volume
         if volume.kernel.notifier is None or volume.locks.table.local or _is_known(inode):
             return
@@ -51,8 +52,8 @@ class LockedReads:
             await self._teach_size(inode)
 
     async def _teach_size(self, inode: Inode) -> None:
-        """A node that changed the file in its last turn takes the glock in EX at once. If programs use nothing but the
-        lock, their nodes take the glock in SH, and all of them keep it."""
+        """Raises or lowers the kernel's size. A node that changed the file in its last turn takes the glock in EX at
+        once. If programs use nothing but the lock, their nodes take the glock in SH, and all of them keep it."""
         volume = self._volume
         state = await volume.hold_for_size(inode, EX if inode.wrote_last_time else SH)
         raising = learning = None
@@ -68,5 +69,5 @@ class LockedReads:
 
 
 def _is_known(inode: Inode) -> bool:
-    """Whether the kernel's size is already correct."""
+    """Returns whether the kernel's size is already correct."""
     return inode.loaded and inode.view.is_exact(inode.size)

@@ -14,7 +14,7 @@ from corral.gfs.kernel.view import Place
 from corral.gfs.ops.references import References
 from corral.gfs.volume import Volume
 
-RETRY_MAX: Final = SECOND  # until the kernel has sent the LOOKUP again
+RETRY_MAX: Final = SECOND  # the longest wait for the kernel to send the LOOKUP again
 
 
 @final
@@ -22,10 +22,11 @@ class Retries:
     def __init__(self, volume: Volume, references: References) -> None:
         self._volume: Final = volume
         self._references: Final = references
-        self.expected: Final[dict[int, tuple[Place, Inode, Instant]]] = {}  # by thread: what it has met, until when
+        self.expected: Final[dict[int, tuple[Place, Inode, Instant]]] = {}  # by thread: the file met, and until when
 
     def expect(self, thread: int, place: Place, inode: Inode) -> None:
-        """`inode` is held. It counts as open until `release`."""
+        """Keeps the file that a thread has met, for its second LOOKUP. `inode` is held, and counts as open until
+        `release`."""
         world = self._volume.world
         before = self.expected.get(thread)
         if before is not None:

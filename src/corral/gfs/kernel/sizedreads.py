@@ -20,7 +20,7 @@ from corral.base.time import MICROSECOND, SECOND
 from corral.gfs.disk.inode import Inode
 from corral.gfs.volume import Volume
 
-PATIENCE: Final = SECOND  # then the reply is made nevertheless
+PATIENCE: Final = SECOND  # after this time the reply is made nevertheless
 POLL: Final = 100 * MICROSECOND
 
 State: TypeAlias = tuple[int, int]  # number of the inode, version of its content
@@ -33,7 +33,8 @@ class SizedReads:
         self._learning: Final[set[State]] = set()
 
     async def prepare(self, inode: Inode, state: int) -> int:
-        """The caller holds the inode in `state`, and after this call in the state that it returns."""
+        """Makes the kernel learn the size of a file. The caller holds the inode in `state` before this call, and in the
+        returned state afterwards."""
         volume, kernel, world = self._volume, self._volume.kernel, self._volume.world
         notifier, ino = kernel.notifier, kernel.ino_of(inode.number)
         if notifier is None or volume.locks.table.local:
@@ -44,7 +45,8 @@ class SizedReads:
             too_large = inode.view.too_large(inode.size) and (known is None or known > inode.size)
             if not too_large and not (inode.write_opens and kernel.size_too_small(inode)):
                 break
-            # For each state of the file anew, because an earlier call may wait for the pages of this read.
+            # The kernel is asked again for each state of the file, because an earlier call may wait for the pages of
+            # this read.
             content = inode.number, inode.content_version
             if content not in self._learning:
                 if content == asked:

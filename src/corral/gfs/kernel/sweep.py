@@ -20,12 +20,12 @@ from corral.base.time import MILLISECOND
 from corral.base.world import Timer, World
 from corral.gfs.disk.format import BLOCK
 
-STEPS: Final = 64  # ranges of a large file
-GROWTH: Final = 4  # of each range until a request comes, so that an idle file takes few notifications
+STEPS: Final = 64  # the number of ranges of a large file
+GROWTH: Final = 4  # each range is this factor larger until a request comes, so an idle file takes few notifications
 STEP_MIN: Final = 16 * BLOCK
 END: Final = 1 << 62  # the kernel may have pages behind the end of the file
-STALL: Final = 5 * MILLISECOND  # after which a notification may be waiting for a request that is held back
-STALLS_MAX: Final = 200  # after so many, all requests are served, in case one outside the range is the cause
+STALL: Final = 5 * MILLISECOND  # after this time a notification may be waiting for a request that is held back
+STALLS_MAX: Final = 200  # after so many stalls all requests are served, in case one outside the range is the cause
 
 
 class Range(NamedTuple):
@@ -50,7 +50,7 @@ class Sweep:
         self._world: Final = world
         self._notifier: Final = notifier
         self._ino: Final = ino
-        self._refilled: list[Range] = []  # of the requests that may have left pages
+        self._refilled: list[Range] = []  # the ranges of the requests that may have left pages
         self._held: list[tuple[Range, Any]] = []  # requests with their futures
         self._busy = False
         self._timer: Timer | None = None
@@ -62,8 +62,8 @@ class Sweep:
         await admitted
 
     async def run(self, size: int) -> bool:
-        """On return, the kernel has no page of a request that was served. Returns False if it did not have the inode.
-        The requests that are still held back go on when the caller waits the next time."""
+        """Invalidates the file, until the kernel has no page of a request that was served. Returns False if the kernel
+        did not have the inode. The requests that are still held back go on when the caller waits the next time."""
         step = least = max(STEP_MIN, _rounded_up(size // STEPS))
         at, known = 0, True
         try:

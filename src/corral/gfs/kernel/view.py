@@ -39,7 +39,8 @@ Place: TypeAlias = tuple[int, bytes]  # the node id of a directory, and a name i
 
 @final
 class KernelView:
-    """`size` is always the size of the file on this node, whose glock is held."""
+    """The state of one file in the kernel. The argument `size` is always the size of the file on this node, whose glock
+    is held."""
 
     __slots__ = (
         "caches",
@@ -70,7 +71,7 @@ class KernelView:
     def __init__(self) -> None:
         # References.
         self.lookups = 0  # replies that named the file, and that the kernel has not forgotten
-        self.last_name: Place | None = None  # by which the kernel has found it last
+        self.last_name: Place | None = None  # the name by which the kernel has found the file last
         self.lease_from: Instant = 0  # of a directory: before this, the kernel may not keep its name
         # The size.
         self.size_min = self.size_enough = self.size_next = NO_SIZE
@@ -81,14 +82,14 @@ class KernelView:
         # Attributes and pages.
         self.caches = False  # the kernel may use its pages or attributes without a request
         self.replied = False  # callers may still apply replies with its attributes
-        self.earlier_replies = False  # the same for replies with another size than the file has now
+        self.earlier_replies = False  # callers may still apply replies with an earlier size
         self.has_pages = False  # the kernel may have cached the last page since an append dropped it
         self.reader = 0  # the handle that has read pages since this node got the glock, or SEVERAL
-        self.first_write = True  # no write has come since then
+        self.first_write = True  # no write has come since this node got the glock
         self.exposed_from = NO_SIZE  # pages were filled behind the kernel's size, which was at least this
         # Notifications.
-        self.notifying = 0  # under way; a demotion waits for them
-        self.raising = 0  # of these, those that raise the size
+        self.notifying = 0  # the number under way; a demotion waits for them
+        self.raising = 0  # the number under way that raise the size
         self.sweeping = False  # the pages of the requests that are served are dropped without another pass (sweep.py)
         self.truncations = 0
         self.epoch = 0  # a notification proves nothing if this has changed since its beginning
@@ -101,7 +102,7 @@ class KernelView:
 
     @property
     def was_used(self) -> bool:
-        """Whether programs have read pages or written since this node got the glock."""
+        """True if programs have read pages or written since this node got the glock."""
         return self.reader != 0 or not self.first_write
 
     def shown(self, size: int) -> int:
@@ -109,27 +110,28 @@ class KernelView:
         return min(size, self.hidden_from)
 
     def too_small(self, size: int) -> bool:
-        """Whether a read could end before bytes that it must return."""
+        """Returns whether a read could end before bytes that it must return."""
         return self.size_enough < size and self.size_enough < self.hidden_from
 
     def too_small_to_set(self, size: int) -> bool:
-        """Whether a reply to SETATTR could raise the kernel's size, which replaces cached bytes by zeros."""
+        """Returns whether a reply to SETATTR could raise the kernel's size, which replaces cached bytes by zeros."""
         return self.size_next < size
 
     def too_large(self, size: int) -> bool:
-        """Whether a read could return zeros behind the end of the file."""
+        """Returns whether a read could return zeros behind the end of the file."""
         return size < self.size_max
 
     def stays_too_large(self, size: int) -> bool:
-        """The same, also after the kernel has applied all replies."""
+        """Returns whether the kernel's size can still be too large after it has applied all replies."""
         return size < self.size_max_next
 
     def is_exact(self, size: int) -> bool:
-        """Whether a process that gets a lock on the file may use the kernel's size."""
+        """Returns whether a process that gets a lock on the file may use the kernel's size."""
         return not self.earlier_replies and self.size_max <= size <= self.size_enough
 
     def raise_needs_voiding(self, size: int) -> bool:
-        """A notification voids earlier replies only if it does raise the size. Otherwise they can lower it again."""
+        """Returns whether earlier replies must be made void before the size is raised. A notification voids earlier
+        replies only if it does raise the size. Otherwise they can lower the size again."""
         return self.earlier_replies and size <= self.size_max
 
     # --- the glock ---------------------------------------------------------------------------------------------------
@@ -161,7 +163,7 @@ class KernelView:
             self.size_max = self.size_max_next = self.size_due = 0
 
     def named(self, place: Place | None) -> None:
-        """None: the kernel has removed the name."""
+        """Records the name by which the kernel knows the file. None: the kernel has removed the name."""
         self.last_name = place
 
     def found_elsewhere(self, until: Instant) -> None:
@@ -214,8 +216,8 @@ class KernelView:
         in between, these pages are dropped, and a read can bring them back without those bytes."""
         self.caches |= not (direct or self.sweeping)
         if append or not direct:  # a direct write of libaio or io_uring can come when its caller has released the lock
-            # This is no `lock_passed`: a large write() consists of several requests, and the kernel raises its size
-            # only after the last.
+            # This does not count as `lock_passed`: a large write() consists of several requests, and the kernel raises
+            # its size only after the last.
             self._earlier_calls_ended()
         first, self.first_write = self.first_write, False
         # The kernel has replaced the cached bytes between its size and this write by zeros. It has done so before it
@@ -246,7 +248,8 @@ class KernelView:
             self.size_enough = max(self.size_enough, min(end, size))
 
     def size_hidden(self, size: int) -> None:
-        """Until pages are dropped, a larger size would make other processes read zeros behind the old end."""
+        """Keeps replies from reporting more than `size`. Until pages are dropped, a larger size would make other
+        processes read zeros behind the old end."""
         self.hidden_from = size
 
     def size_shown(self, size: int) -> None:
@@ -273,7 +276,7 @@ class KernelView:
             self.size_next = size
 
     def shrunk(self, before: int, size: int) -> None:
-        """This node has cut the file, and the kernel has not learned that."""
+        """Records that this node has cut the file, and the kernel has not learned that."""
         self._may_rise(before)
         self._may_fall(size)
         self.epoch += 1

@@ -35,7 +35,7 @@ from corral.base.time import FOREVER, MILLISECOND, Instant
 
 UN: Final = 0
 SH: Final = 1
-DF: Final = 2  # of gfs2; never requested here, but the states are in the order of their numbers
+DF: Final = 2  # a state of gfs2; never requested here, but the states are in the order of their numbers
 EX: Final = 3
 STATE_NAMES: Final = ("UN", "SH", "DF", "EX")
 
@@ -76,7 +76,7 @@ EAGAIN: Final = -11
 EDEADLK: Final = -35
 MIN_HOLD_NS: Final = 2 * MILLISECOND
 MAX_HOLD_NS: Final = 20 * MILLISECOND
-KEEP: Final = 4  # how many times as long as giving it up took, a mode is kept
+KEEP: Final = 4  # a mode is kept this many times as long as it took to give it up
 COST_SHARE: Final = 8  # the cost of one demotion changes the average by one part in so many
 
 
@@ -137,9 +137,9 @@ class Glock:
         self.holders = 0  # -1: one in EX; n: that many in SH
         self.queue: list[GlockHolder] = []  # local requests that wait
         # A change of the mode.
-        self.handle = 0  # of the lock in the lock manager; 0: it has none
+        self.handle = 0  # the handle of the lock in the lock manager; 0: it has none
         self.target = UN  # the mode that is being requested, or to which the glock is being lowered
-        self.request_flags = 0  # of the holder for which it is requested
+        self.request_flags = 0  # the flags of the holder for which the mode is requested
         self.contended = False  # it was not granted at once, so it is taken in NL next, and converted
         self.gated = False  # the mode was obtained while the gate was closed, so it is not used yet
         # A demotion.
@@ -152,13 +152,13 @@ class Glock:
         # How long a new mode is kept.
         self.hold_until: Instant = 0
         self.uses = 0  # how often it was held without waiting
-        self.uses_when_asked = 0  # the same when another node requested it
+        self.uses_when_asked = 0  # the value of `uses` when another node requested the lock
         self.reused = True  # this node used it, or needed it again, when another node last waited for it
         # The object that it protects.
         self.cached: Any = None
         self.value: bytes | None = None  # the value block that came with the mode; None: this lock has none
         self.value_valid = True
-        self.value_to_write: bytes | None = None  # when EX is given up
+        self.value_to_write: bytes | None = None  # the value block to write when EX is given up
         # For the journal.
         self.arrived = False  # it came in EX, perhaps from another node, and nothing has been changed under it yet
         self.dirty = 0  # objects in the running transaction
@@ -166,7 +166,7 @@ class Glock:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no operation uses the lock or waits for it, and its mode is not being changed."""
+        """True if no operation uses the lock or waits for it, and its mode is not being changed."""
         return not self.holders and not self.queue and self.phase == IDLE and not self.blocked
 
     @property
@@ -179,7 +179,8 @@ class Glock:
 
 @final
 class GlockTable:
-    """All glocks of one mount. Locks acts on `requests`, `demotions` and `finished` after each call that may fill them.
+    """All glocks of one mount. `Glocks` acts on `requests`, `demotions` and `finished` after each call that may fill
+    them.
 
     `local`: no other node can mount the filesystem, so every mode is granted at once and nothing is ever sent.
     """
@@ -207,10 +208,10 @@ class GlockTable:
         self.gate_closed = False
         self.at_gate: dict[tuple[int, int], Glock] = {}  # used while the gate was closed: holders may wait
         self.requests: list[tuple[Glock, Request]] = []
-        self.demotions: list[tuple[Glock, int]] = []  # to begin, each with its target
-        self.finished: list[GlockHolder] = []  # granted or failed
+        self.demotions: list[tuple[Glock, int]] = []  # demotions to begin, each with its target
+        self.finished: list[GlockHolder] = []  # holders that were granted or have failed
         self.kept_for_now: dict[tuple[int, int], Glock] = {}  # other nodes wait until their `hold_until`
-        self.deadline: Instant = FOREVER  # the first `hold_until` of these
+        self.deadline: Instant = FOREVER  # the first `hold_until` in `kept_for_now`
         self.counts = {"requests": 0, "demotions": 0, "blocking": 0, "waits": 0}
 
     def get(self, kind: int, number: int) -> Glock:
@@ -241,11 +242,13 @@ class GlockTable:
         return True
 
     def is_cached(self, glock: Glock, state: int) -> bool:
-        """Whether a hold would be granted from the cached mode, as soon as the present local holders have finished."""
+        """Returns whether a hold would be granted from the cached mode, as soon as the present local holders have
+        finished."""
         return COVERS[glock.state][state] and glock.phase == IDLE and not glock.blocked and not glock.gated
 
     def try_hold_io(self, glock: Glock, state: int) -> bool:
-        """For a read or write that the kernel's invalidation may wait for: served while the lock is still held."""
+        """Grants a hold during an invalidation, to a read or write for which the kernel's invalidation may wait. The
+        lock is still held then."""
         if glock.phase != INVALIDATING or not COVERS[glock.state][state] or glock.holders < 0 or glock.gated:
             return False
         if state == EX:
@@ -265,7 +268,7 @@ class GlockTable:
         self.run(now, glock)
 
     def cancel(self, now: Instant, glock: Glock, holder: GlockHolder) -> None:
-        """The holder ends, whether it was granted or not."""
+        """Ends a holder, whether it was granted or not."""
         if holder.granted:
             self.release(now, glock, holder.state)
         elif holder in glock.queue:
@@ -302,7 +305,7 @@ class GlockTable:
         self.run(now, glock)
 
     def tick(self, now: Instant) -> None:
-        """Minimum hold times that have run out."""
+        """Ends the minimum hold times that have run out."""
         if now < self.deadline:
             return
         due = [glock for _, glock in sorted(self.kept_for_now.items()) if now >= glock.hold_until]
@@ -358,7 +361,7 @@ class GlockTable:
         return max(self.min_hold_ns, min(KEEP * self.cost_ns, MAX_HOLD_NS))
 
     def _refused(self, glock: Glock, status: int) -> None:
-        """NOQUEUE failed, another conversion waits for ours, or the lock manager gave up."""
+        """Handles a refused request: NOQUEUE failed, another conversion waits for ours, or the lock manager gave up."""
         head = glock.queue[0] if glock.queue else None
         if status == EAGAIN and glock.state == UN and not (head is not None and head.flags & TRY):
             glock.contended = True
@@ -373,7 +376,8 @@ class GlockTable:
             self.finished.append(head)
 
     def _dropped(self, now: Instant, glock: Glock) -> None:
-        """The lock manager has unlocked it. It leaves the table, unless it has been requested again in the meantime."""
+        """The lock manager has unlocked the glock. The glock leaves the table, unless it has been requested again in
+        the meantime."""
         glock.state = UN
         glock.handle = 0
         glock.drop = False
@@ -393,7 +397,8 @@ class GlockTable:
     # --- demotion ----------------------------------------------------------------------------------------------------
 
     def give_up(self, now: Instant, glock: Glock) -> None:
-        """This node no longer needs the lock (the cache is full, or an unmount): demote it to UN and unlock it."""
+        """Demotes a glock to UN and unlocks it, because this node no longer needs it (the cache is full, or the mount
+        ends)."""
         glock.drop = True
         glock.demote = UN
         glock.blocked = True
@@ -556,22 +561,24 @@ def lock_name(kind: int, number: int) -> bytes:
 
 
 def can_read(glock: Glock) -> bool:
-    """Whether a hold in SH would be granted at once. A caller that waits for nothing does not need the hold itself."""
+    """Returns whether a hold in SH would be granted at once. A caller that waits for nothing does not need the hold
+    itself."""
     return not (
         glock.holders < 0 or glock.phase or glock.state in (UN, DF) or glock.queue or glock.blocked or glock.gated
     )
 
 
 def may_lower(glock: Glock, target: int) -> bool:
-    """Whether the mode may be lowered to `target`: without holders, always. An iopen glock that is held in SH may be
-    lowered to SH, for example from EX that an earlier reclaim has left. Otherwise nodes that want to open the file
-    would wait until it is closed here. The caller passes `target`, because `glock.demote` may fall further during a
-    demotion."""
+    """Returns whether the mode may be lowered to `target`: without holders, always. An iopen glock that is held in SH
+    may be lowered to SH, for example from EX that an earlier reclaim has left. Otherwise nodes that want to open the
+    file would wait until it is closed here. The caller passes `target`, because `glock.demote` may fall further during
+    a demotion."""
     return glock.holders == 0 or (glock.kind == IOPEN and glock.holders > 0 and target == SH)
 
 
 def _recovery_first(queue: list[GlockHolder]) -> None:
-    """Holders that wait for the gate wait for recovery, so the holders of recovery come first."""
+    """Moves a holder of recovery to the front of the queue, because the holders that wait for the gate wait for
+    recovery."""
     if queue and not queue[0].flags & NOEXP:
         at = next((at for at, holder in enumerate(queue) if holder.flags & NOEXP), 0)
         if at:

@@ -105,7 +105,7 @@ class Glocks:
     def fetch(self, glock: Glock, state: int) -> Any:
         """Requests a glock only to have it cached. Returns a future that completes when the glock has been granted and
         dropped again, or None if it is cached already. The glock does not stay held, because a caller that holds some
-        glocks while it waits for others could cause a circle of waits. `pump` sends the requests."""
+        glocks while it waits for others could cause a cycle of waits. `pump` sends the requests."""
         if self.table.is_cached(glock, state):
             return None
         holder = GlockHolder(state, 0, self.world.future())

@@ -63,7 +63,7 @@ class Content:
         glock, view, version = inode.glock, inode.view, inode.content_version
         direct = found is not None and found.direct
         # Appends of one program come in their order, and a changed page comes while this node still has the file. So
-        # these wait with the glock, and nothing can overtake them.
+        # these writes wait with the glock held, and nothing can overtake them.
         in_order = append or from_cache
         if not in_order:
             if not self._room.admits(inode.number):
@@ -146,8 +146,9 @@ class Content:
         return written
 
     def _refuse_late(self, inode: Inode) -> None:
-        """Before Linux 6.16, an invalidation does not wait for a page that is being written back. The write of such a
-        page may come after another node has requested the file, and would replace what that node writes."""
+        """Withdraws if the write of a mapped page comes too late. Before Linux 6.16, an invalidation does not wait for
+        a page that is being written back. The write of such a page may come after another node has requested the file,
+        and would replace what that node writes."""
         notifier, glock = self._kernel.notifier, inode.glock
         if notifier is None or notifier.waits_for_writes or (glock.state == EX and glock.phase != SYNCING):
             return
@@ -157,8 +158,8 @@ class Content:
         self.volume.refuse()
 
     async def _write_back(self, inode: Inode, start: int, data: Buffer) -> int:
-        """Pages that were changed through a mapping. The kernel takes them for written unless there is an error. A
-        mapping never extends a file, so what lies behind the end was cut off on another node."""
+        """Writes pages that were changed through a mapping. The kernel takes them for written unless there is an error.
+        A mapping never extends a file, so what lies behind the end was cut off on another node."""
         length = len(data)
         if start + length > inode.size and inode.view.too_large(inode.size):
             data = memoryview(data)[: max(0, inode.size - start)]
@@ -210,8 +211,8 @@ class Content:
         return at - start
 
     async def before_change(self, inode: Inode) -> None:
-        """Before the content or the size changes. Waits for room, because any number of writes may have found some and
-        then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
+        """Prepares a change of the content or the size. Waits for room, because any number of writes may have found
+        room and then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
         completed first, so that the bytes it cuts off cannot come back."""
         if not self._room.has_room(inode.number):
             await self._wait_room(inode)
@@ -220,7 +221,7 @@ class Content:
             await self.freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
 
     async def _wait_room(self, inode: Inode) -> None:
-        """The caller holds the glock, and adds at most about ZERO_STEP blocks."""
+        """Waits for room for dirty data. The caller holds the glock, and adds at most about ZERO_STEP blocks."""
         await self._room.wait(inode.number, ZERO_STEP * BLOCK, first=True)
         self.volume.refuse()
 
@@ -235,16 +236,17 @@ class Content:
         self.volume.touch(inode)
 
     async def _settle_end(self, inode: Inode) -> None:
-        """Before the last block is written. The bytes that a truncation cut off this block belong to the file until the
-        truncation is committed, and a crash brings them back. A write in place would replace them by zeros (GFS-14)."""
+        """Commits a recent truncation before the last block is written. The bytes that a truncation cut off this block
+        belong to the file until the truncation is committed, and a crash brings them back. A write in place would
+        replace them by zeros (GFS-14)."""
         journal = self.volume.journal
         if inode.truncated_in > journal.durable:
             await journal.commit()
 
     async def zero_tail(self, inode: Inode, upto: int) -> None:
-        """Before the file grows to byte `upto` without new data: writes zeros behind its end, into the last block and
-        into the blocks that fallocate has reserved there. After a crash, these may contain bytes of an extension that
-        was never committed."""
+        """Writes zeros behind the end of the file before it grows to byte `upto` without new data: into the last block,
+        and into the blocks that fallocate has reserved there. After a crash, these blocks may contain bytes of an
+        extension that was never committed."""
         await self._settle_end(inode)
         volume, extents, size = self.volume, inode.extents, inode.size
         assert extents is not None
@@ -333,8 +335,8 @@ class Content:
     async def set_size(self, inode: Inode, size: int) -> None:
         volume = self.volume
         await volume.throttle()
-        # IO, because the kernel writes back no page of this file before it has the reply, and an invalidation waits for
-        # the page.
+        # The flag IO is needed, because the kernel writes back no page of this file before it has the reply, and an
+        # invalidation waits for the page.
         await volume.hold(inode, EX, IO)
         while inode.view.raising:
             # A notification with the old size may be under way. Wait for it, because the kernel would apply it after
@@ -429,7 +431,8 @@ class Content:
 
 
 def clear_suidgid(inode: Inode) -> None:
-    """After chown, or a write by a process without the privilege. Directories keep both bits."""
+    """Clears the setuid and setgid bits after chown, or after a write by a process without the privilege. Directories
+    keep both bits."""
     if not inode.is_directory:
         inode.mode &= ~S_ISUID
         if inode.mode & S_IXGRP:

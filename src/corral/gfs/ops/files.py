@@ -11,9 +11,9 @@ from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import FALLOC_KEEP_SIZE, reserve
 
-CREATE_TRIES: Final = 100  # while other nodes create the same name just before each, and remove it just after
-ID_MAX: Final = (1 << 32) - 1  # of users and groups
-TIME_MIN: Final = -(1 << 63)  # ns since 1970 that a dinode can hold: September 1677
+CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
+ID_MAX: Final = (1 << 32) - 1  # the greatest id of a user or group
+TIME_MIN: Final = -(1 << 63)  # the earliest time that a dinode can hold, in ns since 1970: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
 
 
@@ -70,7 +70,8 @@ class FileOperations:
         raise OSError(EEXIST, "file exists")
 
     async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
-        """Without O_EXCL, the kernel looks the name up again and opens the file. False: it has been removed again."""
+        """Prepares for the kernel to look the name up again and open the file, as it does without O_EXCL. Returns False
+        if the file has been removed again."""
         if not thread or self._kernel.notifier is None:
             return True
         try:
@@ -83,7 +84,7 @@ class FileOperations:
         return True
 
     async def release(self, handle: int) -> None:
-        """The end of an open file or directory, without its locks."""
+        """Ends an open file or directory, but not its locks."""
         inode = self.handles.remove(handle)
         if inode is not None:
             await self.references.close_one(inode)
@@ -102,8 +103,8 @@ class FileOperations:
     async def getattr(self, ino: int, handle: int | None) -> tuple[Attributes, int]:
         kernel = self._kernel
         inode = self._inode_of(ino, handle)
-        # IO, because lseek() holds the kernel's lock of the inode until this reply, and a demotion may wait for that
-        # lock.
+        # The flag IO is needed, because lseek() holds the kernel's lock of the inode until this reply, and a demotion
+        # may wait for that lock.
         state = await self.volume.hold_for_size(inode, SH, IO)
         while inode.directory is not None and kernel.names.in_doubt(inode.directory):
             await self._compare_kept_names(inode, inode.directory, state)
@@ -121,8 +122,9 @@ class FileOperations:
         return reply
 
     async def _compare_kept_names(self, inode: Inode, directory: Directory, state: int) -> None:
-        """The kernel uses the names in a directory when it has its attributes (GFS-20). `inode` is held before and
-        after this call, but not during a pause, and not after an error."""
+        """Compares the names that the kernel keeps with the directory, because the kernel uses them as soon as it has
+        the directory's attributes (GFS-20). `inode` is held before and after this call, but not during a pause, and not
+        after an error."""
         volume, kept = self.volume, self._kernel.names
         try:
             again = await kept.compare(directory, volume.read_block)
@@ -142,8 +144,8 @@ class FileOperations:
         if changes.size is not None:
             await self.content.set_size(inode, changes.size)
         await volume.throttle()
-        # IO, because the kernel writes back no page of a file before it has the reply to a truncation, and an
-        # invalidation waits for the page.
+        # The flag IO is needed, because the kernel writes back no page of a file before it has the reply to a
+        # truncation, and an invalidation waits for the page.
         await volume.hold(inode, EX, IO)
         size_sent = -1
         while kernel.raises_before_setattr(inode) and inode.size != size_sent:

@@ -19,8 +19,8 @@ class Freeing:
         self.allocation: Final = allocation
 
     async def free_blocks(self, inode: Inode, end_block: int = 0) -> None:
-        """Frees the blocks from `end_block` on, in steps that each hold the groups of a few blocks. Of a directory, it
-        frees all leaves."""
+        """Frees the blocks from `end_block` on, in steps that each hold the groups of a few blocks. A directory loses
+        all its leaves."""
         if inode.directory is not None:
             await self._free_directory(inode)
             return

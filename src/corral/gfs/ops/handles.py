@@ -10,9 +10,9 @@ from corral.gfs.inodetable import InodeTable
 
 @final
 class OpenHandle:
-    """`direct`: reads and writes bypass the kernel's page cache. `mappable`: a program may change the file through a
-    mapping, which also needs the right to read. `sync`: each write must be durable when it returns. The server syncs
-    only direct writes. After other writes, the kernel sends an FSYNC."""
+    """An open file or directory. `direct`: reads and writes bypass the kernel's page cache. `mappable`: a program may
+    change the file through a mapping, which also needs the right to read. `sync`: each write must be durable when it
+    returns. The server syncs only direct writes. After other writes, the kernel sends an FSYNC."""
 
     __slots__ = ("direct", "flags", "inode", "mappable", "sync", "writable")
 
@@ -33,7 +33,7 @@ class Handles:
         self._next = 1
 
     def add(self, inode: Inode, flags: int) -> Opened:
-        """A file whose `opens` has been counted."""
+        """Makes a handle for a file whose `opens` has been counted."""
         writable = flags & O_ACCMODE != O_RDONLY
         if writable:
             inode.write_opens += 1
@@ -53,7 +53,7 @@ class Handles:
         return number
 
     def remove(self, number: int) -> Inode | None:
-        """None if it is not open."""
+        """Ends a handle and returns its inode, or None if the handle is not open."""
         handle = self.by_number.pop(number, None)
         if handle is None:
             return None

@@ -34,7 +34,7 @@ from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import reserve
 
 JOURNALS_MAX: Final = 128
-BUSY_PAUSE: Final = 10 * MILLISECOND  # before another block is tried for a dinode
+BUSY_PAUSE: Final = 10 * MILLISECOND  # the pause before another block is tried for a dinode
 OWNER: Final = Caller(0, 0, 0)
 
 
@@ -65,8 +65,8 @@ class Journals:
     # --- adding ------------------------------------------------------------------------------------------------------
 
     async def add(self, count: int) -> int:
-        """Returns the new number of journals. Raises OSError: ENOSPC, or EMLINK if no more can be named. If the caller
-        is interrupted, the work continues to its end."""
+        """Adds journals, and returns their new number. Raises OSError: ENOSPC, or EMLINK if no more can be named. If
+        the caller is interrupted, the work continues to its end."""
         volume = self.volume
         if volume.options.read_only:
             raise OSError(EROFS, "mounted read-only")
@@ -102,7 +102,7 @@ class Journals:
         return volume.superblock.journals
 
     async def finish(self) -> None:
-        """Part of each recovery."""
+        """Completes step 4 for a node that failed while it added a journal. Each recovery calls this."""
         volume = self.volume
         named = b"journal%d" % volume.superblock.journals in volume.system
         if not named and await self._is_copied():
@@ -119,7 +119,7 @@ class Journals:
             await self._publish(master)
 
     async def _is_copied(self) -> bool:
-        """Whether step 4 was completed: the superblock's second copy is written last."""
+        """Returns whether step 4 was completed: the superblock's second copy is written last."""
         superblock = self.volume.superblock
         return bytes(await self.volume.device.read(superblock.copy_2)) == superblock.image(superblock.copy_2)
 
@@ -155,7 +155,8 @@ class Journals:
             raise failure
 
     async def _make_slot(self, master: Inode, slot: int, names: list[bytes], files: list[Inode]) -> None:
-        """The steps that the head of this module lists. The caller closes the inodes that are in `files` afterwards."""
+        """Carries out the steps that the head of this module lists. The caller closes the inodes that are in `files`
+        afterwards."""
         journal = self.volume.journal
         for content in (b"", bytes(fmt.STATFS.size), bytes(fmt.INUM_RANGE.size), b""):
             files.append(await self._make(master, content))
@@ -172,7 +173,7 @@ class Journals:
         await self._publish(master)
 
     async def _make(self, master: Inode, content: bytes) -> Inode:
-        """An open file without a name."""
+        """Creates an open file without a name."""
         volume, creation = self.volume, self.names.creation
         await volume.throttle()
         formal = await creation.new_formal()
@@ -255,8 +256,9 @@ class Journals:
         await volume.device.flush()
 
     async def _publish(self, master: Inode) -> None:
-        """Each copy is durable before the next is written. The second copy comes last, because until then its place
-        holds the saved block of the master directory."""
+        """Writes the superblock and its copies with the new number of journals. Each is durable before the next is
+        written. The second copy comes last, because until then its place holds the saved block of the master
+        directory."""
         volume = self.volume
         superblock: Superblock = msgspec.structs.replace(volume.superblock, journals=self._count(master))
         for number in (superblock.copy_1, fmt.SUPERBLOCK_AT, superblock.copy_2):

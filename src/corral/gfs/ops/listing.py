@@ -34,9 +34,9 @@ class Listing:
             await self._fetch(listed)
             if volume.locks.table.local:
                 return out + await self._with_entries(ino, listed)
-            # Without attributes. The kernel would not use them, because it asks for each name again. But until the
-            # listing process has taken all entries, no other node could get the files. This process waits for others
-            # that look up the same names, and they may wait for that node.
+            # The entries have no attributes. The kernel would not use them, because it asks for each name again. But
+            # until the listing process has taken all entries, no other node could get the files. This process waits for
+            # others that look up the same names, and they may wait for that node.
         out.extend(Dirent(one.name, ino_of(one.number), one.type, one.cookie) for one in listed)
         return out
 

@@ -46,8 +46,8 @@ def check_name(name: bytes) -> None:
 
 @final
 class NewFile:
-    """An inode that is to be created, with its first name. `target`: of a symbolic link. `opened`: it counts as open
-    before any other operation can find it."""
+    """An inode that is to be created, with its first name. `target`: the content of a symbolic link. `opened`: it
+    counts as open before any other operation can find it."""
 
     __slots__ = ("caller", "formal", "hashed", "mode", "name", "opened", "rdev", "target")
 
@@ -124,7 +124,8 @@ class Names:
             raise self.volume.damage(error, f"directory {directory.number}") from None
 
     async def growth(self, directory: Directory, name: bytes, hashed: int) -> int:
-        """After `find_in`: the blocks that a new name will take. Afterwards, everything is loaded to add it."""
+        """Returns the number of blocks that a new name will take, and loads everything that adding it needs. It is
+        called after `find_in`."""
         blocks = directory.growth(name, hashed)
         if blocks:
             try:
@@ -187,7 +188,7 @@ class Names:
         return entry
 
     def _lease(self, directory: Directory, name: bytes, inode: Inode, searches: int, thread: int) -> int:
-        """How long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""
+        """Returns how long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""
         volume = self.volume
         self._kept.found(directory, name, inode.formal)
         if searches < MUCH_USED or volume.kernel.notifier is None or volume.world.now() < inode.view.lease_from:
@@ -241,7 +242,8 @@ class Names:
             self.volume.drop(above, SH)
 
     async def _hold_by_handle(self, ino: int) -> Inode:
-        """A handle may be forged, so its block must be in use for an inode that can have a name."""
+        """Holds the inode of a file handle. A handle may be forged, so its block must be in use for an inode that can
+        have a name."""
         volume = self.volume
         while True:
             inode = volume.inodes.known(ino)
@@ -297,8 +299,9 @@ class Names:
             forgotten = True
 
     async def hold_child(self, parent: int, name: bytes) -> Inode:
-        """The file of this name, held in SH. At first the directory is not held while this waits for the file, so that
-        other nodes can change it. If one of them removes the name in that time, it is held."""
+        """Returns the file of this name, held in SH. At first the directory is not held while this waits for the file,
+        so that other nodes can change it. If one of them removes the name in that time, the lookup is repeated with the
+        directory held."""
         volume = self.volume
         inode = await self._hold_linked(await self._find(parent, name))
         if inode is not None:
@@ -317,7 +320,7 @@ class Names:
         return inode
 
     async def _hold_linked(self, found: Found) -> Inode | None:
-        """None if the file has no name any more."""
+        """Holds the file of a directory entry in SH. Returns None if the file has no name any more."""
         try:
             inode = await self.volume.hold_named(found.number, found.formal, SH)
         except OSError as error:
@@ -339,10 +342,10 @@ class Names:
         return before if before[0] != parent else None
 
     async def _forget_last_name(self, place: Place) -> None:
-        """The kernel keeps one name for a directory. While a rename is under way, it does not replace a name that lies
-        in another parent, and the lookup would fail with ESTALE. So the old name is invalidated first. The kernel may
-        hold the lock of the old parent until this very lookup ends, so the wait is short. The kernel sends the lookup a
-        second time before it fails."""
+        """Invalidates the old name of a directory that another node has moved. The kernel keeps one name for a
+        directory. While a rename is under way, it does not replace a name that lies in another parent, and the lookup
+        would fail with ESTALE. So the old name is invalidated first. The kernel may hold the lock of the old parent
+        until this very lookup ends, so the wait is short. The kernel sends the lookup a second time before it fails."""
         world = self.volume.world
         forgotten = world.future()
 
@@ -368,7 +371,7 @@ class Names:
         target: bytes = b"",
         opened: bool = False,
     ) -> Inode:
-        """A new inode with a name. With `opened` it counts as open before any other operation can find it."""
+        """Creates an inode with a name. With `opened` it counts as open before any other operation can find it."""
         check_name(name)
         volume = self.volume
         await volume.throttle()

@@ -1,10 +1,10 @@
 """Files of one directory that a process probably reads one after the other: their glocks are requested together, and
 neighbouring dinodes are read together. One by one, each file costs a hand-over and a read.
 
-A process that goes through a directory may do so in any order, so each of its files probably helps soon. This is not
-so for a directory with more files than the cache keeps. There, two orders gain anything. In the order of the
-directory itself, the last file is in the same leaf as this one. In the order of inode numbers, by which rm, find and du
-of GNU sort a large directory, the last file lies a few blocks before this one.
+A process that goes through a directory may do so in any order, so each of its files probably helps soon. This is not so
+for a directory with more files than the cache keeps. There, two orders gain anything. In the order of the directory
+itself, the previous file is in the same leaf as the present one. In the order of inode numbers, by which rm, find and
+du of GNU sort a large directory, the previous file lies a few blocks before the present one.
 """
 
 from contextlib import suppress
@@ -23,14 +23,14 @@ READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read
 BESIDE_MAX: Final = 48  # files requested together after a lookup
 SPAN_MAX: Final = 1024  # blocks that are searched for these files
 ANY_ORDER_MAX: Final = INODES_MAX // 2  # files in a directory whose order does not matter
-LISTED_MAX: Final = 120_000  # these programs read and sort 100,000 names at a time
+LISTED_MAX: Final = 120_000  # rm, find and du read and sort 100,000 names at a time
 
 File: TypeAlias = tuple[int, int]  # its block and its formal number
 
 
 @final
 class Place:
-    """Of a file that a process has used: its directory, the hash of its name, and its block."""
+    """The position of a file that a process has used: its directory, the hash of its name, and its block."""
 
     __slots__ = ("directory", "hashed", "number")
 
@@ -50,7 +50,8 @@ class Prefetch:
         self._walked = False  # a process has gone through these files, so the next names begin another batch
 
     def after_listing(self, directory: Directory, listed: list[Listed]) -> None:
-        """A large directory cannot be searched by block, so this keeps the files that a process has just received."""
+        """Keeps the files of a large directory that a process has just received, because such a directory cannot be
+        searched by block."""
         if not listed or directory.entries <= ANY_ORDER_MAX or self.volume.locks.table.local:
             return
         if directory.listed is not self._listed or self._walked or len(self._listed) >= LISTED_MAX:
@@ -60,8 +61,9 @@ class Prefetch:
             self._listed[one.number] = one.formal
 
     def after_first_lookup(self, directory: Directory, hashed: int, number: int) -> None:
-        """This node looks file `number` up for the first time. If it did the same in this directory just before, a
-        process is probably going through all its files, so those beside this one are fetched in the background."""
+        """Notes that this node looks file `number` up for the first time. If it did the same in this directory just
+        before, a process is probably going through all its files, so the neighbouring files are fetched in the
+        background."""
         before, self._looked_up = self._looked_up, Place(directory.number, hashed, number)
         inodes = self.volume.inodes
         files = self._worth_fetching(directory, self._looked_up, before)
@@ -72,9 +74,9 @@ class Prefetch:
         self.volume.world.spawn(self._fetch_quietly(beside), "gfs: fetch the files beside")
 
     def before_removal(self, directory: Directory, hashed: int, number: int) -> None:
-        """This node is about to remove file `number`, and another node may have its glock. If it did the same in this
-        directory just before, a process is probably removing all its files, so the glocks of those beside this one are
-        requested together with it."""
+        """Notes that this node is about to remove file `number`, whose glock another node may have. If it did the same
+        in this directory just before, a process is probably removing all its files, so the glocks of the neighbouring
+        files are requested together with this file's."""
         before, self._removed = self._removed, Place(directory.number, hashed, number)
         inodes, table = self.volume.inodes, self.volume.locks.table
         beside: list[Inode] = []
@@ -99,7 +101,7 @@ class Prefetch:
         return [(one.number, one.formal) for one in directory.beside(now.hashed)]
 
     async def _fetch_quietly(self, inodes: list[Inode], state: int = SH) -> None:
-        """An operation that needs one of these inodes will raise its error."""
+        """Fetches inodes and ignores errors. An operation that needs one of the inodes will raise its error."""
         with suppress(OSError, BlockDamaged):
             await self.fetch(inodes, state)
 
@@ -118,7 +120,7 @@ class Prefetch:
                 volume.drop(inode, SH)
 
     async def _read_clusters(self, inodes: list[Inode]) -> None:
-        """`inodes` are held, and sorted by number."""
+        """Reads neighbouring dinodes together. `inodes` are held, and sorted by number."""
         journal = self.volume.journal
         at = 0
         while at < len(inodes):
@@ -139,8 +141,8 @@ class Prefetch:
             at = upto
 
     def _load_from(self, inode: Inode, block: bytearray) -> None:
-        """Like `Volume.load`, but raises nothing. An inode that cannot be loaded stays as it is, and `Volume.load`
-        finds the error again when an operation needs the inode."""
+        """Loads an inode as `Volume.load` does, but raises nothing. An inode that cannot be loaded stays as it is, and
+        `Volume.load` finds the error again when an operation needs the inode."""
         with suppress(BlockDamaged, OSError):
             if fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
                 self.volume.take_content(inode, block)

@@ -72,7 +72,8 @@ class Reading:
             self._drop(glock, state)
 
     async def _void_earlier_replies(self, inode: Inode, state: int) -> None:
-        """Otherwise an earlier size could cut off a part of the pages that this read fills."""
+        """Makes earlier replies void. Otherwise an earlier size could cut off a part of the pages that this read
+        fills."""
         try:
             await self._kernel.void_replies(inode)
         except BaseException:
@@ -142,7 +143,7 @@ class Reading:
         if extents is None or inode.content_version != version or inode.data is not data:
             return
         if not extents.is_loaded(first, first + count):
-            return  # only the reader may load them, because it holds the glock
+            return  # only the reader may load extents, because it holds the glock
         runs = [run for begin, length in data.missing(first, count) for run in extents.runs(begin, length) if run[1]]
         try:
             content = await self.volume.device.read_runs([(physical, length) for _, physical, length in runs])

@@ -29,7 +29,7 @@ from corral.gfs.ops.freeing import Freeing
 from corral.gfs.volume import Volume
 
 FREEING_MAX: Final = 256  # inodes freed in the background at a time
-PAUSE_MAX: Final = 32 * SECOND  # between two looks at a removed file that another node uses
+PAUSE_MAX: Final = 32 * SECOND  # the longest time between two looks at a removed file that another node uses
 
 
 @final
@@ -63,7 +63,7 @@ class References:
             self._reclaim_soon(inode)
 
     def _ends(self, inode: Inode) -> bool:
-        """Whether a file that is known to have no name has lost its last reference."""
+        """Returns whether a file that is known to have no name has lost its last reference."""
         if inode.in_use():
             return False
         removed = self.lingering.discard(inode) or (inode.loaded and not inode.nlink)
@@ -78,7 +78,7 @@ class References:
             self.lingering.add(inode, here=False)
 
     async def forget_lingering(self) -> None:
-        """At unmount: the kernel drops its references without sending FORGET."""
+        """Forgets the removed files at an unmount, where the kernel drops its references without sending FORGET."""
         for inode in self.lingering.files():
             self.forget(inode.number, inode.view.lookups)
         while self.volume.freeing:
@@ -114,7 +114,8 @@ class References:
         self._begin_reclaims()
 
     async def reclaim_quietly(self, number: int, formal: int) -> None:
-        """For calls in the background. A failure is counted; the next recovery finds the inode again."""
+        """Calls `reclaim` for a task in the background. A failure is counted; the next recovery finds the inode
+        again."""
         counts = self.volume.counts
         try:
             await self.reclaim(self.volume.inodes.inode(number, formal))
@@ -161,8 +162,9 @@ class References:
             volume.drop(inode, EX)
 
     def _watch(self, number: int, formal: int, pause: int) -> None:
-        """Another node uses a removed file, and frees it afterwards. It does not if it is read-only, is being
-        unmounted, or is just dropping the iopen glock. So this node looks at the file until it is free."""
+        """Schedules a look at a removed file that another node uses. That node frees the file afterwards, unless it is
+        read-only, is being unmounted, or is just dropping the iopen glock. So this node looks at the file until it is
+        free."""
         world = self.volume.world
         self._watched.add(formal)
 
@@ -173,7 +175,8 @@ class References:
         world.call_at(world.now() + pause, look)
 
     async def _look(self, number: int, formal: int, pause: int) -> None:
-        """This requests the inode's glock only if the file is unused, because the other node would lose its caches."""
+        """Looks at a removed file again, and frees it if it is unused. Only then is the inode's glock requested,
+        because the other node would lose its caches."""
         locks = self.volume.locks
         self._watched.discard(formal)
         with suppress(OSError):
@@ -190,7 +193,8 @@ class References:
                 self._watch(number, formal, min(2 * pause, PAUSE_MAX))
 
     async def _is_unlinked(self, number: int) -> bool:
-        """Another node may have freed the file by now, and used its block for data."""
+        """Returns whether the bitmap still shows an unlinked inode. Another node may have freed the file by now, and
+        used its block for data."""
         rgrp = self.volume.rgrp_of(number)
         if not await self.allocation.hold_sound(rgrp, SH):
             return False
@@ -224,7 +228,7 @@ class References:
             space.done()
 
     async def scan_unlinked(self) -> int:
-        """After a recovery: frees inodes without names that only failed nodes used. Returns how many inodes without
+        """Frees the inodes without names that only failed nodes used, after a recovery. Returns how many inodes without
         names there were."""
         volume = self.volume
         found = 0

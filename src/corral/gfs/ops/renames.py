@@ -69,7 +69,7 @@ class Renames:
             volume.locks.drop(glock, EX)
 
     async def path(self, inode: Inode) -> list[int]:
-        """The numbers of all directories from the root to this one."""
+        """Returns the numbers of all directories from the root down to `inode`."""
         volume = self.volume
         out = [inode.number]
         number, formal = inode.number, inode.formal
@@ -94,7 +94,8 @@ class Renames:
     async def _rename_locked(
         self, move: Move, order: list[Inode], above_source: set[int], above_target: set[int]
     ) -> None:
-        """`order`: the parents in the order in which they must be locked (one if they are the same)."""
+        """Holds the parents and the files, and renames. `order`: the parents in the order in which they must be locked
+        (one if they are the same)."""
         held: list[Inode] = []
         victim: Inode | None = None
         try:
@@ -227,8 +228,8 @@ def _directories_first(found: Found) -> tuple[bool, int]:
 def _refuse_impossible(
     move: Move, moved: Found, replaced: Found | None, above_source: set[int], above_target: set[int]
 ) -> None:
-    """Refuses what the flags exclude, to move a directory below itself, and to put one in the place of its own
-    ancestor. `above_source` and `above_target`: the directories above the two parents."""
+    """Refuses a rename that the flags exclude, that moves a directory below itself, or that puts a file in the place of
+    its own ancestor. `above_source` and `above_target`: the directories above the two parents."""
     if move.flags & RENAME_NOREPLACE and replaced is not None:
         raise OSError(EEXIST, "file exists")
     if move.flags & RENAME_EXCHANGE and replaced is None:
@@ -240,6 +241,6 @@ def _refuse_impossible(
 
 
 def _replace(parent: Inode, space: HeldGroups, name: bytes, child: Inode) -> None:
-    """From now on, `name` is the name of `child`."""
+    """Makes the existing entry `name` refer to `child`."""
     assert parent.directory is not None
     parent.directory.replace(space, name, name_hash(name), child.formal, child.number, child.mode >> 12)

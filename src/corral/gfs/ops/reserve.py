@@ -16,12 +16,12 @@ from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
 
 FALLOC_KEEP_SIZE: Final = 1
-FETCHED_MAX: Final = 1000  # resource groups: of 62 GiB
+FETCHED_MAX: Final = 1000  # resource groups; so many cover 62 GiB
 SPARE: Final = 2  # blocks of each group that data never gets: an extent may need them for nodes
 
 
 class _Before(NamedTuple):
-    """The file before the call. `blocks`: the end of its last extent. `version`: of its content."""
+    """The file before the call. `blocks`: the end of its last extent. `version`: the version of its content."""
 
     size: int
     blocks: int
@@ -29,7 +29,7 @@ class _Before(NamedTuple):
 
 
 async def reserve(content: Content, inode: Inode, offset: int, end: int, *, keep_size: bool) -> None:
-    """Raises OSError(ENOSPC)."""
+    """Allocates the bytes [offset, end) of a file. Raises OSError(ENOSPC)."""
     volume = content.volume
     before = await _look(content, inode, offset, end)
     at, version = offset, before.version
@@ -52,7 +52,8 @@ async def reserve(content: Content, inode: Inode, offset: int, end: int, *, keep
 
 
 async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Before:
-    """Raises OSError(ENOSPC) if the holes in the range are larger than the free space."""
+    """Returns the state of the file before the call. Raises OSError(ENOSPC) if the holes in the range are larger than
+    the free space."""
     volume = content.volume
     first, count = offset // BLOCK, (end - 1) // BLOCK - offset // BLOCK + 1
     await volume.hold(inode, SH)
@@ -77,8 +78,9 @@ async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Befor
 
 
 async def _has_free(content: Content, count: int, according_to_totals: bool) -> bool:
-    """According to the bitmaps, because other nodes may have freed blocks that are not in the totals yet. If too many
-    bitmaps would have to be fetched, the totals decide; they are right half a minute later."""
+    """Returns whether `count` blocks are free. The bitmaps decide, because other nodes may have freed blocks that are
+    not in the totals yet. If too many bitmaps would have to be fetched, the totals decide; they are right half a minute
+    later."""
     fetched = 0
     for rgrp in content.volume.rgrps:
         fetched += not rgrp.counted
@@ -92,8 +94,8 @@ async def _has_free(content: Content, count: int, according_to_totals: bool) -> 
 
 
 async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
-    """Returns the end of the range that is allocated now. Unless `keep_size`, the size grows with each step, so that no
-    blocks lie behind the end."""
+    """Allocates one run, and returns the end of the range that is allocated now. Unless `keep_size`, the size grows
+    with each step, so that no blocks lie behind the end."""
     volume = content.volume
     await content.before_change(inode)
     inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()

@@ -1,1 +1,1 @@
-"""Tools for a filesystem that no node has mounted, and the checks that no node has."""
+"""Tools for a filesystem that no node has mounted, and the checks that it is not mounted."""

@@ -3,7 +3,7 @@ machines would mix their blocks.
 
 A command writes a claim to the block before the superblock, waits, and reads it back: of several commands that began
 together, only the last to write finds its own. Then it renews the claim every SIGN_INTERVAL, so that a command that
-comes later can see whether the claim is that of a command that was killed. A command that has stood still looks at its
+comes later can see whether the claim belongs to a command that was killed. A command that has stalled looks at its
 claim before it writes anything else.
 """
 
@@ -26,8 +26,8 @@ POLL: Final = 20 * MILLISECOND
 
 @final
 class Claim:
-    """`watching()` is called before a wait of WATCH, which is necessary if there is an earlier claim. `check()` raises
-    an error if the device is in use otherwise."""
+    """The claim of one command. `watching()` is called before a wait of WATCH, which is necessary if there is an
+    earlier claim. `check()` raises an error if the device is in use otherwise."""
 
     def __init__(
         self, world: World, disk: Disk, watching: Callable[[], None], check: Callable[[], Awaitable[None]]
@@ -36,15 +36,16 @@ class Claim:
         self._device: Final = Device(world, disk)
         self._watching: Final = watching
         self._check: Final = check
-        self._generation = 0  # of the newest claim that this command has written; 0: none, or another command has one
+        self._generation = 0  # the generation of this command's newest claim; 0: none, or another command has one
         self._ended = self._lost = False
-        self._valid_until: Instant = 0  # no other command takes over before
+        self._valid_until: Instant = 0  # no other command takes over before this time
         self._after: bytes = fmt.ZERO_BLOCK  # what the block contains after the claim
         self._timer: Timer | None = None
         self._renewing = False
 
     async def take(self) -> None:
-        """Before the first write. Raises OSError if another command writes to the device, and the errors of `check`."""
+        """Claims the device before the first write. Raises OSError if another command writes to the device, and the
+        errors of `check`."""
         earlier, certain = 0, True
         looked = self._world.now()
         try:
@@ -56,7 +57,8 @@ class Claim:
             self._watching()
             await self._sleep(WATCH)
             looked = self._world.now()
-            if await self._read() != earlier:  # also if it has ended: its result may be all that the user wants
+            # also if that command has ended: its result may be all that the user wants
+            if await self._read() != earlier:
                 raise _busy()
         else:
             self._after = content
@@ -76,8 +78,8 @@ class Claim:
         self._after = fmt.ZERO_BLOCK  # the command may write over everything from now on
 
     async def end(self, quiet: Callable[[], Awaitable[None]]) -> None:
-        """After the last write, or after an error. `quiet()` returns when no write is under way: those of a cancelled
-        command go on for a moment."""
+        """Gives the claim up after the last write, or after an error. `quiet()` returns when no write is under way: the
+        writes of a cancelled command go on for a moment."""
         self._ended = True
         while self._renewing:
             await self._sleep(POLL)
@@ -89,7 +91,8 @@ class Claim:
                 await self._device.write(CLAIM_AT, [self._after], flush=True)
 
     def guard(self) -> Awaitable[None] | None:
-        """For the `Device` of the command."""
+        """Checks a write of the command's `Device`. Returns something to await if the claim must be renewed first.
+        Raises EBUSY if the claim is lost or has ended."""
         if self._lost or self._ended:
             raise _busy()
         return self._renewed() if self._generation and self._world.now() >= self._valid_until else None
@@ -105,7 +108,7 @@ class Claim:
             self._world.spawn(self._renew(), "gfs: renew the claim")
 
     async def _renew(self) -> bool:
-        """Returns whether the claim could be read."""
+        """Renews the claim. Returns whether the claim could be read."""
         world, found = self._world, -1
         begun = world.now()
         with suppress(OSError):  # the command itself meets the error too
@@ -123,7 +126,8 @@ class Claim:
         return found >= 0
 
     def _is_own(self, found: int) -> bool:
-        """The write of the newest one may have failed."""
+        """Returns whether a claim with this generation is this command's. The write of the newest claim may have
+        failed."""
         return self._generation - found in (0, 1)
 
     async def _sleep(self, time: Nanoseconds) -> None:
@@ -138,7 +142,7 @@ class Claim:
 
 
 def _generation(content: bytes | bytearray) -> int:
-    """Of a claim; 0 if the block contains something else."""
+    """Returns the generation of a claim, or 0 if the block contains something else."""
     try:
         return fmt.check(content, fmt.CLAIM, CLAIM_AT)
     except BlockDamaged:

@@ -1,4 +1,4 @@
-"""Whether any machine has a filesystem mounted, as its device shows it. The first mount of a cluster, mkfs, a repair
+"""Finds out from its device whether any machine has a filesystem mounted. The first mount of a cluster, mkfs, a repair
 and `tune` need to know this, because each of them would destroy what a mount still has in memory.
 
 A mount that writes keeps the owner record open (disk/owner.py), leaves its journal without the mark UNMOUNT, and names
@@ -50,7 +50,8 @@ class OpenJournal(NamedTuple):
 
 
 class Signs(NamedTuple):
-    """Everything on a disk that its users change regularly. `claim`: that of a command (claim.py), or 0."""
+    """Everything on a disk that its users change regularly. `claim`: the ticket of a command's claim (claim.py), or
+    0."""
 
     record: Record
     proof: int
@@ -68,7 +69,7 @@ class Signs(NamedTuple):
 
 
 async def read_signs(device: Device, superblock: Superblock, slots: Iterable[int] | None = None) -> Signs:
-    """`slots`: the journals to read, or None for all."""
+    """Reads the signs of use from a disk. `slots`: the journals to read, or None for all."""
     journals = await _open_journals(device, superblock, range(superblock.journals) if slots is None else slots)
     return Signs(
         await read_record(device, superblock.uuid),
@@ -113,9 +114,9 @@ async def revoke(device: Device, superblock: Superblock, before: Signs) -> str:
 
 
 async def refuse_mounted(world: World, disk: Disk, watching: Callable[[], None]) -> None:
-    """For a command that has the claim. Raises OSError if a node has the filesystem on this disk mounted; otherwise no
-    earlier mount writes to it again. `watching()` is called before a wait of WATCH, which is necessary only if a
-    journal or the record is open. A disk without a readable filesystem is not in use."""
+    """Raises OSError if a node has the filesystem on this disk mounted; otherwise no earlier mount writes to it again.
+    The caller is a command that has the claim. `watching()` is called before a wait of WATCH, which is necessary only
+    if a journal or the record is open. A disk without a readable filesystem is not in use."""
     device = Device(world, disk)
     try:
         superblock, _ = await read_superblock(device, repair=True)
@@ -152,9 +153,9 @@ def refuse_foreign(ownership: Ownership, signs: Signs) -> None:
 async def refuse_others(
     ownership: Ownership, superblock: Superblock, signs: Signs, watching: Callable[[], None]
 ) -> None:
-    """For a mount that no other mount of its cluster precedes (GFS-23). Raises MountRefused if the disk is in use.
-    Earlier mounts of its own cluster are over, because they hold no lock any more. Those without a name are watched,
-    and so is a local mount from an earlier boot of this host."""
+    """Raises MountRefused if the disk is in use. The caller is a mount that no other mount of its cluster precedes
+    (GFS-23). Earlier mounts of its own cluster are over, because they hold no lock any more. Mounts without a name are
+    watched, and so is a local mount from an earlier boot of this host."""
     device = ownership.device
     refuse_foreign(ownership, signs)
     if not signs.claim and not any(map(ownership.is_foreign, signs.writers)):
@@ -168,12 +169,12 @@ async def refuse_others(
             f"it is in use outside this cluster: another machine or process writes to {written}. Unmount it there, or "
             f"wait for the end of the command. {READ_ONLY}"
         )
-    if signs.claim:  # of a command that was killed; otherwise every first mount would have to watch it
+    if signs.claim:  # the claim of a killed command; otherwise every first mount would have to watch it
         await device.write(CLAIM_AT, [fmt.ZERO_BLOCK], flush=True)
 
 
 async def _open_journals(device: Device, superblock: Superblock, slots: Iterable[int]) -> dict[int, OpenJournal]:
-    """A journal that cannot be found is left out."""
+    """Returns the journals that are not marked UNMOUNT. A journal that cannot be found is left out."""
     found: dict[int, OpenJournal] = {}
     try:
         system = await read_master(device, superblock)

@@ -30,7 +30,7 @@ STEP: Final = 1024  # empty resource groups in memory at a time: 4 MiB
 
 
 class Made(NamedTuple):
-    """`partitions`: the device has a partition table, which was left there."""
+    """The result of mkfs. `partitions`: the device has a partition table, which was left there."""
 
     blocks: int
     rgrps: int
@@ -41,8 +41,8 @@ class Made(NamedTuple):
 
 
 def has_partitions(head: bytes | bytearray) -> bool:
-    """Whether the first two blocks of a device contain a partition table, GPT or DOS. The boot sectors of FAT and NTFS
-    end with the same two bytes as a DOS table."""
+    """Returns whether the first two blocks of a device contain a partition table, GPT or DOS. The boot sectors of FAT
+    and NTFS end with the same two bytes as a DOS table."""
     if b"EFI PART" in (head[SECTOR : SECTOR + 8], head[BLOCK : BLOCK + 8]):
         return True
     if head[510:512] != b"\x55\xaa" or head[3:8] in (b"NTFS ", b"EXFAT") or b"FAT" in (head[54:57], head[82:85]):
@@ -153,8 +153,9 @@ async def format(
     owner: tuple[int, int] = (0, 0),
     claim: Claim | None = None,
 ) -> Made:
-    """`claim`: given if other machines may have the device too. Raises OutOfRange for impossible names, and OSError:
-    EINVAL for other impossible options, ENOSPC if the device is too small, EBUSY if another command writes to it."""
+    """Makes a filesystem on a disk. `claim` is given if other machines may have the device too. Raises OutOfRange for
+    impossible names, and OSError: EINVAL for other impossible options, ENOSPC if the device is too small, EBUSY if
+    another command writes to it."""
     device = Device(world, disk, None if claim is None else claim.guard)
     total = min(blocks or device.blocks, device.blocks)
     table = lock_table(f"{cluster}:{name}")

@@ -19,7 +19,7 @@ from corral.gfs.volume import VolumeOptions
 
 
 class Tuned(NamedTuple):
-    """`replayed`: the slots whose journals were not clean."""
+    """The result of a change. `replayed`: the slots whose journals were not clean."""
 
     superblock: Superblock
     replayed: list[int]

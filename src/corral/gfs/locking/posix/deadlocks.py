@@ -4,19 +4,21 @@ The table of a file's locks shows which nodes have locks, but neither which proc
 So the mounts ask each other (`wire.py`). A search begins with a wait of this mount that has lasted for `search_ns`, if
 its owner has locks itself; otherwise no other process waits for that owner. The search asks the members with locks that
 block the wait, which processes these are, then the members that block those processes, and so on. A path that returns
-to the first wait is a circle.
+to the first wait is a cycle.
 
-On one machine, the request that closes a circle fails. Here the wait fails that began last, by the clocks of the nodes.
-A search follows only waits that began before its own. So of each circle exactly one wait finds it and fails, and no
-agreement is necessary. If the clocks differ, another wait of the circle fails, and by as much later as they differ,
-because searches are repeated at growing intervals.
+On one machine, the request that closes a cycle fails. Here the wait fails that began last, by the clocks of the nodes.
+A search follows only waits that began before its own. So exactly one wait of each cycle finds it and fails, and no
+agreement is necessary. If the clocks differ, a different wait of the cycle fails, delayed by the difference of the
+clocks, because searches are repeated at growing intervals.
 
-The answers of a search are of different times, and a lock may have been released since. So every member of the circle
-is asked again. A wait has a number, and an owner's locks in a file have another one that changes with them. If all of
-them are the same in both answers, the whole circle stood between the last answer of the search and the first question
-of the check (GFS-18). A process waits for each of several locks that block it, so such a circle does not end by itself.
+The answers of a search are from different times, and a lock may have been released since. So every member of the cycle
+is asked again. A wait has a number, and an owner's locks in a file have another number that changes with them. If all
+numbers are the same in both answers, the whole cycle existed between the last answer of the search and the first
+question of the check (GFS-18). A process waits for each of several locks that block it, so such a cycle does not end by
+itself.
 
 Rounds do not matter here. Questions to failed members have no answer, and their searches end after a while.
+`corral.dlm.deadlocks` does the same for the locks of the lock manager.
 """
 
 from collections import deque
@@ -32,15 +34,15 @@ SEARCH_NS: Final = 100 * MILLISECOND  # the wait after which a search begins
 AGAIN: Final = 10  # times `search_ns`: from the first search for a wait to the second; the interval doubles
 AGAIN_MAX: Final = 600  # times `search_ns`: the longest interval
 LASTS_MAX: Final = 100  # times `search_ns`: a search ends then, or when the next one begins
-SEARCHES_MAX: Final = 64  # at the same time
+SEARCHES_MAX: Final = 64  # searches at the same time
 VISITED_MAX: Final = 1024  # waits in one search
 EXPLAINED_MAX: Final = 256  # waits in one explanation
-CHECKS_MAX: Final = 8  # circles that one search checks
-CIRCLE_MAX: Final = 64  # waits in one circle
-HOLDERS_MAX: Final = 256  # in one answer
+CHECKS_MAX: Final = 8  # cycles that one search checks
+CIRCLE_MAX: Final = 64  # waits in one cycle
+HOLDERS_MAX: Final = 256  # holders in one answer
 HERE_MAX: Final = 64  # questions to this member itself that one step answers
 
-Key: TypeAlias = tuple[MemberId, int]  # of a wait
+Key: TypeAlias = tuple[MemberId, int]  # identifies a wait: its member and its number
 
 
 def key_of(wait: RecordWait) -> Key:
@@ -63,7 +65,7 @@ class Records(Protocol):
     def find_wait(self, number: int) -> RecordWait | None: ...
     def has_locks(self, owner: int) -> bool: ...
     def holders_of(self, wait: RecordWait) -> list[RecordHolder]:
-        """Owners of this mount with locks that block this wait, first those that wait themselves."""
+        """Returns the owners on this mount whose locks block this wait. Owners that wait themselves come first."""
 
 
 @final
@@ -99,7 +101,7 @@ class RecordsExplained:
 
 @final
 class RecordDeadlocked:
-    """This wait would never end, so it fails with EDEADLK."""
+    """A wait that would never end, so it fails with EDEADLK."""
 
     __slots__ = ("number",)
 
@@ -117,7 +119,7 @@ class BlockedBy(NamedTuple):
 
 @final
 class RecordSearch:
-    """Follows the waits from `origin`, or from those of an ExplainRecords with this number."""
+    """Follows the waits from `origin`, or from the waits of the ExplainRecords whose number is `explains`."""
 
     __slots__ = ("causes", "checks", "explains", "limit", "number", "origin", "parents", "questions", "until")
 
@@ -129,11 +131,11 @@ class RecordSearch:
         self.limit = VISITED_MAX if origin is not None else EXPLAINED_MAX
         self.causes: dict[Key, RecordCause] = {}
         self.parents: dict[Key, BlockedBy] = {}  # by wait: the link that led to it
-        self.questions: set[int] = set()  # without an answer
+        self.questions: set[int] = set()  # the numbers of the questions without an answer
         self.checks = 0
 
     def path_to(self, last: BlockedBy) -> list[BlockedBy]:
-        """The links from the origin to this one."""
+        """Returns the links from the origin to `last`."""
         path = [last]
         while (parent := self.parents.get(key_of(path[-1].wait))) is not None:
             path.append(parent)
@@ -142,7 +144,7 @@ class RecordSearch:
 
 @final
 class RecordCheck:
-    """Asks for every link of a circle again. `missing`: answers that must still confirm it."""
+    """Asks for every link of a cycle again. `missing`: answers that must still confirm it."""
 
     __slots__ = ("links", "missing")
 
@@ -151,7 +153,8 @@ class RecordCheck:
         self.missing = len(links)
 
     def confirms(self, wait: RecordWait, holders: list[RecordHolder]) -> bool:
-        """Whether the owner that blocks this wait still has the same locks, and still waits in the same call."""
+        """Returns whether the owner that blocks this wait still has the same locks, and still waits in the same
+        call."""
         at = next(at for at, link in enumerate(self.links) if link.wait is wait)
         known = self.links[at].holder
         following = key_of(self.links[(at + 1) % len(self.links)].wait)
@@ -186,7 +189,7 @@ class RecordDeadlocks:
         self._due: list[tuple[Instant, int, Nanoseconds]] = []  # a heap: the next search of a wait, and the interval
         self._searches: dict[int, RecordSearch] = {}
         self._questions: dict[int, HolderQuestion] = {}
-        self._here: deque[FindHolders | Holders] = deque()  # to and from this member itself
+        self._here: deque[FindHolders | Holders] = deque()  # messages to and from this member itself
         self._ready = Ready()
 
     # --- the engine contract -----------------------------------------------------------------------------------------
@@ -217,7 +220,7 @@ class RecordDeadlocks:
         self._work()
 
     def began(self, now: Instant, number: int) -> None:
-        """This request of a process begins to wait. To be followed by `Driver.arm`."""
+        """Schedules the first search for a request that begins to wait. The caller must then call `Driver.arm`."""
         heappush(self._due, (now + self._search_ns, number, AGAIN * self._search_ns))
 
     # --- searches ----------------------------------------------------------------------------------------------------
@@ -296,7 +299,7 @@ class RecordDeadlocks:
         self._end_if_done(search)
 
     def _follow(self, search: RecordSearch, link: BlockedBy) -> None:
-        """Continues with the waits of an owner that blocks a known one."""
+        """Continues with the waits of an owner that blocks a known wait."""
         search.causes[key_of(link.wait)].holders.append((link.member, link.holder))
         origin = search.origin
         for wait in link.holder.waits:
@@ -328,7 +331,7 @@ class RecordDeadlocks:
                 self._ask(search, check, link.member, link.wait)
 
     def _confirm(self, search: RecordSearch, check: RecordCheck, wait: RecordWait, holders: list[RecordHolder]) -> None:
-        """One answer of a check. When all have confirmed the circle, it is a deadlock."""
+        """Counts one answer of a check. When all answers have confirmed the cycle, it is a deadlock."""
         if not check.links:
             return
         if not check.confirms(wait, holders):

@@ -14,7 +14,8 @@ from corral.gfs.volume import Volume
 
 @final
 class FileLocks:
-    """`flocks` serves flock(2) if other nodes can mount the filesystem; otherwise `records` does."""
+    """Serves the lock requests of programs. `flocks` serves flock(2) if other nodes can mount the filesystem; otherwise
+    `records` does."""
 
     def __init__(self, volume: Volume, handles: Handles, records: RecordLocks, flocks: Flocks) -> None:
         self.volume: Final = volume

@@ -160,4 +160,4 @@ class Flocks:
 
 
 def _ignore(handle: int, completion: Completion) -> None:
-    """For requests whose result changes nothing."""
+    """Ignores the result of a request, because that result changes nothing."""

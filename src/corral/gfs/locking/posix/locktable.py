@@ -14,16 +14,16 @@ from corral.base.time import Instant
 from corral.gfs.disk import format as fmt
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges
 
-Bytes: TypeAlias = tuple[int, int]  # the first and the last
-Part: TypeAlias = tuple[list[Bytes], list[Bytes]]  # of one node in a table: F_RDLCK and F_WRLCK, each in order
+Bytes: TypeAlias = tuple[int, int]  # a range: its first and its last byte
+Part: TypeAlias = tuple[list[Bytes], list[Bytes]]  # one node's ranges in a table: F_RDLCK and F_WRLCK, each sorted
 ELSEWHERE: Final = 0  # stands for an owner on another node
 CONFLICTS: Final = {F_WRLCK: (F_WRLCK, F_RDLCK), F_RDLCK: (F_WRLCK,), F_UNLCK: ()}
 
 
 @final
 class RecordRequest:
-    """A request that may wait. `table`: None until it does. `refused`: it is part of a deadlock, so it fails
-    with EDEADLK."""
+    """A request that may wait. `table` is None until it waits. `refused`: it is part of a deadlock, so it fails with
+    EDEADLK."""
 
     __slots__ = ("began_ns", "file", "future", "lock", "number", "owner", "refused", "since", "table")
 
@@ -55,7 +55,7 @@ class RecordTable:
         self.waiting: list[RecordRequest] = []
 
     def blocker(self, owner: int, lock: LockRange) -> tuple[int, LockRange] | None:
-        """A lock that conflicts with this one, and its owner."""
+        """Returns a lock that conflicts with `lock`, and its owner."""
         found = self.own.blocker(owner, lock.start, lock.end, lock.type)
         if found is not None:
             return found[0], LockRange(*found[1], self.pids.get(found[0], 0))
@@ -134,7 +134,7 @@ class RecordTable:
 
 
 def _blocker(part: Part, lock: LockRange) -> LockRange | None:
-    """A lock of another node that conflicts with this one."""
+    """Returns a lock of another node that conflicts with `lock`."""
     for kind in CONFLICTS[lock.type]:
         for start, end in part[kind]:
             if start <= lock.end and lock.start <= end:
@@ -172,7 +172,8 @@ def _shortened(part: Part, excess: int) -> Part:
 
 
 def decode(value: bytes) -> dict[MemberId, Part]:
-    """Raises OSError(EIO) for a value that no node writes. Treating it as an unlocked file would be worse."""
+    """Returns the parts of a value block. Raises OSError(EIO) for a value that no node writes, because treating it as
+    an unlocked file would be worse."""
     found: dict[MemberId, Part] = {}
     at = 0
     while at + fmt.LOCK_HOLDER.size <= len(value):

@@ -79,7 +79,7 @@ class Ranges:
             self._owners[owner] = list(spans)
 
     def blocker(self, owner: int, start: int, end: int, kind: int) -> tuple[int, Span] | None:
-        """The first span that conflicts with such a lock, and its owner."""
+        """The first span that conflicts with a lock of `owner` on [start, end] of type `kind`, and its owner."""
         if kind == F_UNLCK:
             return None
         found = [
@@ -91,7 +91,7 @@ class Ranges:
         return min(found, key=lambda entry: (entry[1].start, entry[0]), default=None)
 
     def blockers(self, start: int, end: int, kind: int) -> list[int]:
-        """The owners with a span that conflicts with such a lock of another owner."""
+        """The owners with a span that conflicts with another owner's lock on [start, end] of type `kind`."""
         return [owner for owner, spans in self._owners.items() if _conflicting(spans, start, end, kind)]
 
 

@@ -17,9 +17,9 @@ the lock covered many ranges of other owners, but a process that closes a file o
 then joins the nearest ranges of its part: other nodes see more bytes as locked than are, but never fewer (GFS-16).
 
 Ranges of one owner are joined and split as in fcntl(2). A request that would make an owner wait for itself through
-other owners of this node fails with EDEADLK at once. A circle over several nodes is found when it has stood for a
+other owners of this node fails with EDEADLK at once. A cycle over several nodes is found when it has lasted for a
 moment (`deadlocks.py`). An owner is a process or, for F_OFD_SETLK, an open file. The kernel does not distinguish them,
-so a circle of open files is refused too.
+so a cycle of open files is refused too.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,7 +36,7 @@ from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, Recor
 from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
 from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
 
-TABLES_MAX: Final = 1000  # of files with or without locks on this node; above it, those without leave
+TABLES_MAX: Final = 1000  # lock tables kept in memory; above this number, tables without local locks leave
 SHED_STEP: Final = 4  # tables examined in one call
 
 
@@ -53,7 +53,7 @@ class RecordLocks:
         self._world = world
         self._locks = locks
         self._slot = slot
-        self._number = 0  # of the last wait or change
+        self._number = 0  # the number of the last wait or change
         self._waits: dict[int, RecordRequest] = {}  # by number
         self._waits_of: dict[int, list[RecordRequest]] = {}  # by owner
         self._used: dict[tuple[int, int], None] = {}  # files with a table, the most recently used at the end
@@ -73,14 +73,15 @@ class RecordLocks:
                 table.wake()
 
     async def conflict(self, kind: int, number: int, owner: int, lock: LockRange) -> LockRange | None:
-        """A lock that conflicts with this one (F_GETLK)."""
+        """Returns a lock that conflicts with `lock` (F_GETLK)."""
         glock, table = await self._hold(kind, number, SH)
         found = table.blocker(owner, lock)
         self._locks.drop(glock, SH)
         return found[1] if found else None
 
     async def set(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
-        """Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is full."""
+        """Takes, changes or releases a record lock. Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is
+        full."""
         waiting = RecordRequest(number, owner, lock) if wait else None
         state = EX
         try:
@@ -95,7 +96,7 @@ class RecordLocks:
                     del self._waits_of[owner]
 
     async def set_whole(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
-        """For flock(2), which loses the lock if its mode cannot be changed at once."""
+        """Locks the whole file for flock(2), which loses the lock if its mode cannot be changed at once."""
         whole = LockRange(0, OFFSET_MAX, lock.type, lock.pid)
         try:
             await self.set(kind, number, owner, handle, whole, wait=False)
@@ -140,7 +141,7 @@ class RecordLocks:
         return EX if self._locks.table.is_cached(glock, EX) else SH
 
     def _begin(self, table: RecordTable, waiting: RecordRequest) -> None:
-        """From here on the request counts as waiting, until its call ends. The table stays as long."""
+        """Records that a request waits, until its call ends. The table stays in memory for as long."""
         self._number += 1
         waiting.table, waiting.number = table, self._number
         waiting.since, waiting.began_ns = self._world.now(), self._world.wall_ns()
@@ -153,7 +154,7 @@ class RecordLocks:
     # --- for the search for deadlocks --------------------------------------------------------------------------------
 
     def refuse(self, number: int) -> None:
-        """This request is part of a deadlock, so it fails with EDEADLK."""
+        """Makes a waiting request fail with EDEADLK, because it is part of a deadlock."""
         waiting = self._waits.get(number)
         if waiting is not None:
             waiting.refused = True
@@ -245,7 +246,7 @@ class RecordLocks:
         # Otherwise the value arrived after its reader had been interrupted. It is newer than the table, so it stays.
 
     def left(self, glock: Glock) -> None:
-        """From here on, other nodes may change the table."""
+        """Marks the table as outdated after its glock was given up, because other nodes may change it from now on."""
         table = glock.cached
         if table is not None:
             table.value = None
@@ -255,7 +256,7 @@ class RecordLocks:
                 self._used.pop((glock.kind, glock.number), None)
 
     async def _hold(self, kind: int, number: int, state: int) -> tuple[Glock, RecordTable]:
-        """The table, up to date until the glock is dropped."""
+        """Holds the glock, and returns it with the table, which is up to date until the glock is dropped."""
         glock = self._locks.table.get(kind, number)
         if glock.value is None:
             glock.value = b""
@@ -306,7 +307,7 @@ class RecordLocks:
         table.wake()
 
     def _circle(self, owner: int, blocker: int) -> bool:
-        """Whether `blocker` waits for `owner`, directly or through other owners on this node."""
+        """Returns whether `blocker` waits for `owner`, directly or through other owners on this node."""
         seen = {blocker}
         frontier = [blocker]
         while frontier:
@@ -335,4 +336,4 @@ class RecordLocks:
 
 
 def _ignore(_number: int) -> None:
-    """`began` until the search for deadlocks runs."""
+    """Stands in for `began` until the search for deadlocks runs."""

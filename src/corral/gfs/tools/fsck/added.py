@@ -29,7 +29,8 @@ async def master_again(
     journal_blocks: int,
     read: Callable[[int], Awaitable[bytearray]],
 ) -> bytes | None:
-    """`made`: journals that mkfs made; `read` gives one block. None if the files do not form complete slots."""
+    """Returns the rebuilt block of the master directory, or None if the files do not form complete slots. `made`: the
+    number of journals that mkfs made. `read` returns one block."""
     builder, _, _ = mkfs._system(superblock.blocks, superblock.rgrp_blocks, made, journal_blocks, superblock.created_ns)
     fixed = {meta.number: meta for meta in builder.metas}
     names: dict[bytes, Inode] = {}

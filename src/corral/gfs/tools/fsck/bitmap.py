@@ -1,7 +1,7 @@
 """fsck's own bitmaps: the blocks that inodes claim, to be compared with the bitmaps of the resource groups.
 
-A large device has very many groups. So the recorded bitmaps are read again when they are needed, and of the claimed
-ones only those used last are kept as they are, the others packed.
+A large device has very many groups. So the recorded bitmaps are read again when they are needed, and the claimed
+bitmaps are kept compressed, except the most recently used ones.
 """
 
 import zlib
@@ -16,7 +16,7 @@ from corral.gfs.disk.rgrp import Rgrp, count_state, get, set_range
 from corral.gfs.locking.glock import RGRP, Glock
 
 NAMED_MAX: Final = 20  # differing blocks named one by one for each group
-OPEN_MAX: Final = 2048  # claimed bitmaps kept as they are: 8 MiB
+OPEN_MAX: Final = 2048  # claimed bitmaps kept uncompressed: 8 MiB
 STEP: Final = 256  # groups read at a time
 
 # What a group has recorded.
@@ -36,14 +36,14 @@ class Claims:
     """Bitmaps by the index of their group, for groups with claimed blocks."""
 
     def __init__(self) -> None:
-        self.open: Final[dict[int, bytearray]] = {}  # the last used one is the last
+        self.open: Final[dict[int, bytearray]] = {}  # the most recently used bitmap comes last
         self._packed: Final[dict[int, bytes]] = {}
 
     def __contains__(self, index: int) -> bool:
         return index in self.open or index in self._packed
 
     def of(self, index: int, blocks: int) -> bytearray:
-        """The bitmap, which may be changed until the next call. `blocks`: of that group."""
+        """Returns the bitmap of a group, which may be changed until the next call. `blocks`: the size of the group."""
         bits = self.open.pop(index, None)
         if bits is None:
             packed = self._packed.pop(index, None)
@@ -97,7 +97,8 @@ class Bitmaps:
                 yield self._parse(index, block)
 
     def _parse(self, index: int, block: bytearray) -> tuple[Rgrp, BlockDamaged | None]:
-        """The blocks of a group with a damaged header count as free until it is compared."""
+        """Returns a group as it is recorded, and its damage. The blocks of a group with a damaged header count as free
+        until it is compared."""
         number, data0, blocks = self.entries[index]
         rgrp = Rgrp(number, data0, blocks, index, Glock(RGRP, number))
         try:
@@ -146,7 +147,7 @@ class Bitmaps:
         return None
 
     async def recorded_dinodes(self) -> AsyncIterator[tuple[int, int]]:
-        """(block, state) of those recorded as dinodes, with or without names."""
+        """Yields (block, state) of each block that is recorded as a dinode, with or without names."""
         wanted = [index for index, recorded in enumerate(self._recorded) if recorded == _DINODES]
         async for rgrp, _ in self._read(wanted):
             for number in rgrp.numbers_in(DINODE_STATE, UNLINKED):

@@ -59,7 +59,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct):
-    """`clean`: no error was found. The counts are those of the filesystem after repairs."""
+    """The result of a check. `clean`: no error was found. The counts are those of the filesystem after repairs."""
 
     findings: list[Finding] = []
     inodes: int = 0
@@ -74,7 +74,7 @@ class Report(msgspec.Struct):
 
     @property
     def repaired(self) -> bool:
-        """Whether every error was repaired."""
+        """True if every error was repaired."""
         return all(finding.repaired for finding in self.findings)
 
 
@@ -86,8 +86,9 @@ async def check(
     progress: Callable[[str, int, int], None] | None = None,
     claim: Claim | None = None,
 ) -> Report:
-    """`claim`: given if other machines may have the device too. Raises MountRefused if the superblock or the system
-    files cannot be found, OSError if the device fails or another command writes to it."""
+    """Checks a filesystem, and repairs it if `repair` is set. `claim` is given if other machines may have the device
+    too. Raises MountRefused if the superblock or the system files cannot be found, OSError if the device fails or
+    another command writes to it."""
     device = Device(world, disk, None if claim is None else claim.guard)
     if repair and claim is not None:
         await read_superblock(device, repair=True)  # nothing is written to the disk of another program
@@ -234,8 +235,9 @@ class Checker:
                 await self.device.write(number, [self.superblock.image(number)], flush=True)
 
     async def _restore_master(self) -> None:
-        """A power failure while a journal was added can leave the master directory torn, and its earlier content in the
-        place of a copy of the superblock (ops/jadd.py). The replay of a journal then restores its newest state."""
+        """Restores the master directory from its saved block. A power failure while a journal was added can leave the
+        master directory torn, and its earlier content in the place of a copy of the superblock (ops/jadd.py). The
+        replay of a journal then restores its newest state."""
         saved = await saved_master(self.device, self.superblock)
         number = self.superblock.master
         if saved is not None and not fmt.verified(bytes(await self.device.read(number))):
@@ -244,10 +246,10 @@ class Checker:
             await self.device.flush()
 
     async def _fixed_blocks(self) -> bool:
-        """The master directory, the rindex and the journals' dinodes stay as mkfs made them, and no node can mount
-        without them. Damaged ones are restored if the others are, byte for byte, what mkfs would write, and so prove
-        their places: the directory proves those of the files, or the files that of the directory. Returns whether this
-        was possible."""
+        """Restores the master directory, the rindex and the journals' dinodes. These blocks stay as mkfs made them, and
+        no node can mount without them. Damaged ones are restored if the others are, byte for byte, what mkfs would
+        write, and so prove their places: the directory proves the places of the files, or the files prove the place of
+        the directory. Returns whether this was possible."""
         try:
             self.system = await read_master(self.device, self.superblock)
             await read_rindex_entries(self.device, self.superblock, self.system)
@@ -323,8 +325,8 @@ class Checker:
                 await self._discard_journal(slot, str(error))
 
     async def _discard_journal(self, slot: int, problem: str) -> None:
-        """Changes that were committed but not yet written to their places are lost. The rest of the check repairs the
-        damage that this causes."""
+        """Discards a damaged journal. Changes that were committed but not yet written to their places are lost. The
+        rest of the check repairs the damage that this causes."""
         ring: Ring | None = None
         with suppress(JournalDamaged):
             ring = await ring_of(self.device, self.superblock, self.system, slot)
@@ -343,8 +345,8 @@ class Checker:
         await self.device.flush()
 
     async def _give_up_journals(self, first: int) -> None:
-        """Only its dinode shows where an added journal lies. The slots from `first` on are given up, so that the others
-        can be used. `corral gfs jadd` adds new ones."""
+        """Gives up the slots from `first` on, so that the others can be used: only its dinode shows where an added
+        journal lies. `corral gfs jadd` adds new journals."""
         master = await read_system_inode(self.device, self.superblock, self.superblock.master)
         for entry in await self._names(master):
             slot = entry.name[len(entry.name.rstrip(b"0123456789")) :]
@@ -385,7 +387,7 @@ class Checker:
     # --- the tree ----------------------------------------------------------------------------------------------------
 
     async def read_inode(self, number: int, lost: list[tuple[int, BlockDamaged]] | None = None) -> Inode:
-        """`lost`: as in `Inode.load`. Raises BlockDamaged."""
+        """Reads an inode with its extent tree or hash table. `lost`: as in `Inode.load`. Raises BlockDamaged."""
         if not self.bitmaps.covers(number):
             raise BlockDamaged(number, "lies in no resource group")
         inode = Inode(number, Glock(INODE, number))
@@ -393,7 +395,7 @@ class Checker:
         return inode
 
     async def _salvage(self, number: int) -> Salvaged:
-        """Raises BlockDamaged if the inode cannot be kept."""
+        """Returns the sound part of an inode. Raises BlockDamaged if the inode cannot be kept."""
         nodes: list[tuple[int, BlockDamaged]] = []
         salvaged = await salvage(await self.read_inode(number, nodes), nodes, self.device.read, self.bitmaps.unused)
         for meta in salvaged.replaced:
@@ -402,7 +404,7 @@ class Checker:
         return salvaged
 
     async def _read_near(self, number: int) -> bytearray:
-        """Dinodes lie in clusters, so one read also gets the neighbours, which are usually needed next."""
+        """Reads a dinode together with the rest of its cluster, because the neighbours are usually needed next."""
         window = number // fmt.CLUSTER
         content = self.windows.pop(window, None)
         first = window * fmt.CLUSTER
@@ -438,7 +440,7 @@ class Checker:
         return known
 
     async def _claim_inode(self, inode: Inode, state: int) -> None:
-        """Every block of an inode, once. Raises BlockDamaged if its tree cannot be followed."""
+        """Claims every block of an inode once. Raises BlockDamaged if its tree cannot be followed."""
         total = 1
         self._claim(inode.number, 1, state, inode.number)
         if inode.extents is not None:
@@ -475,8 +477,8 @@ class Checker:
             self.found("double", owner, f"inode {owner} claims {twice} blocks from {number} that others claim too")
 
     async def _restore_root(self) -> None:
-        """Files that have lost their names get new ones below the root. So an empty directory replaces a root that
-        cannot be read, and the files that it named become orphans."""
+        """Replaces a root that cannot be read by an empty directory, because files that have lost their names get new
+        ones below the root. The files that the old root named become orphans."""
         number = self.superblock.root
         try:
             if not (await self._salvage(number)).inode.is_directory:
@@ -491,7 +493,8 @@ class Checker:
             await self.write_meta(empty_root(number, formal, await self._read_near(number), self.world.wall_ns()))
 
     async def _walk(self, start: int, what: str) -> None:
-        """Directories wait in a list, so the depth of the tree is not limited by the stack."""
+        """Checks the tree below `start`. Directories wait in a list, so the depth of the tree is not limited by the
+        stack."""
         first = await self._enter(start)
         if first is None:
             return
@@ -610,7 +613,8 @@ class Checker:
     # --- dinodes without a name ---------------------------------------------------------------------------------------
 
     async def _orphans(self) -> None:
-        """UNLINKED dinodes are left to the next mount. The others get a name in lost+found; of a tree, only its top."""
+        """Finds the dinodes that no directory names. UNLINKED dinodes are left to the next mount. The others get a name
+        in lost+found; of a tree, only the top directory gets one."""
         orphans = await self._enter_unnamed()
         await self._walk_orphans(orphans)
         for number in orphans:
@@ -620,7 +624,8 @@ class Checker:
                 self.lost.append(Orphan(number, 0, known.subdirectories))
 
     async def _enter_unnamed(self) -> list[int]:
-        """Enters the dinodes that the walk from the root has not reached. Returns those that should have a name."""
+        """Enters the dinodes that the walk from the root has not reached. Returns the dinodes that should have a
+        name."""
         orphans: list[int] = []
         async for number, state in self.bitmaps.recorded_dinodes():
             if number in self.known:

@@ -23,7 +23,7 @@ class Orphan(NamedTuple):
 
 
 async def reattach(world: World, disk: Disk, orphans: list[Orphan]) -> None:
-    """Each becomes `/lost+found/#NUMBER`. The bitmaps must be right and the journals clean."""
+    """Gives each orphan the name `/lost+found/#NUMBER`. The bitmaps must be right and the journals clean."""
     filesystem = await mount(world, disk, None, slot=0, repair=True)
     await filesystem.start(None)
     # The gate stays closed, so that nothing else happens here. Without a lock manager it does not stop this mount.

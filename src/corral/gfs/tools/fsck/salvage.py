@@ -23,7 +23,7 @@ Unused = Callable[[Container[int]], Awaitable[int | None]]
 
 class Salvaged(NamedTuple):
     """An inode without its damaged blocks. `lost`: (block, message) for each of them. `changed`: the blocks to write.
-    `replaced`: the same for blocks that were free, if the bitmaps are right."""
+    `replaced`: more blocks to write, which were free if the bitmaps are right."""
 
     inode: Inode
     lost: list[tuple[int, str]]
@@ -32,8 +32,8 @@ class Salvaged(NamedTuple):
 
 
 async def salvage(inode: Inode, nodes: list[tuple[int, BlockDamaged]], read: Read, unused: Unused) -> Salvaged:
-    """`nodes`: the blocks that `inode.load` has left out. `unused` returns a free block that is not in its argument.
-    Raises BlockDamaged if nothing can be kept."""
+    """Returns the sound part of an inode. `nodes`: the blocks that `inode.load` has left out. `unused` returns a free
+    block that is not in its argument. Raises BlockDamaged if nothing can be kept."""
     if nodes and inode.flags & fmt.SYSTEM:
         raise nodes[0][1]
     if inode.directory is not None:
@@ -57,7 +57,8 @@ def _part(inode: Inode, extents: ExtentTree, first: int) -> str:
 async def _directory(
     inode: Inode, directory: Directory, tables: list[tuple[int, BlockDamaged]], read: Read, unused: Unused
 ) -> Salvaged:
-    """The blocks that replace damaged ones have other places, because a damaged block may belong to another file."""
+    """Salvages a directory. The blocks that replace damaged ones have other places, because a damaged block may belong
+    to another file."""
 
     async def place(error: BlockDamaged) -> int:
         number = await unused({*directory.leaves, *(table.number for table in directory.tables)})
@@ -104,7 +105,8 @@ def _names_lost(directory: Directory, error: BlockDamaged) -> str:
 async def _replace_tables(
     directory: Directory, tables: list[tuple[int, BlockDamaged]], read: Read, place: Callable[..., Awaitable[int]]
 ) -> tuple[list[tuple[int, str]], list[Meta]]:
-    """`place` returns a free block, or raises its argument. Returns `lost` and `replaced` of `Salvaged`."""
+    """Replaces the damaged table blocks of a directory. `place` returns a free block, or raises its argument. Returns
+    `lost` and `replaced` of `Salvaged`."""
     lost: list[tuple[int, str]] = []
     replaced: list[Meta] = []
     for index, error in tables:
@@ -123,7 +125,8 @@ async def _replace_tables(
 
 
 async def _shared_pointers(directory: Directory, index: int, read: Read) -> list[int]:
-    """The pointers of a damaged table block, if a leaf that other table blocks name belongs also to this one."""
+    """The pointers of a damaged table block, if a leaf that other table blocks name belongs also to the damaged
+    block."""
     bits = directory.depth - fmt.INLINE_DEPTH
     for other, pointers in enumerate(table.pointers for table in directory.tables):
         if len(set(pointers)) == 1:
