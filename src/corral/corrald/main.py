@@ -99,8 +99,8 @@ def paths_of(state: Path, socket: Path | None, certificates: Path) -> Paths:
         socket=str(chosen),
         lock_socket=str(chosen.with_name("lock.sock")),
         page=f"{chosen}.page",  # not in the state directory: programs of other users read it
-        participants=str(state / "participants"),
-        certificates=str(certificates),
+        participants=str(state.absolute() / "participants"),
+        certificates=str(certificates.absolute()),  # mounts read these two from other directories
         group_socket=str(chosen.with_name("group.sock")),
         event_socket=str(chosen.with_name("event.sock")),
     )
@@ -112,7 +112,7 @@ def installation_of(paths: Paths, certificate: NodeCertificate) -> Installation:
     return Installation(
         socket=encodable(os.path.abspath(paths.socket)),
         local_cluster="" if local is None else encodable(str(local.cluster)),
-        certificates=encodable(os.path.abspath(paths.certificates)),
+        certificates=encodable(paths.certificates),
         certificate_ends=certificate_ends,
         authority_ends=authority_ends,
     )

@@ -147,7 +147,8 @@ class MountWatch:
         self._tables, self._error = tables, ""
         # The tables may be older than a mount that has attached or ended meanwhile. The next look decides about it.
         served = {self._find(local, known) for member, (local, known) in living.items() if member in self._living}
-        abandoned = {each.place: each for each in tables.mounts if not each.server and each.place not in served}
+        ending = {0, *(known.condition.pid for known in ended.values())}  # a process closes its socket before it ends
+        abandoned = {each.place: each for each in tables.mounts if each.server in ending and each.place not in served}
         for place, known in ended.items():
             if self._ended.get(place) is known:
                 self._confirm(known, abandoned.get(place))
@@ -160,8 +161,9 @@ class MountWatch:
         if not known.shown:
             known.namespace = self._tables.namespaces.get(local.process.pid, known.namespace)
         found = [each for each in self._tables.mounts if each.server == local.process.pid]
-        if not local.answers and local.begun:  # the process of the first release has no name
-            found = found or [each for each in self._tables.mounts if each.place == known.place]
+        # The table may show its death before its socket does. A process of the first release never has a name.
+        if known.shown or (not local.answers and local.has_files):
+            found += [each for each in self._tables.mounts if each.place == known.place and not each.server]
         if known.shown:  # other places are bind mounts, or copies in containers
             found = [each for each in found if each.place == known.place] or found
         if not found:

@@ -20,6 +20,7 @@ from corral.api.cman import PresenceProvider
 from corral.api.dlm import EX, NOQUEUE, VALBLK, VALNOTVALID, Completion, Request
 from corral.api.fence import Device, FenceConfig, Method, NodeFencing
 from corral.base.errors import ClusterError
+from corral.base.hostmounts import HostMounts
 from corral.base.ids import NO_VIEW, MemberId, NodeId, NodeIncarnation
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import QuorumRecord
@@ -165,6 +166,10 @@ class Cluster:
         """The membership of another cluster below corral; None: corral's own heartbeats."""
         return None
 
+    def host_mounts(self, number: NodeId) -> HostMounts | None:
+        """The mount table of that machine; None: its node does not report its condition."""
+        return None
+
     # -- programs
 
     def corrald(self, number: NodeId) -> Any:
@@ -182,6 +187,7 @@ class Cluster:
                     uid=USER,
                     log=lambda _kind, text, machine=machine: machine.note(text),
                     presence=self.provider(world, number),
+                    mounts=self.host_mounts(number),
                 )
                 try:
                     await node.start()

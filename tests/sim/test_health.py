@@ -1,0 +1,282 @@
+"""The condition that whole nodes report about their mounts and about each other, over a simulated mount table."""
+
+import asyncio
+
+from msgspec.structs import replace
+
+from corral.base.hostmounts import Expected, KernelMount, MountTables, Place
+from corral.base.time import SECOND
+from corral.ipc import answers
+from corral.ipc.condition import MOUNT_REPORT
+from corral.ipc.control import WITHDRAWN, MountRequest, ParticipantKind
+from corral.node.condition import config_digests
+from corral.node.config import CmanTable
+from corral.participant.endpoint import native_endpoint
+from corral.participant.lockspace import NativeLockspace
+from corral.participant.participant import Participant
+from corral.sim import harness
+from tests.support.nodes.nodes import PATHS, Cluster
+
+PLACE = Place(0, "/srv")
+
+
+class Kernel:
+    """Implements `HostMounts`. A mount stays in the table when its process ends."""
+
+    def __init__(self):
+        self.servers = {}  # the process of each place
+        self.expected = ()
+        self.notes = b""
+        self.hangs = False
+        self.alive = lambda process: True
+
+    async def look(self, pids, places):
+        if self.hangs:
+            await asyncio.Event().wait()
+        mounts = [
+            KernelMount(place, "/dev/sdb", server=process.pid if self.alive(process) else 0)
+            for place, process in self.servers.items()
+        ]
+        return MountTables(tuple(mounts), self.expected)
+
+    async def recall(self):
+        return self.notes
+
+    def remember(self, data):
+        self.notes = data
+
+
+class Mounting(Cluster):
+    """Three nodes. `mount` starts a process that stands in for a mount on node 2."""
+
+    def __init__(self, sim):
+        self.kernels = {number: Kernel() for number in (1, 2, 3)}
+        self.kernel = self.kernels[2]
+        self.behaviour = None
+        self.participant = self.space = None
+        super().__init__(sim, 3, None)
+        self.machine = sim.machines["n2"]
+        self.kernel.alive = lambda process: self.process is not None and self.process.identity == process
+
+    def host_mounts(self, number):
+        return self.kernels[number]
+
+    @property
+    def process(self):
+        return self.machine.running("worker")
+
+    def attached(self, number):
+        async def report(_what, _arguments):
+            return {"size_bytes": 100, "free_bytes": 40}
+
+        async def main(world):
+            behaviour, self.behaviour = self.behaviour, None  # a boot of the machine starts no mount
+            if behaviour is None:
+                return 0
+            described = {"kind": ParticipantKind.MOUNT, "mount": MountRequest(PLACE.path, "/dev/sdb", "ro")}
+            described = {"released": {"kind": ""}, "program": {}}.get(behaviour, described)
+            self.participant = Participant(
+                world, PATHS.socket, PATHS.participants, native_endpoint, purpose="mount /srv", **described
+            )
+            await self.participant.open()
+            self.space = NativeLockspace(world, self.participant, "home")
+            await self.space.open()
+            if behaviour in ("mounts", "released"):
+                self.kernel.servers[PLACE] = world.process.me
+                self.participant.answers[MOUNT_REPORT] = report
+            await self.participant.lost
+            return 1
+
+        return main
+
+    async def passes(self, seconds):
+        await self.sim.wait_until(self.sim.now + int(seconds * SECOND))
+
+    async def mount(self, behaviour="mounts"):
+        self.behaviour = behaviour
+        self.machine.launch("worker")
+        await self.passes(2)
+
+    async def condition(self, number=2):
+        """It must arrive within the time for which other nodes wait."""
+        corrald = self.sim.machines[f"n{number}"].running("corrald")
+        asking = corrald.spawn(self.oracle.nodes[number].answers("node.state", {}), "ask")
+        await self.passes(0.75)
+        return answers.NODE_STATE.read(asking.result()).condition
+
+    async def states(self):
+        return [mount.state for mount in (await self.condition()).mounts]
+
+    async def absences(self, number):
+        return [(each.node, each.stopped, bool(each.since)) for each in (await self.condition(number)).absences]
+
+    async def restart(self, number):
+        machine = self.sim.machines[f"n{number}"]
+        if corrald := machine.running("corrald"):
+            corrald.kill()
+        await self.passes(0.1)
+        if machine.powered:
+            machine.launch("corrald")
+        await self.passes(15)
+
+
+def story(body):
+    """Makes a test of a coroutine that receives a cluster which has formed."""
+
+    def test():
+        async def whole(sim):
+            cluster = Mounting(sim)
+            await cluster.passes(8)
+            assert cluster.settled()
+            await body(cluster)
+            return {}
+
+        harness.run(5, whole)
+
+    return test
+
+
+@story
+async def test_a_killed_mount_is_dead_until_it_is_mounted_again(cluster):
+    await cluster.mount()
+    (mount,) = (await cluster.condition()).mounts
+    assert (mount.state, mount.mountpoint, mount.options, mount.free_bytes) == ("mounted", "/srv", "ro", 40)
+    cluster.process.kill()
+    (dead,) = (await cluster.condition()).mounts
+    assert (dead.state, dead.pid, dead.free_bytes) == ("dead", mount.pid, None)
+    await cluster.mount("never mounts")
+    assert (await cluster.condition()).mounts == (dead,)
+    cluster.process.kill()
+    await cluster.restart(2)
+    assert (await cluster.condition()).mounts == (dead,)
+    await cluster.mount()
+    assert await cluster.states() == ["mounted"]
+
+
+@story
+async def test_a_mount_is_dead_also_if_its_socket_closes_before_its_process_has_ended(cluster):
+    await cluster.mount()
+    cluster.kernel.alive = lambda process: True
+    cluster.process.kill()
+    await cluster.passes(1)
+    assert await cluster.states() == ["dead"]
+
+
+@story
+async def test_a_mount_that_dies_with_its_corrald_is_dead_until_it_is_unmounted(cluster):
+    await cluster.mount()
+    await cluster.restart(2)
+    (dead,) = (await cluster.condition()).mounts
+    assert (dead.state, dead.device, dead.since) == ("dead", "/dev/sdb", 0)
+    cluster.kernel.servers.clear()
+    assert await cluster.states() == []
+
+
+@story
+async def test_an_unmount_is_no_finding_unless_fstab_requires_the_mount(cluster):
+    await cluster.mount()
+    cluster.kernel.servers.clear()
+    assert await cluster.states() == []
+    cluster.process.spawn(cluster.space.close(), "leave")
+    await cluster.passes(1)
+    cluster.process.kill()
+    assert await cluster.states() == []
+    cluster.kernel.expected = (Expected("/srv", "/dev/sdb", True, True), Expected("/noauto", "/dev/sdc", True))
+    assert await cluster.states() == ["missing"]
+    await cluster.mount("never mounts")
+    assert await cluster.states() == ["starting"]
+
+
+@story
+async def test_a_withdrawn_mount_keeps_its_reason(cluster):
+    await cluster.mount()
+    cluster.participant.notice(WITHDRAWN, "a write failed")
+    await cluster.passes(0.1)
+    cluster.process.kill()
+    assert [(each.state, each.reason) for each in (await cluster.condition()).mounts] == [
+        ("withdrawn", "a write failed")
+    ]
+
+
+@story
+async def test_only_a_participant_without_a_kind_is_judged_by_its_purpose(cluster):
+    await cluster.mount("program")
+    assert await cluster.states() == []
+    cluster.process.kill()
+    await cluster.passes(1)
+    await cluster.mount("released")
+    (mount,) = (await cluster.condition()).mounts
+    assert (mount.state, mount.device, mount.free_bytes) == ("mounted", "/dev/sdb", None)
+    cluster.process.kill()
+    assert await cluster.states() != [], "the table shows the death before the socket does, and that is no unmount"
+    assert await cluster.states() == ["dead"]
+
+
+@story
+async def test_a_stopped_mount_does_not_answer_and_is_dead_after_its_eviction(cluster):
+    for behaviour in ("mounts", "released"):
+        await cluster.mount(behaviour)
+        cluster.process.pause()
+        await cluster.passes(2)
+        assert await cluster.states() == ["not answering"]
+        await cluster.passes(6)
+        (dead,) = (await cluster.condition()).mounts
+        assert (dead.state, "stood still" in dead.reason) == ("dead", True)
+
+
+@story
+async def test_tables_that_hang_delay_nothing_and_hide_no_death(cluster):
+    await cluster.mount()
+    cluster.kernel.hangs = True
+    cluster.process.kill()
+    condition = await cluster.condition()
+    assert [mount.state for mount in condition.mounts] == ["dead"]
+    assert condition.mounts_error
+    await cluster.passes(10)
+    assert cluster.settled()
+    assert cluster.oracle.nodes[2].lapses == 0
+
+
+@story
+async def test_without_notes_only_a_dead_mount_at_an_expected_place_belongs_to_this_node(cluster):
+    await cluster.mount()
+    cluster.kernel.remember = lambda data: None
+    cluster.kernel.notes = b'{"mounts":[{"cond'
+    await cluster.restart(2)
+    assert await cluster.states() == []
+    cluster.kernel.expected = (Expected("/srv", "/dev/sdb", True),)
+    assert [(each.state, each.in_fstab) for each in (await cluster.condition()).mounts] == [("dead", True)]
+
+
+@story
+async def test_members_know_whether_an_absent_node_was_stopped_or_has_failed(cluster):
+    third = cluster.sim.machines["n3"]
+    third.running("corrald").spawn(cluster.oracle.nodes[3].leave(), "leave")
+    await cluster.passes(8)
+    assert await cluster.absences(1) == await cluster.absences(2) == [(3, True, True)]
+    await cluster.restart(1)
+    assert await cluster.absences(1) == [(3, True, True)]
+    await cluster.restart(3)
+    assert await cluster.absences(1) == []
+    third.running("corrald").kill()
+    await cluster.passes(2)
+    assert await cluster.absences(1) == await cluster.absences(2) == [(3, False, True)]
+
+
+@story
+async def test_a_change_of_the_configuration_changes_the_digest_of_its_part_only(cluster):
+    config = cluster.config
+    before = (await cluster.condition()).config_digests
+    assert config_digests(replace(config, poll=True)) == before
+    for part, change in {
+        "[cluster] detect": {"detect_ns": 1},
+        "[cluster] recover": {"recover_ns": 1},
+        "[cluster] poll": {"poll": False},
+        "[[node]]": {"nodes": config.nodes[1:]},
+        "[cman]": {"cman": CmanTable(two_node=True)},
+    }.items():
+        assert [name for name, each in config_digests(replace(config, **change)).items() if each != before[name]] == [
+            part
+        ]
+    covered = {"name", "uuid", "fence", "detect_ns", "recover_ns", "poll", "nodes", "cman"}
+    assert set(config.__struct_fields__) == covered, "a new option needs a digest"
