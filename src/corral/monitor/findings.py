@@ -50,7 +50,7 @@ class QuorumMissing(HealthFinding, frozen=True):
     wait: PackedCause
 
     def cause(self, site: Site, node: NodeId) -> str:
-        return f"{site.node(node)} has no quorum, so its locks and files wait for {self.waits_for}"
+        return f"the locks and files of {site.node(node)} wait for {self.waits_for}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.absent:
@@ -104,7 +104,7 @@ class Unchecked(HealthFinding, frozen=True):
             "version": f"corrald of {site.node(node)} has an earlier version, which reports too little for the checks",
             "mounts": f"the mount table and /etc/fstab of {site.node(node)} are not known: {self.detail}",
             "space": f"no mount has reported the free space of filesystem {self.detail}",
-            "waits": f"the waits of {self.detail} on {site.node(node)} are not known: it has not answered",
+            "waits": f"the waits of {self.detail} on {site.node(node)} are not known: it is stalled, or too old",
             "fencing": f"the first check of the fence agents on {site.node(node)} has not ended",
         }[self.what]
 
@@ -112,7 +112,7 @@ class Unchecked(HealthFinding, frozen=True):
         if self.what == "version":
             return site.step(node, "install this version, and restart corrald", site.restart(node))
         if self.what == "space":
-            return NextStep("ask again; a mount of an earlier version reports it after it was mounted again")
+            return NextStep("ask again; if the mounts have an earlier version, unmount one and mount it again")
         return site.step(node, "ask again; if this lasts, read the log", site.log(node))
 
 
@@ -261,7 +261,7 @@ class LongWait(HealthFinding, frozen=True):
             return site.step(node, "see for what it waits", site.corral(node, "status"))
         if self.kind == "disk":
             return site.step(node, "find the files that are written most", site.corral(node, "top"))
-        return NextStep("find the process that causes the wait", site.corral(site.asked, "explain"))
+        return site.step(node, "find the process that causes the wait", site.corral(node, "explain"))
 
 
 class ServicesWait(HealthFinding, frozen=True):
@@ -287,7 +287,7 @@ class DeadlockFound(HealthFinding, frozen=True):
         return self.text
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        return NextStep("end one of these programs; this shows their locks", site.corral(site.asked, "explain"))
+        return site.step(node, "end one of these programs; this shows their locks", site.corral(node, "explain"))
 
 
 def _after_remedy(wait: PackedCause, site: Site, node: NodeId) -> NextStep:

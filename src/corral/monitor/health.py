@@ -38,10 +38,9 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     failed = [
         *_quorum(snapshot),
         *_nodes(snapshot),
-        *_victims(snapshot),
         *_configurations(snapshot),
         *_space(snapshot, thresholds),
-        *_services(snapshot, thresholds),
+        *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_deadlocks(snapshot),
     ]
     for node, state in snapshot.known.items():
@@ -90,14 +89,14 @@ def _nodes(snapshot: Snapshot) -> Failed:
     members = {snapshot.asked, *snapshot.membership.members}
     reports = [absence for state in snapshot.known.values() for absence in _condition(state).absences]
     for node, state in snapshot.nodes.items():
+        absence = max((each for each in reports if each.node == node), key=Absence.weight, default=None)
         if node in members:
             if isinstance(state, NotKnown):
                 yield CheckCode.NODE_NOT_KNOWN, node, findings.StateNotKnown(state.code, str(state))
-        elif isinstance(state, NodeState):
+        elif isinstance(state, NodeState) and (absence is None or absence.incarnation != state.membership.incarnation):
+            # It is joining. The incarnation that has left may answer too, until its corrald has ended.
             yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent", waits_for=state.membership.waits_for)
-        elif (
-            absence := max((each for each in reports if each.node == node), key=Absence.weight, default=None)
-        ) is None:
+        elif absence is None:
             yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent")
         elif absence.stopped:
             yield CheckCode.NODE_STOPPED, node, findings.NodeAway("stopped", absence.since)
@@ -175,7 +174,7 @@ def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     waiting = {
         node: findings.ServicesWait(_condition(state).stopped_seconds, view.waits_for, view.cause)
         for node, state in snapshot.known.items()
-        if (view := state.membership).quorate and view.waits_for
+        if (view := state.membership).quorate and view.waits_for and node in snapshot.membership.members
     }
 
     def is_cause(node: NodeId) -> bool:
@@ -190,8 +189,10 @@ def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
 
 
 def _deadlocks(snapshot: Snapshot) -> Failed:
-    for text in sorted({each.text for state in snapshot.known.values() for each in state.deadlocks}):
-        yield CheckCode.DEADLOCK, CLUSTER, findings.DeadlockFound(text)
+    """Each node of a cycle reports it. The check has the first of these nodes."""
+    first = {each.text: node for node, state in reversed(snapshot.known.items()) for each in state.deadlocks}
+    for text, node in sorted(first.items()):
+        yield CheckCode.DEADLOCK, node, findings.DeadlockFound(text)
 
 
 # --- one node --------------------------------------------------------------------------------------------------------
