@@ -105,7 +105,7 @@ class Cluster:
 
     @property
     def active(self) -> bool:
-        """Whether services run in that view, which means that every failed member is fenced."""
+        """True if services run in that view, which means that every failed member is fenced."""
         return self._client.active
 
     def watch(self) -> AsyncIterator[ViewChanged]:
@@ -286,11 +286,11 @@ class LocalCluster:
     async def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
     ) -> Group:
-        """As `Cluster.group`. The group has only members of this object."""
+        """Joins a group as `Cluster.group` does. The group has only members of this object."""
         return await self._groups.join(name, receive=receive, snapshot=snapshot, restore=restore)
 
     async def channel(self, name: str) -> Channel:
-        """As `Cluster.channel`."""
+        """Opens a channel as `Cluster.channel` does."""
         return await self._channels.channel(name)
 
     async def _connect_groups(self, handler: ConnectionHandler) -> Connection:
@@ -302,7 +302,7 @@ class LocalCluster:
         return await self._services.events.connect(handler)
 
     async def close(self) -> None:
-        """As `Cluster.close`."""
+        """Closes the cluster as `Cluster.close` does."""
         self._closed = True
         try:
             self._channels.close()
@@ -327,5 +327,6 @@ def _check_lockspace(name: object, value_size: object) -> None:
 
 
 def local() -> LocalCluster:
-    """`async with corral.local() as cluster: space = await cluster.lockspace("x")`."""
+    """Opens a cluster within this process: `async with corral.local() as cluster: space = await
+    cluster.lockspace("x")`."""
     return LocalCluster()

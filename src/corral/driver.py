@@ -35,9 +35,9 @@ def each(send: Callable[[MemberId, Any], None]) -> Transmit:
 
 
 class Driver(Generic[E]):
-    """`transmit([(peer, message)])` passes the messages of one step to comm; `encode(record)` makes the bytes for the
-    store. `compact()` returns a few records with the same meaning as all records so far, the newest included: they
-    replace the log before it gets long.
+    """Carries out the decisions of one engine. `transmit([(peer, message)])` passes the messages of one step to comm;
+    `encode(record)` makes the bytes for the store. `compact()` returns a few records with the same meaning as all
+    records so far, the newest included: they replace the log before it gets long.
 
     `failed(error)` is called once when a record cannot be made durable. From then on the engine is not stepped any
     more, so no message that depends on the lost record can leave. Such a corrald stops.

@@ -45,15 +45,15 @@ class Recoverable(Protocol):
 
 
 class ViewChanged(NamedTuple):
-    """`view` was installed (`active` False), or its round has passed FENCE (`active` True)."""
+    """A view was installed (`active` False), or its round has passed FENCE (`active` True)."""
 
     view: View
     active: bool
 
 
 class Membership(Protocol):
-    """At most one active view has a valid lease; active views form one sequence; a member sees a subsequence of it.
-    `corral.testing.cman` checks an implementation."""
+    """The membership of a cluster. At most one active view has a valid lease; active views form one sequence; a member
+    sees a subsequence of it. `corral.testing.cman` checks an implementation."""
 
     @property
     def view(self) -> View | None:
@@ -96,11 +96,11 @@ class PresenceProvider(Protocol):
 
     @property
     def trouble(self) -> str:
-        """Why there is no report now, as a sentence for status; empty when the provider works."""
+        """The reason why there is no report now, as a sentence for status; empty when the provider works."""
 
     def start(self, report: Callable[[Presence], None]) -> None:
         """Calls `report` from the loop, first with the present state and then at each change. When the provider itself
         fails, it reports no nodes and no quorum, and goes on trying."""
 
     async def close(self) -> None:
-        """After this returns, nothing is reported."""
+        """Stops the provider. After this returns, nothing is reported."""

@@ -42,9 +42,10 @@ class Comm(Protocol):
         """The address at which other members can reach this one."""
 
     def send(self, peer: MemberId, port: int, round_id: int, payload: bytes) -> None:
-        """`payload` has at most `wire.codec.MESSAGE_MAX` bytes. User ports begin at `wire.frame.USER_PORT_MIN`. A
-        message to a peer without a session is dropped; the PeerDown that reports this has been delivered or is being
-        delivered. A message to this member itself needs no session, and is delivered in a later loop turn."""
+        """Sends a message to a peer. `payload` has at most `wire.codec.MESSAGE_MAX` bytes. User ports begin at
+        `wire.frame.USER_PORT_MIN`. A message to a peer without a session is dropped; the PeerDown that reports this has
+        been delivered or is being delivered. A message to this member itself needs no session, and is delivered in a
+        later loop turn."""
 
     def listen(self, port: int, deliver: Callable[[MemberId, int, list[bytes]], None]) -> None: ...
 

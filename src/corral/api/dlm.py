@@ -171,7 +171,7 @@ class Cause(msgspec.Struct, array_like=True, gc=False):
 
 
 class ResourceUse(msgspec.Struct, array_like=True, gc=False):
-    """How much a resource is used, as its master counts it: `count` requests and conversions of all nodes in the last
+    """The use of a resource, as its master counts it: `count` requests and conversions of all nodes in the last
     `counted_ns`. Kept locks that are taken again make none. `waited_ns`: the sum of the times for which requests have
     waited. `waiting`: requests that wait now. `holders`: the nodes that hold it now, in modes up to `mode`; NL does not
     count."""
@@ -356,13 +356,13 @@ class Lockspace(Protocol):
 
     async def close(self) -> None: ...
     async def release(self, force: int = 0) -> None:
-        """This node leaves the lockspace, for all its clients. Raises Busy while the lockspace is in use: with `force`
-        0 by locks of clients here or by locks of other nodes that are mastered here, with 1 by locks of clients here,
-        with 2 never."""
+        """Makes this node leave the lockspace, for all its clients. Raises Busy while the lockspace is in use: with
+        `force` 0 by locks of clients here or by locks of other nodes that are mastered here, with 1 by locks of clients
+        here, with 2 never."""
 
 
 class LockManager(Protocol):
-    """`corral.testing.dlm` checks an implementation."""
+    """Opens lockspaces. `corral.testing.dlm` checks an implementation."""
 
     @property
     def local(self) -> bool:

@@ -22,8 +22,8 @@ CLUSTER_CHANNEL: Final = "corral"  # the cluster's own
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """`id` rises by one with each event of the channel, from a number that depends on the time. `at`: seconds since
-    1970 on the clock of the publisher's node."""
+    """An event of a channel. `id` rises by one with each event of the channel, from a number that depends on the time.
+    `at`: seconds since 1970 on the clock of the publisher's node."""
 
     id: int
     topic: str
@@ -35,8 +35,9 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Lost(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """At most `count` events of the channel are missing here, because this subscriber was too slow or because the
-    events are not kept any more. Events from before a partition, or before all nodes were down, count as one."""
+    """A gap in a subscription. At most `count` events of the channel are missing here, because this subscriber was too
+    slow or because the events are not kept any more. Events from before a partition, or before all nodes were down,
+    count as one."""
 
     count: int
 
@@ -53,7 +54,7 @@ class Subscription(Protocol):
 
 
 class Channel(Protocol):
-    """`corral.testing.event` checks an implementation."""
+    """A channel of events. `corral.testing.event` checks an implementation."""
 
     async def publish(self, topic: str, data: bytes | str = b"", *, retain: Seconds = 0, priority: int = NORMAL) -> int:
         """Returns the id of the event when its order is fixed. Later subscribers get the event for `retain` seconds.

@@ -95,7 +95,7 @@ class FenceFailed(NamedTuple):
 
 
 class FenceDeferred(NamedTuple):
-    """It is another member's turn to fence this victim."""
+    """Another member has the turn to fence this victim."""
 
     victim: NodeIncarnation
     to: NodeId
@@ -139,10 +139,10 @@ class Agent(Protocol):
         """The proof that a return of `off` gives: POWERED, KILLED, KEYED, WAITED or MANUAL; NONE for a gate."""
 
     def off(self, victim: NodeIncarnation) -> Awaitable[int | None]:
-        """When this returns, the victim cannot change shared state any more. It also returns when the victim was off
-        before, because the member that switched it off may have failed before it could report. With the incarnation
-        ANY_INCARNATION the victim is every earlier incarnation of that node. An agent that learns only now that its
-        success proves less than `proof` returns that weaker proof."""
+        """Fences a victim. When this returns, the victim cannot change shared state any more. It also returns when the
+        victim was off before, because the member that switched it off may have failed before it could report. With the
+        incarnation ANY_INCARNATION the victim is every earlier incarnation of that node. An agent that learns only now
+        that its success proves less than `proof` returns that weaker proof."""
 
     def on(self, victim: NodeIncarnation) -> Awaitable[None]:
         """The node may run again. Called after `off` when the method has the action "reboot"."""

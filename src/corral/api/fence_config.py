@@ -102,7 +102,7 @@ class Method(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
 
 
 class NodeFencing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How one node is fenced: its methods in order of preference. Fencing waits for `delay` before it begins, so when
+    """The fencing of one node: its methods in order of preference. Fencing waits for `delay` before it begins, so when
     two halves of a cluster fence each other, the half with the longer delays wins."""
 
     methods: list[Method]
@@ -148,7 +148,7 @@ class FenceConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         return {**self.device(use.device).parameters, **use.parameters}
 
     def cuts_network(self, use: DeviceUse) -> bool:
-        """Whether the agent answers "off" for a machine that runs and reaches its disks (FENCE-10)."""
+        """Returns whether the agent answers "off" for a machine that runs and reaches its disks (FENCE-10)."""
         program = program_name(self.device(use.device).agent)
         return program in NETWORK_PROGRAMS or is_set(self.parameters_of(use), NETWORK_SWITCH)
 
@@ -164,7 +164,7 @@ def parameter_name(spelling: str) -> str:
 
 
 def is_set(parameters: Mapping[str, str], switch: str) -> bool:
-    """Whether a switch is on, in any spelling."""
+    """Returns whether a switch is on, in any spelling."""
     return any(parameter_name(name) == switch and value.lower() not in FALSE for name, value in parameters.items())
 
 
@@ -186,7 +186,8 @@ def process_fencing(nodes: Collection[NodeId], *, machine: str = "", post_join_d
 
 
 def manual_fencing(nodes: Collection[NodeId]) -> FenceConfig:
-    """For a new cluster without fence devices: an operator switches a failed node off and confirms it."""
+    """Returns the configuration of a new cluster without fence devices: an operator switches a failed node off and
+    confirms it."""
     method = Method("by-hand", ["operator"])
     return FenceConfig(
         devices=[Device("operator", "manual")], nodes={node: NodeFencing([method]) for node in sorted(nodes)}

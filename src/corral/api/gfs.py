@@ -82,9 +82,9 @@ class Changes(msgspec.Struct, gc=False):
 
 
 class Opened(msgspec.Struct, gc=False):
-    """`handle` identifies the open file in later requests. `direct`: bypass the page cache. `keep`: the pages in the
-    cache are still right. `flush`: the filesystem needs a FLUSH for each close(2) of a descriptor, because a close ends
-    the record locks of its process."""
+    """The result of opening a file. `handle` identifies the open file in later requests. `direct`: bypass the page
+    cache. `keep`: the pages in the cache are still right. `flush`: the filesystem needs a FLUSH for each close(2) of a
+    descriptor, because a close ends the record locks of its process."""
 
     handle: int
     direct: bool = False
@@ -93,8 +93,8 @@ class Opened(msgspec.Struct, gc=False):
 
 
 def is_mappable(flags: int, *, direct: bool) -> bool:
-    """Whether a program can change pages in the kernel's cache by a mapping of a file that was opened with `flags`. The
-    kernel grants such a mapping only for reading and writing."""
+    """Returns whether a program can change pages in the kernel's cache by a mapping of a file that was opened with
+    `flags`. The kernel grants such a mapping only for reading and writing."""
     return flags & O_ACCMODE == O_RDWR and not direct
 
 
@@ -166,9 +166,9 @@ class WaitingRequest(msgspec.Struct, frozen=True):
 
 
 class FileUse(msgspec.Struct, gc=False):
-    """How much a file or directory of a mount is used: `count` requests of the kernel in the last `counted_ns`; the
-    kernel answers others from its caches. `waited_ns`: the sum of the times for which requests have waited for locks or
-    the disk. `waiting`: requests that wait now. `path` begins with / if it is whole; empty: not known."""
+    """The use of a file or directory of a mount: `count` requests of the kernel in the last `counted_ns`; the kernel
+    answers others from its caches. `waited_ns`: the sum of the times for which requests have waited for locks or the
+    disk. `waiting`: requests that wait now. `path` begins with / if it is whole; empty: not known."""
 
     file: int
     count: int
@@ -204,34 +204,33 @@ class Notifier(Protocol):
     async def invalidate_entry(self, parent: int, name: bytes) -> None: ...
 
     async def void_answers(self, ino: int) -> None:
-        """Like `invalidate_inode`, for a caller that holds nothing that other nodes may request, because this may wait
-        for reads and writes that wait for other nodes."""
+        """Invalidates a file as `invalidate_inode` does, for a caller that holds nothing that other nodes may request,
+        because this may wait for reads and writes that wait for other nodes."""
 
     async def raise_size(self, ino: int, size: int) -> None:
-        """When this returns, the kernel's size of this file is at least `size`. A reply with that size is not enough,
-        because the kernel ignores a reply that another event has overtaken. Waits for requests that read or write the
-        last page."""
+        """Raises the kernel's size of this file to at least `size`. A reply with that size is not enough, because the
+        kernel ignores a reply that another event has overtaken. Waits for requests that read or write the last page."""
 
     async def learn_size(self, ino: int, generation: int, path: bytes) -> None:
-        """When this returns, the kernel's size of this file is the one that `getattr` reports, even if it was larger
-        before. No notification lowers it, so this asks for the file's attributes as a program would, and again if the
-        reply was overtaken. `generation` as in the reply to `lookup`; `path` from the root, if it is known. It also
+        """Sets the kernel's size of this file to the one that `getattr` reports, even if it was larger before. No
+        notification lowers it, so this asks for the file's attributes as a program would, and again if the reply was
+        overtaken. `generation` is as in the reply to `lookup`; `path` leads from the root, if it is known. It also
         waits for the pages behind the new end, of which reads may still hold some."""
 
     def size_learned(self, ino: int) -> int | None:
         """The kernel's size of a file for which `learn_size` is under way; None if it cannot be told yet."""
 
     async def requests_received(self) -> None:
-        """When this returns, every request that the kernel had queued before the call has reached the filesystem."""
+        """Waits until every request that the kernel had queued before the call has reached the filesystem."""
 
     async def setattr_applied(self, ino: int) -> None:
-        """When this returns, the kernel has applied every reply to `setattr` for this file that was made before the
-        call. Such a reply sets the kernel's size of the file, even if the kernel has learned a newer one since."""
+        """Waits until the kernel has applied every reply to `setattr` for this file that was made before the call. Such
+        a reply sets the kernel's size of the file, even if the kernel has learned a newer one since."""
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
-        """Those of these threads that may not have applied the replies to `lookup` that were made before the call,
-        each with the ns of processor time that it has used, 0 if that is unknown, or REPLY_HELD. The others sleep
-        again, or have ended."""
+        """Returns the threads that may not have applied the replies to `lookup` that were made before the call, each
+        with the ns of processor time that it has used, 0 if that is unknown, or REPLY_HELD. The others sleep again, or
+        have ended."""
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         """Ask the kernel to forget the inodes in `inos` that are not in use; it sends a FORGET for each. False: this
@@ -257,18 +256,19 @@ class Filesystem(Protocol):
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        """`flags`: RENAME_NOREPLACE or RENAME_EXCHANGE; RENAME_WHITEOUT is EINVAL."""
+        """Moves a name. `flags`: RENAME_NOREPLACE or RENAME_EXCHANGE; RENAME_WHITEOUT is EINVAL."""
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened: ...
     async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]: ...
     async def read(self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False) -> Sequence[Buffer]:
-        """`paged`: the kernel fills pages, although the file was opened for direct reads."""
+        """Reads bytes of a file. `paged`: the kernel fills pages, although the file was opened for direct reads."""
 
     async def write(
         self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
     ) -> int:
-        """`append`: the file was opened with O_APPEND, so `offset` is ignored: position, data and size change in one
-        step. `from_cache`: written back from the page cache (a mapping); EX is already held. Returns bytes written."""
+        """Writes bytes to a file. `append`: the file was opened with O_APPEND, so `offset` is ignored: position, data
+        and size change in one step. `from_cache`: written back from the page cache (a mapping); EX is already held.
+        Returns bytes written."""
 
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
         """A descriptor was closed: drops the POSIX locks of `lock_owner` on this file."""

@@ -58,7 +58,8 @@ class GroupChange(NamedTuple):
 
 
 class GroupMessage(msgspec.Struct, frozen=True, gc=False):
-    """`position` grows with each message and is the same at every member. `private`: sent to this member alone."""
+    """A message that a member receives. `position` grows with each message and is the same at every member. `private`:
+    sent to this member alone."""
 
     data: bytes
     sender: GroupMember
@@ -83,7 +84,7 @@ class Group(Protocol):
 
     @property
     def me(self) -> GroupMember:
-        """This member, as the others see it."""
+        """The local member, as the others see it."""
 
     @property
     def members(self) -> tuple[GroupMember, ...]:
@@ -112,7 +113,7 @@ class Group(Protocol):
         to: GroupMember | None = None,
         wait: bool = True,
     ) -> None:
-        """As `send`, but returns when the message is on its way."""
+        """Sends a message as `send` does, but returns when the message is on its way."""
 
     async def leave(self) -> None:
         """Returns when everything that this member sent is delivered and the group continues without it."""

@@ -26,7 +26,7 @@ class WaitCause(msgspec.Struct, frozen=True, tag_field="code"):
         return f"waiting for {self.phrase(label)}"
 
     def timeless(self) -> Self:
-        """This cause without the fields that change only because time passes, for comparisons."""
+        """Returns this cause without the fields that change only because time passes, for comparisons."""
         return msgspec.structs.replace(self, seconds=0.0) if hasattr(self, "seconds") else self
 
 

@@ -39,7 +39,7 @@ class NoQuorum(ClusterError):
 
 
 class NotMember(ClusterError):
-    """This process is not, or no longer, a member of the cluster or group."""
+    """The calling process is not, or no longer, a member of the cluster or group."""
 
 
 class OutcomeUnknown(ClusterError):

@@ -62,7 +62,7 @@ class Hitter(Generic[Key]):
         self.changed_at = now  # when `waited_ns` was right
 
     def wait(self, now: Instant, waiting: int) -> None:
-        """From now on `waiting` users wait."""
+        """Records that `waiting` users wait from now on."""
         if self.waiting:
             self.waited_ns += self.waiting * (now - self.changed_at)
         self.changed_at = now

@@ -33,7 +33,8 @@ class Expected(NamedTuple):
 
 
 class MountTables(NamedTuple):
-    """`namespaces`: those of the given processes that still exist, by pid."""
+    """The mounts of a host, and the expected ones. `namespaces` has the mount namespace of each given process that
+    still exists, by pid."""
 
     mounts: tuple[KernelMount, ...] = ()
     expected: tuple[Expected, ...] = ()
@@ -41,7 +42,7 @@ class MountTables(NamedTuple):
 
 
 class HostMounts(Protocol):
-    """No method accesses a mount of corral or blocks the event loop."""
+    """Finds the mounts of a host. No method accesses a mount of corral or blocks the event loop."""
 
     async def look(self, pids: Collection[int], places: Collection[Place]) -> MountTables:
         """Finds the mounts that these processes serve, and those at these places and at the expected ones. It may take

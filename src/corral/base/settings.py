@@ -42,7 +42,7 @@ def setting(
     default: str = "",
     missing: str = "",
 ) -> msgspec.Meta:
-    """For `Annotated`: the meaning of the field, and the values that it accepts."""
+    """Describes a field for `Annotated`: its meaning, and the values that it accepts."""
     return msgspec.Meta(extra={_SETTING: Setting(meaning, accepted, valid, example, default, missing)})
 
 
@@ -110,7 +110,7 @@ def _missing(kind: inspect.Type, path: Path) -> str:
 
 
 def _alternative(value: object, union: inspect.UnionType) -> inspect.Type:
-    """Of several types, the one with the form of the value; the first one if there is none."""
+    """Returns the type of a union that has the form of the value, or its first type if none has."""
     plain = [kind for kind in union.types if not isinstance(kind, inspect.NoneType)]
     for form, kinds in ((dict, (inspect.StructType, inspect.DictType)), (list, (inspect.ListType,))):
         if isinstance(value, form):
@@ -152,7 +152,7 @@ def wrong(path: Path, accepted: str, got: object) -> WrongSetting:
 
 
 def dotted(path: Path) -> str:
-    """As in the header of a table: `fence.devices.agent`."""
+    """Returns a path as the header of a table has it: `fence.devices.agent`."""
     return ".".join(shortened(part, QUOTED_MAX) for part in path if isinstance(part, str))
 
 

@@ -40,7 +40,7 @@ def encodable(text: str) -> str:
 
 
 def shortened(text: str, most: int) -> str:
-    """At most `most` characters. A longer text ends with three dots."""
+    """Cuts a text to at most `most` characters. A longer text ends with three dots."""
     return text if len(text) <= most else f"{text[: most - 3]}..."
 
 

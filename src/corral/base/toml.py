@@ -159,7 +159,7 @@ def _statements(text: str) -> Iterator[tuple[int, Sequence[str], dict[str, Any]]
 
 
 def _keys(content: dict[str, Any]) -> Path:
-    """`a.b.c` of a header or an assignment."""
+    """Returns the keys `a.b.c` of a header or an assignment."""
     found: list[str] = []
     inner: Any = content
     while isinstance(inner, dict) and len(inner) == 1:
@@ -185,7 +185,7 @@ def _common(one: Path, other: Path) -> int:
 
 
 def _line_within(lines: Sequence[str], rest: Path) -> int:
-    """Where a value of several lines names the key; its first line when that is not clear."""
+    """Returns the line on which a value of several lines names the key, or its first line when that is not clear."""
     if not rest or not isinstance(rest[-1], str) or len(rest[-1]) > TOML_WORD_MAX:
         return 0
     key = re.compile(rf"""(?<![\w-])["']?{re.escape(rest[-1])}["']?\s{{0,80}}=""")

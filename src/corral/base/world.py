@@ -99,7 +99,8 @@ class Network(Protocol):
     """Mutual TLS connections and plain datagrams. Addresses are `host:port`."""
 
     async def listen(self, address: str, accept: Callable[[Connection], ConnectionHandler]) -> Listener:
-        """`accept` is called after the handshake; a failed handshake is counted and never reaches it."""
+        """Listens at an address. `accept` is called after the handshake; a failed handshake is counted and never
+        reaches it."""
 
     async def connect(self, address: str, node: NodeId, handler: ConnectionHandler) -> Connection:
         """Raises ConnectionRefusedError if no process listens there, which means that the peer's process is gone.
@@ -132,8 +133,8 @@ class ProcessId(NamedTuple):
 
 
 class ProcessState(NamedTuple):
-    """What a process does now. `state` is a letter as in ps(1): T or D if any thread has that state. `in_fuse`: a
-    thread waits for the answer of a FUSE filesystem."""
+    """The present state of a process. `state` is a letter as in ps(1): T or D if any thread has that state. `in_fuse`:
+    a thread waits for the answer of a FUSE filesystem."""
 
     pid: int
     name: str
@@ -153,7 +154,7 @@ class Processes(Protocol):
     def me(self) -> ProcessId: ...
 
     def identify(self, pid: int) -> ProcessId | None:
-        """None when there is no such process; a zombie does not count as one."""
+        """Returns the identity of a process, or None when there is no such process. A zombie does not count as one."""
 
     def name_of(self, pid: int) -> str:
         """The name of its program, for operators; empty when there is no such process."""
@@ -179,8 +180,9 @@ class Processes(Protocol):
         (docs/design/processes.md)."""
 
     async def surviving_participants(self, path: str) -> list[ProcessId] | None:
-        """For a starting corrald: the participants of earlier corralds. None when the exclusive lock on `path` was
-        free, so no participant is left (the file is emptied). Otherwise the listed processes that are not gone."""
+        """Returns the participants of earlier corralds, for a corrald that starts: the listed processes that are not
+        gone. Returns None when the exclusive lock on `path` was free, so no participant is left (the file is
+        emptied)."""
 
 
 class Registration(Protocol):
@@ -256,7 +258,7 @@ class World(Protocol):
 
     @property
     def rng(self) -> Random:
-        """For random choices that need no secrecy (back-off). In the simulator it is part of the seed."""
+        """The generator for random choices that need no secrecy (back-off). In the simulator it is part of the seed."""
 
     @property
     def network(self) -> Network: ...

@@ -29,7 +29,7 @@ CHANGES_MAX: Final = 1024  # view changes that a slow watcher may be behind
 
 
 async def answers(world: World, socket: str) -> bool:
-    """Whether a process serves this Unix socket. Its file can exist without one."""
+    """Returns whether a process serves this Unix socket. Its file can exist without one."""
     try:
         connection = await world.local.connect(socket, _Silent())
     except OSError:

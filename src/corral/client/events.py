@@ -185,8 +185,9 @@ class Channel:
 
 @final
 class Subscription:
-    """`begun`: corrald has the request. If there was no connection, the first `__anext__` makes one.
-    `topics`: the only ones that the program wants, because the patterns of the request can match a few more."""
+    """A subscription to a channel. `begun`: corrald has the request. If there was no connection, the first `__anext__`
+    makes one. `topics`: the only ones that the program wants, because the patterns of the request can match a few
+    more."""
 
     def __init__(self, channels: Channels, request: wire.Subscribe, topics: frozenset[str] | None = None) -> None:
         self._topics = topics

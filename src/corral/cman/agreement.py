@@ -113,7 +113,8 @@ def newest_quorate(views: Iterable[View]) -> View | None:
 
 
 def entered(promise: Promise, member: NodeIncarnation) -> bool:
-    """Whether this incarnation has ever accepted a quorate view. If not, it has run no service that could be lost."""
+    """Returns whether this incarnation has ever accepted a quorate view. If not, it has run no service that could be
+    lost."""
     return any(member in view.members for view in promise.accepted)  # a united view may have two incarnations of a node
 
 

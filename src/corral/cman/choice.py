@@ -88,9 +88,9 @@ def best_set(
     quorum: int,
     kept: frozenset[NodeId],
 ) -> tuple[NodeId, ...]:
-    """`links`: the nodes from which each candidate receives heartbeats. Two nodes are connected when each receives
-    those of the other. `votes`: those of the nodes that may vote. The result is sorted; it is empty without
-    candidates."""
+    """Chooses the best set of nodes that are all connected. `links`: the nodes from which each candidate receives
+    heartbeats. Two nodes are connected when each receives the heartbeats of the other. `votes`: the votes of the nodes
+    that may vote. The result is sorted; it is empty without candidates."""
     nodes = sorted(links)
     index = {node: i for i, node in enumerate(nodes)}
     adjacent = []

@@ -49,9 +49,9 @@ class _Running:
 
 @final
 class RecoveryCoordinator:
-    """`announce(message)` applies a Begin or Finish on this node, and then sends it to all members. `send(peer,
-    message)` sends to one node. `_plan` is the coordinator's own table of groups, with every change that it has
-    ordered, also those whose round has not begun."""
+    """Orders the rounds of recovery in one view. `announce(message)` applies a Begin or Finish on this node, and then
+    sends it to all members. `send(peer, message)` sends to one node. `_plan` is the coordinator's own table of groups,
+    with every change that it has ordered, also the changes whose round has not begun."""
 
     def __init__(
         self,
@@ -85,8 +85,8 @@ class RecoveryCoordinator:
 
     @property
     def ordering(self) -> bool:
-        """Whether FENCE has finished.
-        Every member, also this one, receives the coordinator's later orders after that."""
+        """True if FENCE has finished. Every member, including this node, receives the coordinator's later orders after
+        that."""
         return FENCE_GROUP in self._finished
 
     def waiting_for(self) -> dict[str, tuple[NodeId, ...]]:

@@ -47,13 +47,13 @@ class LinkDown(NamedTuple):
 
 
 class LeaseExtended(NamedTuple):
-    """This node may act until `until`, on its own clock."""
+    """The lease was extended: this node may act until `until`, on its own clock."""
 
     until: Instant
 
 
 class LeaseLapsed(NamedTuple):
-    """`until` has passed without an extension."""
+    """The lease has lapsed: `until` has passed without an extension."""
 
     until: Instant
 
@@ -97,11 +97,11 @@ class Leave(NamedTuple):
 
 
 class ServicesStopped(NamedTuple):
-    """After Left(clean): corrald's own services have stopped, and `HeartbeatEngine.echoes_end()` has passed."""
+    """The services of corrald itself have stopped after Left(clean), and `HeartbeatEngine.echoes_end()` has passed."""
 
 
 class KnownElsewhere(NamedTuple):
-    """From comm: a node of the cluster refuses this one, because it knows this higher incarnation of it."""
+    """Comm reports that a node of the cluster refuses this node, because it knows the higher incarnation `known`."""
 
     known: Incarnation
 
@@ -113,7 +113,7 @@ class FencingNow(NamedTuple):
 
 
 class Expel(NamedTuple):
-    """This member is to be fenced, so no later view may include that incarnation. Every member receives this event."""
+    """A member is to be fenced, so no later view may include that incarnation. Every member receives this event."""
 
     member: NodeIncarnation
 
@@ -126,7 +126,7 @@ class ExpelFailed(NamedTuple):
 
 
 class OtherFenced(NamedTuple):
-    """In a cluster of two nodes: the other node was fenced, so that this one may continue alone (`secondvote.py`)."""
+    """The other node of two was fenced, so that this node may continue alone (`secondvote.py`)."""
 
     wall_seconds: int  # since 1970
 
@@ -173,7 +173,7 @@ class Outdated(NamedTuple):
 
 
 class Left(NamedTuple):
-    """This node has left: the view without it is installed (clean), or was not installed in time."""
+    """The local node has left: the view without it is installed (clean), or was not installed in time."""
 
     clean: bool
 

@@ -106,7 +106,8 @@ class HeartbeatEngine:
         quiet: bool,
         flags: int,
     ) -> None:
-        """`quiet`: an earlier incarnation of this node ran and did not stop cleanly (`State.quiet`)."""
+        """Starts without links. `quiet`: an earlier incarnation of this node ran and did not stop cleanly
+        (`State.quiet`)."""
         self.me: Final = me
         self.nodes: Final = tuple(sorted(nodes))
         self.timing: Final = timing
@@ -208,8 +209,8 @@ class HeartbeatEngine:
         return self._guard.until(members)
 
     def echoes_end(self) -> Instant:
-        """When no echo of this node, also of an earlier incarnation, can extend a lease any more. A clean stop waits
-        for this after the node has left, because the next incarnation will not be quiet."""
+        """Returns the time from which no echo of this node, also of an earlier incarnation, can extend a lease any
+        more. A clean stop waits for this after the node has left, because the next incarnation will not be quiet."""
         return max(self.guard_until(()), self.quiet_until if self.quiet else 0)
 
     # --- links -----------------------------------------------------------------------------------------------------
@@ -238,8 +239,8 @@ class HeartbeatEngine:
             self._link_down(link, "its corrald refuses connections")
 
     def _expires(self, link: HeartbeatLink) -> Instant:
-        """`detect` after the newest message of the peer. The peer cannot acknowledge a heartbeat before it was sent, so
-        a missing acknowledgement counts from the sending."""
+        """Returns the time at which a link expires: `detect` after the newest message of the peer. The peer cannot
+        acknowledge a heartbeat before it was sent, so a missing acknowledgement counts from the sending."""
         answered_at = link.ack_at
         asked = link.ack + 1
         if asked > self._counter:
@@ -249,7 +250,8 @@ class HeartbeatEngine:
         return min(link.received_at, answered_at) + self.timing.detect_ns
 
     def _was_stalled(self, late: Nanoseconds) -> None:
-        """This node or its loop did not run. It could not receive heartbeats in that time, so no peer was silent."""
+        """Allows for a time in which this node or its loop did not run. The node could not receive heartbeats in that
+        time, so no peer was silent."""
         for link in self._links.values():
             link.received_at += late
             link.ack_at += late
@@ -291,7 +293,8 @@ class HeartbeatEngine:
                 self._extend_lease(now)
 
     def _measure(self, now: Instant, link: HeartbeatLink, beat: Heartbeat) -> None:
-        """For operators: the time to the peer and back, without the time for which the peer held the counter."""
+        """Measures the time to the peer and back for operators, without the time for which the peer held the
+        counter."""
         if beat.held_us > 0 and self._counter - beat.ack < HISTORY:
             found = now - self._sent_at[beat.ack % HISTORY] - beat.held_us * MICROSECOND
             if found > 0:
@@ -309,7 +312,8 @@ class HeartbeatEngine:
     # --- the lease -------------------------------------------------------------------------------------------------
 
     def _silent(self) -> bool:
-        """Whether this node neither votes nor echoes: it is quiet, without memory, or not willing to be a member."""
+        """Returns whether this node neither votes nor echoes: it is quiet, without memory, or not willing to be a
+        member."""
         return self.quiet or self.flags & (WILLING | FORGOTTEN) != WILLING
 
     def _accepted(self, now: Instant, view: View) -> None:
@@ -320,13 +324,15 @@ class HeartbeatEngine:
             self._beat_soon(now)
 
     def _guard_other(self, now: Instant, view: View) -> None:
-        """Until the other node of two has accepted this view, it may have extended its lease without an echo."""
+        """Guards the lease of the other node of two. Until that node has accepted this view, it may have extended its
+        lease without an echo."""
         for member in view.members:
             if len(self.nodes) == 2 and member != self.me:
                 self._guard.may_act(member, now)
 
     def _absent_voters(self, view: View) -> frozenset[NodeId]:
-        """Of two nodes, one may continue with the vote of the other (`secondvote.py`). No lease depends on that one."""
+        """Returns the absent nodes with whose votes a view is quorate. One of two nodes may continue with the vote of
+        the other (`secondvote.py`). No lease depends on the absent node."""
         record = self.record
         if record is None or not view.quorate or record.quorate(frozenset(view.nodes)):
             return frozenset()

@@ -1,4 +1,4 @@
-"""Until when leases may still run that this node has helped to extend, or that nothing renews any more.
+"""Tracks the end of the leases that this node has helped to extend, or that nothing renews any more.
 
 Both engines of links use it. The length of the wait is L(1 + rho) after the last event that could have extended a lease
 (docs/design/membership.md, The lease).
@@ -16,8 +16,9 @@ RUNNING_MAX: Final = 256  # incarnations whose lease may still run
 
 @final
 class LeaseGuard:
-    """`quiet`: an earlier incarnation of this node ran and did not stop cleanly, so leases that it has extended may
-    still run. Until they have ended, this node neither votes nor extends others."""
+    """The leases of other nodes that may still run. `quiet`: an earlier incarnation of this node ran and did not stop
+    cleanly, so leases that it has extended may still run. Until they have ended, this node neither votes nor extends
+    others."""
 
     def __init__(self, timing: Timing, record: QuorumRecord | None, now: Instant, *, quiet: bool) -> None:
         self._started_at: Final = now
@@ -61,7 +62,7 @@ class LeaseGuard:
         self.running.pop(member, None)
 
     def until(self, members: tuple[NodeIncarnation, ...]) -> Instant:
-        """When the leases of all incarnations outside `members` have ended; 0 if there was none."""
+        """Returns the time when the leases of all incarnations outside `members` have ended; 0 if there was none."""
         inside = frozenset(members)
         newest = max((at for member, (_, at) in self.running.items() if member not in inside), default=0)
         newest = max(newest, self._floor)

@@ -1,4 +1,4 @@
-"""This node as a member: it promises, accepts and installs views, learns that a view excludes it, and leaves.
+"""The role of a member: this node promises, accepts and installs views, learns that a view excludes it, and leaves.
 
 A promise stops all services, so a member that has promised stays stopped until a view is installed. `proposer.py` is
 the other role, and uses this one for the coordinator's own promise and acceptance. `membership.py` has the states of a
@@ -68,7 +68,8 @@ from corral.cman.wire import (
 
 @final
 class LocalMember:
-    """`out` collects the decisions of both roles; everything else is changed by this class alone."""
+    """The state of this node as a member. `out` collects the decisions of both roles; everything else is changed by
+    this class alone."""
 
     def __init__(
         self, me: NodeIncarnation, timing: Timing, state: State, peers: Peers, now: Instant, *, stateful: bool
@@ -152,7 +153,7 @@ class LocalMember:
         return 0 <= epoch < min(EPOCH_MAX, self.state.promised.epoch + EPOCH_JUMP_MAX)
 
     def waits(self, member: NodeIncarnation) -> bool:
-        """Whether this node answers WAIT to a view with this member."""
+        """Returns whether this node answers WAIT to a view with this member."""
         return self.would_suspend(member) or self.is_worked_on(member)
 
     def is_worked_on(self, member: NodeIncarnation) -> bool:
@@ -162,13 +163,15 @@ class LocalMember:
         return self.newest is None or member not in self.newest.members
 
     def would_suspend(self, member: NodeIncarnation) -> bool:
-        """This node continues alone. Its lease would lapse in a view with a node that does not echo yet."""
+        """Returns whether this node continues alone, and its lease would lapse in a view with `member`, which does not
+        echo yet."""
         view, row = self.view, self._peers.rows.get(member.node)
         alone = view is not None and view.quorate and view.members == (self.me,) and not self.stopped
         return alone and member != self.me and row is not None and bool(row.flags & QUIET)
 
     def can_spare(self, member: NodeIncarnation) -> bool:
-        """Whether the other members of this quorate view are a quorum, without those that are already leaving it."""
+        """Returns whether the other members of this quorate view are a quorum, without the members that are already
+        leaving it."""
         view, record, peers = self.view, self.record, self._peers
         if view is None or record is None or not view.quorate or member not in view.members:
             return False
@@ -188,7 +191,7 @@ class LocalMember:
                 self.keep(member, "the quorum needs it")
 
     def keep(self, member: NodeIncarnation, reason: str) -> None:
-        """This node no longer requests a view without this expelled member."""
+        """Stops requesting a view without this expelled member."""
         del self._peers.expelled[member.node]
         if self.view is not None and member in self.view.members:  # otherwise it was left out already
             self.out.emit.append(ExpelFailed(member, reason))
@@ -210,7 +213,7 @@ class LocalMember:
             self.broken = True
 
     def links_changed(self, now: Instant, before: Row | None) -> None:
-        """`before`: the earlier row of this node."""
+        """Updates the probation of this node after a change of the links. `before`: the earlier row of this node."""
         rows = self._peers.rows
         mine = rows[self.me.node].up
         heard = frozenset(other for node in mine for other in rows[node].up) - {self.me.node}
@@ -220,8 +223,8 @@ class LocalMember:
             self.on_probation = False
 
     def _is_needed(self, rows: dict[NodeId, Row]) -> bool:
-        """Whether the present nodes are a quorum, but those that vote are none without this one. Several nodes on
-        probation may be needed together. Of two nodes, the other one may continue alone."""
+        """Returns whether the present nodes are a quorum, but the voting nodes are no quorum without this node. Several
+        nodes on probation may be needed together. Of two nodes, the other one may continue alone."""
         others = {node: row for node, row in rows.items() if node != self.me.node and row.flags & WILLING}
         return self._peers.second_vote is None and self._are_quorum(rows) and not self._are_quorum(others)
 
@@ -231,7 +234,7 @@ class LocalMember:
 
     @property
     def quiet(self) -> bool:
-        """Whether this node does not vote now."""
+        """True if this node does not vote now."""
         row = self._peers.rows.get(self.me.node)
         return row is None or bool(row.flags & QUIET)
 
@@ -300,7 +303,7 @@ class LocalMember:
         return not flags & FORGOTTEN
 
     def promised_another(self) -> bool:
-        """Whether this node is stopped by its promise to another coordinator, which may still be at work."""
+        """Returns whether this node is stopped by its promise to another coordinator, which may still be at work."""
         promised = self.state.promised
         return self.stopped and promised.coordinator != self.me.node and self._first_epoch != EPOCH_MAX
 
@@ -339,7 +342,7 @@ class LocalMember:
         self.out.emit.append(RecordChanged(proposal.record))
 
     def installs(self, now: Instant, peer: MemberId, message: Install) -> bool:
-        """Whether this message has installed the accepted proposal."""
+        """Returns whether this message has installed the accepted proposal."""
         pending = self._pending
         if pending is None or pending.view.id != message.id or self.state.promised != message.id or not self.stopped:
             return False
@@ -407,7 +410,7 @@ class LocalMember:
             self.out.emit.append(Excluded(newest))
 
     def _entered(self) -> bool:
-        """Whether this incarnation has accepted a quorate view."""
+        """Returns whether this incarnation has accepted a quorate view."""
         newest = self.state.newest
         return newest is not None and self.me in newest.members
 

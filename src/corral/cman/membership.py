@@ -78,9 +78,9 @@ class MembershipEngine:
         stateful: bool = False,
         two_node: bool = False,
     ) -> None:
-        """`state`: with Started(me.incarnation) applied and durable. `stateful`: participants of an earlier incarnation
-        may still run (docs/design/processes.md, When corrald dies). `two_node`: of two nodes, one may continue alone
-        (`secondvote.py`)."""
+        """Starts without a view. `state` has Started(me.incarnation) applied and durable. `stateful`: participants of
+        an earlier incarnation may still run (docs/design/processes.md, When corrald dies). `two_node`: of two nodes,
+        one may continue alone (`secondvote.py`)."""
         assert state.incarnation == me.incarnation, "Started must be durable first"
         self.me: Final = me
         self.nodes: Final = tuple(sorted(nodes))
@@ -134,8 +134,9 @@ class MembershipEngine:
         local.report_flags()
 
     def _other_fenced(self, second_vote: SecondVote, wall_seconds: int) -> None:
-        """If this node was away while the other one worked alone, it does not know the views and rounds of that time.
-        They have lower numbers than this epoch, because the other one began to count at an earlier time."""
+        """Raises the epoch after the other node of two was fenced. If this node was away while the other one worked
+        alone, it does not know the views and rounds of that time. They have lower numbers than this epoch, because the
+        other one began to count at an earlier time."""
         seconds = max(wall_seconds, self._local.me.incarnation)  # a clock may have gone back, an incarnation never does
         epoch = ROUNDS_PER_SECOND * (seconds - SECONDS_BEFORE)
         if not second_vote.served and epoch < EPOCH_JUMP_MAX:
@@ -173,11 +174,12 @@ class MembershipEngine:
 
     @property
     def flags(self) -> int:
-        """For the constructor of the HeartbeatEngine; later changes are reported by FlagsChanged."""
+        """The flags for the constructor of the HeartbeatEngine; later changes are reported by FlagsChanged."""
         return self._local.flags
 
     def can_spare(self, member: NodeIncarnation) -> bool:
-        """Whether the other members of this quorate view are a quorum, without those that are already leaving it."""
+        """Returns whether the other members of this quorate view are a quorum, without the members that are already
+        leaving it."""
         return self._local.can_spare(member)
 
     def waiting(self) -> str:

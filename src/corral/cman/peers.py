@@ -12,7 +12,8 @@ from corral.cman.secondvote import SecondVote
 
 @final
 class Peers:
-    """`rows` also has the row of this node. `second_vote`: of two nodes, one may continue alone."""
+    """The other nodes. `rows` also has the row of this node. `second_vote` is set if one of two nodes may continue
+    alone."""
 
     __slots__ = (
         "barred",
@@ -60,7 +61,8 @@ class Peers:
         return frozenset(map(NodeIncarnation, self.leaving, self.leaving.values()))
 
     def forget_leavers(self, active: View) -> None:
-        """`active`: the present view. Later views need not mark those again that are gone and not in it."""
+        """Forgets the leavers that are gone and not in the present view `active`, because later views need not mark
+        them again."""
         for member in self.leavers():
             if member not in active.members and not self.linked(member):
                 del self.leaving[member.node]

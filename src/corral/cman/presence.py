@@ -57,13 +57,13 @@ UP_MAX: Final = 64  # nodes in one message
 
 
 class LeaseEnds(NamedTuple):
-    """That incarnation was fenced, or has left: from now on nothing renews its lease."""
+    """An incarnation was fenced, or has left: from now on nothing renews its lease."""
 
     node: NodeIncarnation
 
 
 class Leaving(NamedTuple):
-    """This node is about to leave, so it must not renew its lease any more."""
+    """The local node is about to leave, so it must not renew its lease any more."""
 
 
 PresenceEvent = (
@@ -130,8 +130,8 @@ class PresenceEngine:
         quiet: bool,
         flags: int,
     ) -> None:
-        """`quiet`: an earlier incarnation of this node ran and did not stop cleanly (`State.quiet`). Its provider may
-        have been another one, whose leases must end first."""
+        """Starts without links. `quiet`: an earlier incarnation of this node ran and did not stop cleanly
+        (`State.quiet`). Its provider may have been another one, whose leases must end first."""
         self.me: Final = me
         self.nodes: Final = tuple(sorted(nodes))
         self.timing: Final = timing
@@ -205,16 +205,18 @@ class PresenceEngine:
 
     @property
     def up(self) -> tuple[NodeId, ...]:
-        """For operators. A corrald whose answer is `detect` late is left out, although it may still stay a member."""
+        """The nodes that are up, for operators. A corrald whose answer is `detect` late is left out, although it may
+        still stay a member."""
         return tuple(node for node in self._linked() if not self.overdue_ns(node))
 
     def overdue_ns(self, node: NodeId) -> Nanoseconds:
-        """For how long that corrald has not answered a probe; 0 if that is less than `detect`."""
+        """Returns the time for which the corrald of `node` has not answered a probe; 0 if that is less than
+        `detect`."""
         link = self._links.get(node)
         return link.unanswered_ns if link is not None and link.unanswered_ns >= self.timing.detect_ns else 0
 
     def round_trip_ns(self, node: NodeId) -> Nanoseconds:
-        """Not known, because the other cluster does not report it."""
+        """Returns 0 for "not known", because the other cluster does not report the time."""
         return 0
 
     def guard_until(self, members: tuple[NodeIncarnation, ...]) -> Instant:
@@ -265,7 +267,8 @@ class PresenceEngine:
             self._disconnected(event.peer.node, link, "its corrald refuses connections")
 
     def _was_stalled(self, late: Nanoseconds) -> None:
-        """This node or its loop did not run, so it could neither connect again nor receive an answer in that time."""
+        """Allows for a time in which this node or its loop did not run, so that it could neither connect again nor
+        receive an answer."""
         for link in self._links.values():
             if link.silent_since != FOREVER:
                 link.silent_since += late

@@ -1,4 +1,4 @@
-"""This node as coordinator: it chooses the next view, and has the members agree on it (`agreement.py`).
+"""The role of the coordinator: this node chooses the next view, and has the members agree on it (`agreement.py`).
 
 Every node chooses a view and its coordinator, the lowest id with a memory in that view. If that is this node, it makes
 an attempt, and after a failure another one. Otherwise it reminds the coordinator. For `recover`, it does not choose a
@@ -40,7 +40,7 @@ from corral.cman.wire import (
 
 @final
 class Proposer:
-    """`local`: this node as a member. `nodes`: all configured ones."""
+    """Proposes views. `local`: this node as a member. `nodes`: all configured nodes."""
 
     def __init__(
         self, local: LocalMember, peers: Peers, nodes: tuple[NodeId, ...], timing: Timing, now: Instant
@@ -67,7 +67,7 @@ class Proposer:
         return self._due if self.attempt is None else min(self._due, self.attempt.due)
 
     def advance(self, now: Instant) -> None:
-        """After each event: ends an attempt that is over, and begins one if it is due."""
+        """Ends an attempt that is over, and begins one if it is due. It is called after each event."""
         local, attempt = self._local, self.attempt
         if not local.willing or local.leaving:
             self.attempt = None
@@ -80,7 +80,7 @@ class Proposer:
         self._consider(now)
 
     def installed(self) -> None:
-        """This node has installed a view."""
+        """Starts afresh after this node has installed a view."""
         self._failures = 0
         self.wanted = self._expected = ()
 
@@ -98,7 +98,7 @@ class Proposer:
         )
 
     def _target(self, now: Instant, *, agents: bool = True) -> WantedView | None:
-        """`agents`: leave out the newcomers on which a fence agent works."""
+        """Returns the view that this node wants now. `agents`: leave out the newcomers on which a fence agent works."""
         peers, local = self._peers, self._local
         mine = peers.rows.get(self._me.node)
         if mine is None or mine.flags & HANGING:
@@ -122,7 +122,8 @@ class Proposer:
         return target.quorate and not view.quorate
 
     def _starts(self, target: WantedView) -> Instant:
-        """When an attempt for this target may begin: at once after a loss; after a gain, more nodes may follow."""
+        """Returns the time when an attempt for this target may begin: at once after a loss; after a gain, more nodes
+        may follow."""
         local, timing = self._local, self._timing
         view = local.view
         if view is None:
@@ -177,9 +178,9 @@ class Proposer:
                 self._due = min(self._due, until)
 
     def _keep_expelled(self, now: Instant, coordinator: NodeId) -> bool:
-        """Whether only an expelled member was the reason for another view. Then that member stays. The coordinator does
-        not know of the request, for example because it has joined since, and must not be passed over for that: it would
-        be left out and fenced."""
+        """Returns whether only an expelled member was the reason for another view. Then that member stays. The
+        coordinator does not know of the request, for example because it has joined since, and must not be passed over
+        for that: it would be left out and fenced."""
         expelled = self._peers.expelled
         members = sorted(map(NodeIncarnation, expelled, expelled.values()))
         expelled.clear()
@@ -230,7 +231,7 @@ class Proposer:
                 self._local.send(member.node, message)
 
     def promised_here(self, now: Instant, promise: Promise) -> None:
-        """This node's own promise."""
+        """Adds the promise of this node to its own attempt."""
         attempt = self.attempt
         if attempt is not None and attempt.id.epoch == promise.epoch:
             self._add(now, attempt, self._me.node, promise)

@@ -150,7 +150,7 @@ class RecoveryEngine:
         return []
 
     def waiting_for(self) -> dict[str, tuple[NodeId, ...]]:
-        """On the coordinator: the rounds under way, with the nodes that have not reported Done."""
+        """Returns the rounds under way, with the nodes that have not reported Done. Only the coordinator knows any."""
         return {} if self._coordinator is None else self._coordinator.waiting_for()
 
     def joins_waiting(self) -> dict[MemberId, ParticipantCause]:

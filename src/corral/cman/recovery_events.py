@@ -14,7 +14,7 @@ from corral.cman.recovery_wire import Attachment, RecoveryMessage
 
 @final
 class Promised:
-    """This node has promised a view: stop all services, and return the attachment of the promise (Stopped)."""
+    """The local node has promised a view: stop all services, and return the attachment of the promise (Stopped)."""
 
     __slots__ = ("id",)
 

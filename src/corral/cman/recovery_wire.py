@@ -14,8 +14,8 @@ from corral.wire.codec import Codec
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """From the coordinator to all: `round` of `group` begins.
-    For FENCE, `group` is None and the last three fields are set."""
+    """The coordinator announces to all that `round` of `group` begins. For FENCE, `group` is None and the last three
+    fields are set."""
 
     view: ViewId
     sequence: int
@@ -27,7 +27,7 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """From a member to the coordinator: all participants of this node in that group have started."""
+    """A member reports to the coordinator that all participants of its node in the group have started."""
 
     view: ViewId
     round: int
@@ -35,7 +35,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """From the coordinator to all: every member has started."""
+    """The coordinator announces to all that every member has started."""
 
     view: ViewId
     round: int
@@ -43,8 +43,8 @@ class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """To all members: a participant asks to join.
-    Each member must know its process before it starts, because each may have to kill it later."""
+    """A participant asks to join. The message goes to all members. Each member must know its process before it starts,
+    because each may have to kill it later."""
 
     view: ViewId
     group: Annotated[str, msgspec.Meta(max_length=SERVICE_GROUP_MAX)]
@@ -74,7 +74,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class Unreachable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """`member` has lost its session to `peer` in `group` (down), or has a new one."""
+    """A report that `member` has lost its session to `peer` in `group` (down), or has a new one."""
 
     view: ViewId
     group: str
@@ -90,7 +90,7 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
 
 
 class Noted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """From a member to the coordinator: the process of that Join is on our disk."""
+    """A member reports to the coordinator that the process of a Join is recorded on its disk."""
 
     view: ViewId
     group: str

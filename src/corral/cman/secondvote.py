@@ -32,9 +32,10 @@ NONE: Final[frozenset[NodeId]] = frozenset()
 
 @final
 class SecondVote:
-    """`other`: the id of the other node. `served`: this incarnation was in an active view, so it may fence the other
-    one to continue alone. A node that has just started may not, because the other one may be the node that continues.
-    `exists`: the quorum record has the votes of these two nodes and no others, as far as known."""
+    """The vote with which one of two nodes continues alone. `other`: the id of the other node. `served`: this
+    incarnation was in an active view, so it may fence the other one to continue alone. A node that has just started may
+    not, because the other one may be the node that continues. `exists`: the quorum record has the votes of these two
+    nodes and no others, as far as known."""
 
     def __init__(self, me: NodeIncarnation, nodes: tuple[NodeId, ...]) -> None:
         self.other: Final = next(node for node in nodes if node != me.node)
@@ -67,5 +68,5 @@ class SecondVote:
         return frozenset((self.other,)) if self._free or (self.served and given_up) else NONE
 
     def _is_among(self, leavers: Iterable[NodeIncarnation]) -> bool:
-        """Whether the other node has left and not returned since."""
+        """Returns whether the other node has left and not returned since."""
         return any(member.node == self.other and member.incarnation >= self._incarnation for member in leavers)

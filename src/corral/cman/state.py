@@ -75,7 +75,7 @@ class State:
 
     @property
     def quiet(self) -> bool:
-        """Whether a node that starts with this state must be quiet at first. Read it before Started is applied."""
+        """True if a node that starts with this state must be quiet at first. Read it before Started is applied."""
         return not self.clean_stop and (self.incarnation != 0 or self.record is None)
 
     def next_incarnation(self, wall_seconds: int) -> Incarnation:

@@ -14,7 +14,7 @@ NO_QUORUM: Final = 1 << 30  # a quorum that no set of votes reaches, for a node 
 
 
 class WantedView(NamedTuple):
-    """`coordinator` is the lowest id with a memory."""
+    """The view that a node would choose. `coordinator` is the lowest id with a memory."""
 
     members: tuple[NodeIncarnation, ...]
     coordinator: NodeId
@@ -22,7 +22,7 @@ class WantedView(NamedTuple):
 
 
 def is_well(rows: Mapping[NodeId, Row], member: NodeIncarnation) -> bool:
-    """Whether this member of a view is connected, willing, and has a working state disk."""
+    """Returns whether this member of a view is connected, willing, and has a working state disk."""
     row = rows.get(member.node)
     return row is not None and row.incarnation == member.incarnation and row.flags & (WILLING | HANGING) == WILLING
 

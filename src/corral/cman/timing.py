@@ -66,7 +66,7 @@ class Timing:
         recover_ns: Nanoseconds = 0,
         heartbeats_per_detect: int = HEARTBEATS_PER_DETECT,
     ) -> None:
-        """`recover_ns` 0 means the default, 5 x detect."""
+        """Derives all times from `detect_ns`. A `recover_ns` of 0 means the default, 5 x detect."""
         if not DETECT_MIN <= detect_ns <= DETECT_MAX:
             raise ConfigurationError(
                 f"detect is {detect_ns / MILLISECOND:g} ms; it must be between {DETECT_MIN // MILLISECOND} and "
@@ -134,8 +134,8 @@ class Awake:
         self._stepped_at: Instant = now
 
     def deadline(self, due: Instant) -> Instant:
-        """When to call the engine for a deadline in this time.
-        At least once per heartbeat interval, so that a stall shows."""
+        """Returns when to call the engine for a deadline in this time. That is at least once per heartbeat interval, so
+        that a stall shows."""
         return due if due == FOREVER else min(due, self._stepped_at + self._timing.heartbeat_ns) + self._lost
 
     def step(self, now: Instant, deadline: Instant) -> Instant:

@@ -35,9 +35,9 @@ ATTACHMENT_MAX: Final = 96 << 10  # a proposal carries the attachments of all me
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """`ack`: the newest counter received (for links). `echo`: the same, but only for living members of the newest view
-    that the sender has accepted (for the lease). `held_us`: the time from the arrival of the counter in `ack` to this
-    heartbeat, with which the receiver knows the round-trip time; 0: not measured."""
+    """The periodic message to a peer. `ack`: the newest counter received (for links). `echo`: the same, but only for
+    living members of the newest view that the sender has accepted (for the lease). `held_us`: the time from the arrival
+    of the counter in `ack` to this heartbeat, with which the receiver knows the round-trip time; 0: not measured."""
 
     counter: int
     to: Incarnation
@@ -130,8 +130,8 @@ class Install(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
 
 
 class Reform(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """To the coordinator: this node is stopped by this promise,
-    or (`broken`) a session between two members has broken."""
+    """A node reports to the coordinator that it is stopped by this promise, or (`broken`) that a session between two
+    members has broken."""
 
     promised: ViewId
     broken: bool

@@ -265,7 +265,7 @@ class CommEngine:
         return session if session is not None and session.connection == connection else None
 
     def settle(self, session: SessionEngine, connection: int) -> None:
-        """To be called after `receive` on this connection."""
+        """Takes over the changes of a session. It must be called after `receive` on this connection."""
         if session.connection != connection:
             self._unlink(session)
         if session.deadline < self.deadline:

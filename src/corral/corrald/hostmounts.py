@@ -147,5 +147,5 @@ def _namespace_of(process: int | str) -> int:
 
 
 def _servers(pids: Collection[int]) -> dict[int, int]:
-    """Those of the processes that serve a mount, by connection."""
+    """Returns the processes among `pids` that serve a mount, by connection."""
     return {found: pid for pid in pids if (found := connection_of(f"/proc/{pid}")) and not has_died(pid)}

@@ -66,7 +66,8 @@ class ReportReader:
         self.repeated = False
 
     def read(self, line: bytes) -> Presence | None:
-        """None for a view that is not newer than the last one. Raises ClusterError for a line that is not valid."""
+        """Returns the presence in a line, or None for a view that is not newer than the last one. Raises ClusterError
+        for a line that is not valid."""
         if len(line) > LINE_MAX:
             raise ClusterError(f"a line of {len(line)} bytes; at most {LINE_MAX} are accepted")
         try:
@@ -221,7 +222,7 @@ class LastLine:
             self._end = (self._end + piece)[-4096:]
 
     def shown(self) -> str:
-        """In brackets, for the end of a sentence; empty if there is none."""
+        """Returns the line in brackets, for the end of a sentence; empty if there is none."""
         lines = self._end.decode(errors="replace").strip().splitlines()
         text = excerpt(lines[-1], QUOTED_MAX) if lines else ""
         return f" ({text})" if text else ""
@@ -267,7 +268,7 @@ async def _discard(output: asyncio.StreamReader) -> None:
 
 
 def provider_of(config: ClusterConfig, node: NodeId, log: Callable[[str], None]) -> PresenceProvider | None:
-    """None: corral's own heartbeats. Raises ConfigurationError."""
+    """Returns the configured provider, or None for corral's own heartbeats. Raises ConfigurationError."""
     name = config.cman.provider
     if name == "native":
         return None

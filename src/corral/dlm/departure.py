@@ -190,7 +190,7 @@ class HandedOver:
                 self._kept[value.name] = _Kept(value, peer)
 
     def bring(self, peer: MemberId, value: ResourceValue) -> None:
-        """As new master: store a value from a holder of locks."""
+        """Stores a value from a holder of locks. This member is the new master."""
         if not self._sane(value):
             self._space.counters.hostile += 1
             return
@@ -198,8 +198,8 @@ class HandedOver:
         kept.brought_by.add(peer)
 
     def certain(self, name: bytes) -> ResourceValue | None:
-        """As new master: the value, unless a member that could write may not have received it, and counts a write as
-        done. A master of this version sends the value to such members first, an earlier one does not."""
+        """Returns the value for the new master, unless a member that could write may not have received it, and counts a
+        write as done. A master of this version sends the value to such members first, an earlier one does not."""
         kept = self._kept.get(name)
         if kept is None:
             return None
@@ -219,8 +219,8 @@ class HandedOver:
                 del self._kept[name]
 
     def end_round(self, claimed: Mapping[bytes, Sequence[LockEntry]]) -> None:
-        """This member reports the round as done, so from now on the new masters may grant. `claimed`: names that have a
-        new master, with the locks that this member holds there."""
+        """Ends the round on this member, which reports it as done, so from now on the new masters may grant. `claimed`:
+        names that have a new master, with the locks that this member holds there."""
         members = self._space.members
         self._complete.intersection_update(members)
         for name, kept in tuple(self._kept.items()):

@@ -240,14 +240,14 @@ class LockspaceEngine:
 
     @property
     def state(self) -> str:
-        """For status: the present activity of this lockspace."""
+        """The present activity of this lockspace, for status."""
         if self.operations.phase == RECOVERING:
             return f"recovering: {STAGE_NAMES[self.recovery.stage]}"
         return PHASE_NAMES[self.operations.phase]
 
     def figures(self) -> dict[str, int]:
-        """For metrics: the present numbers of locks of clients here, and the counters. The cost does not depend on the
-        number of locks."""
+        """Returns the metrics: the present numbers of locks of clients here, and the counters. The cost does not depend
+        on the number of locks."""
         operations, space = self.operations, self.space
         return {
             "held": space.lock_count - operations.requesting,
@@ -266,7 +266,7 @@ class LockspaceEngine:
 
     @property
     def deadlocks(self) -> list[Deadlocked]:
-        """For status: known deadlocks of requests of this member that still wait."""
+        """The known deadlocks of requests of this member that still wait, for status."""
         return self._deadlocks.standing
 
     def uses(self, client: int) -> bool:
@@ -451,8 +451,8 @@ class LockspaceEngine:
             departure.hand_over(self.recovery.unclaimed, self.recovery.handed.leaving)
 
     def _repeat_answers(self, now: Instant) -> None:
-        """While leaving:
-        answer messages that came before this round had finished here, or while the lease had lapsed."""
+        """Answers the messages that came before this round had finished here, or while the lease had lapsed. This
+        member is leaving."""
         frozen, self._frozen = self._frozen, []
         for peer, message in frozen:
             self._while_suspended(now, peer, message)

@@ -94,7 +94,8 @@ class Named:
 
 @final
 class ListWaits:
-    """Which operations of the clients of `member` wait, from those with a lock above `after`? `WaitsListed` answers."""
+    """Asks which operations of the clients of `member` wait, beginning with the locks above `after`. `WaitsListed`
+    answers."""
 
     __slots__ = ("after", "limit", "member", "number")
 
@@ -110,7 +111,7 @@ class ListWaits:
 
 @final
 class ListUses:
-    """Which resources that `member` masters are used most? `UsesListed` answers."""
+    """Asks for the most used resources that `member` masters. `UsesListed` answers."""
 
     __slots__ = ("limit", "member", "number")
 
@@ -125,7 +126,7 @@ class ListUses:
 
 @final
 class Explain:
-    """Why does this operation wait? `Explained` answers. The members in `stalled` are not asked."""
+    """Asks why an operation waits. `Explained` answers. The members in `stalled` are not asked."""
 
     __slots__ = ("number", "stalled", "wait")
 
@@ -166,7 +167,8 @@ class Lease:
 
 @final
 class Leave:
-    """This member is about to leave the lockspace in good order, and all clients are gone. `MayLeave` is the answer."""
+    """The local member is about to leave the lockspace in good order, and all clients are gone. `MayLeave` is the
+    answer."""
 
     __slots__ = ()
 
@@ -236,8 +238,9 @@ class Waiting:
 
 @final
 class Deadlocked:
-    """These operations wait for each other: each needs a lock that the owner of the next one holds. Every member with
-    one of them emits this, and exactly one has `reports` set. `victim`: the position of the wait that fails, or -1."""
+    """A cycle of operations that wait for each other: each needs a lock that the owner of the next one holds. Every
+    member with one of the operations emits this event, and exactly one has `reports` set. `victim`: the position of the
+    wait that fails, or -1."""
 
     __slots__ = ("reports", "victim", "waits")
 
@@ -295,7 +298,7 @@ class Explained:
 
 @final
 class RoundDone:
-    """This member's recovery work for the round is done (start_done)."""
+    """The recovery work of this member for the round is done (start_done)."""
 
     __slots__ = ("round_id",)
 
@@ -318,7 +321,7 @@ class MayLeave:
 
 @final
 class Misfit:
-    """This member cannot be in the lockspace: `peer`, which was a member before, has value blocks of `value_size`
+    """The local member cannot be in the lockspace: `peer`, which was a member before, has value blocks of `value_size`
     bytes. The round does not get done here; SpaceLost follows."""
 
     __slots__ = ("peer", "value_size")
@@ -333,8 +336,8 @@ class Misfit:
 
 @final
 class Overflow:
-    """So many messages wait here that one of this peer was dropped. The session with it has to end, because the peer
-    sends the message again in the round that follows."""
+    """A message of this peer was dropped, because too many messages wait here. The session with the peer has to end,
+    because the peer sends the message again in the round that follows."""
 
     __slots__ = ("peer",)
 

@@ -388,7 +388,7 @@ class Operations:
         self.orphans.add(lock)
 
     def abandon(self, now: Instant, lock: LockEntry) -> None:
-        """No client waits for this lock any more: unlock it, whatever the outcome of its pending operation."""
+        """Unlocks a lock for which no client waits any more, whatever the outcome of its pending operation."""
         lock.abandoned = True
         if lock.pending != UNLOCK and lock.overlap != FORCED:
             self.end(now, lock, final_unlock_flags(lock), None, 0)

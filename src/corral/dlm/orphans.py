@@ -128,7 +128,8 @@ class Orphans:
     # --- purge -------------------------------------------------------------------------------------------------------
 
     def purge(self, now: Instant, client: int, handle: int, cookie: int, asked: ClientRequest) -> int:
-        """`asked.lock`: the node, 0 this one. `asked.owner`: the dead client, 0 all dead clients."""
+        """Begins a purge of orphans. `asked.lock` is the node, or 0 for this node. `asked.owner` is the dead client, or
+        0 for all dead clients."""
         node = asked.lock or self._space.me.node
         self._purge_number += 1
         self._purges[self._purge_number] = PendingPurge(client, handle, cookie, node, asked.owner)
@@ -137,7 +138,7 @@ class Orphans:
         return 0
 
     def new_round(self) -> None:
-        """In a new round unanswered purges are sent again, to the present members."""
+        """Makes a new round send the unanswered purges again, to the present members."""
         for purge in self._purges.values():
             purge.waits_for = None
 

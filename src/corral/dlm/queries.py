@@ -217,8 +217,8 @@ class Queries:
         self.slow.clear()
 
     def begin(self, now: Instant, client: int, handle: int, cookie: int, asked: ClientRequest) -> int:
-        """`asked.resource`, or that of the lock `handle`; `asked.flags`: the bits; `asked.owner`:
-        the number of locks."""
+        """Begins a query of `asked.resource`, or of the resource of the lock `handle`. `asked.flags` has the bits of
+        the query, and `asked.owner` the number of locks."""
         bits, name = asked.flags, asked.resource
         mode = bits & QUERY_MODE
         if illegal(bits) or len(name) > NAME_MAX or asked.owner < 0:

@@ -60,7 +60,8 @@ STAGE_NAMES: Final = ("idle", "names", "claim", "locks", "done")
 
 @final
 class Recovery:
-    """`stage` is DONE when the local work for `round_id` is finished; the engine then emits RoundDone."""
+    """The recovery of a lockspace on this member. `stage` is DONE when the local work for `round_id` is finished; the
+    engine then emits RoundDone."""
 
     def __init__(self, space: Space, mastering: Mastering) -> None:
         self._space = space
@@ -138,7 +139,7 @@ class Recovery:
         self.proceed(now)
 
     def abandon(self) -> None:
-        """This member stops for a newer round."""
+        """Drops the work of this round, because this member stops for a newer round."""
         self._work = None
 
     def _prepare(self, now: Instant, members: frozenset[MemberId]) -> Iterator[int]:
@@ -204,7 +205,8 @@ class Recovery:
                 del self._looked_up[lock_id]
 
     def _gather(self, lock: LockEntry) -> None:
-        """For a lock whose master is unknown: complete what this decides, and note whether the name must be claimed."""
+        """Handles a lock whose master is unknown: completes the operation that this decides, and notes whether the name
+        must be claimed."""
         resource = lock.resource
         if resource.master is not None:
             return

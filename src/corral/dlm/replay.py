@@ -118,7 +118,7 @@ class ReplayedLocks(Protocol):
     def find(self, handle: int) -> LockEntry | None: ...
 
     def written(self, resource: bytes) -> bool:
-        """Whether its master has a value of it."""
+        """Returns whether the master of a resource has a value of it."""
 
 
 @final

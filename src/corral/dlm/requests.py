@@ -55,7 +55,7 @@ _NO_EFFECTS: Effects = []  # for operations that cannot have any
 
 @final
 class Requests:
-    """`orphans` and `queries` take the requests that begin no operation of a lock."""
+    """Handles the requests of clients. `orphans` and `queries` take the requests that begin no operation of a lock."""
 
     def __init__(self, operations: Operations, orphans: Orphans, queries: Queries) -> None:
         self._operations = operations
@@ -141,8 +141,8 @@ class Requests:
         return True
 
     def complete_now(self, now: Instant, client: int, handle: int, asked: ClientRequest) -> Completion | None:
-        """`Submit` of one request, if it completes at once and affects no other client. Otherwise None, and nothing has
-        changed. The same code decides as for `Submit`; only the inbox and `ready` are left out.
+        """Carries out one request, if it completes at once and affects no other client. Otherwise it returns None, and
+        nothing has changed. The same code decides as for `Submit`; only the inbox and `ready` are left out.
         """
         if asked.op == "lock":
             if asked.value is not None or asked.range is not None:

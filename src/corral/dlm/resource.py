@@ -467,7 +467,8 @@ class Resource:
             holder.highbast = high
 
     def _call_overlapping(self, effects: Effects) -> None:
-        """Like the end of `grant_pending`, but each holder receives only the modes of locks that overlap its own."""
+        """Sends blocking callbacks as the end of `grant_pending` does, but each holder receives only the modes of locks
+        that overlap its own."""
         stuck = [lock for lock in self.converting if self._closes_cycle(lock)]
         asking = [lock for lock in (*self.converting, *self.waiting) if lock not in stuck]
         for holder in self.granted:
@@ -597,7 +598,8 @@ class Resource:
         return False
 
     def _closes_long_cycle(self, lock: LockEntry) -> bool:
-        """With ranges: `lock` would wait for a conversion that waits for it, directly or through others."""
+        """Returns whether `lock` would wait for a conversion that waits for it, directly or through others, on a
+        resource with ranges."""
         queue = self.converting if lock.status == CONVERTING else [*self.converting, lock]
         seen = [lock]
         ahead = [lock]

@@ -115,7 +115,8 @@ class Space:
         return directory_of(name, self.members)
 
     def assign(self, name: bytes, asking: MemberId) -> MemberId:
-        """As directory: the master of `name`. Without one the asking member becomes it, and this member notes that."""
+        """Returns the master of `name`, for which this member is the directory. If there is none, the asking member
+        becomes the master, and this member notes that."""
         master = self.master_of(name)
         if master is None:
             master = asking
@@ -124,7 +125,7 @@ class Space:
         return master
 
     def master_of(self, name: bytes) -> MemberId | None:
-        """As directory: the master of `name`, if there is one."""
+        """Returns the master of `name`, if there is one. This member is the directory for that name."""
         resource = self.resources.get(name)
         return self.me if resource is not None and resource.master == self.me else self.directory.get(name)
 
@@ -148,18 +149,18 @@ class Space:
     # --- uses ------------------------------------------------------------------------------------------------------
 
     def used(self, now: Instant, resource: Resource) -> None:
-        """As master: a request or a conversion has arrived."""
+        """Counts a request or a conversion that has arrived at this master."""
         hitters = self.hitters
         hitters.left -= 1
         if not hitters.left:
             hitters.take(now, resource.name)
 
     def queue_changed(self, now: Instant, resource: Resource) -> None:
-        """As master: other operations wait for this resource than before."""
+        """Records on the master that the operations which wait for a resource have changed."""
         self.hitters.wait(now, resource.name, len(resource.converting) + len(resource.waiting))
 
     def measure_queues(self, now: Instant) -> None:
-        """After a round, in which other resources are mastered here than before."""
+        """Measures all queues again after a round, which changes the resources that are mastered here."""
         for hitter in self.hitters:
             resource = self.resources.get(hitter.key)
             complete = resource is not None and resource.complete
@@ -282,7 +283,7 @@ class Space:
             self.send.append((node, Remove(name, resource.token)))
 
     def removed(self, master: MemberId, name: bytes, token: int) -> None:
-        """As directory: `master` does not use `name` any more."""
+        """Records in the directory that `master` does not use `name` any more."""
         if not self.sane_token(token):
             self.counters.hostile += 1
             return

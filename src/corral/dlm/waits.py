@@ -82,7 +82,7 @@ class LongWaits:
         self._count()
 
     def remove(self, lock: LockEntry) -> None:
-        """Its operation has ended."""
+        """Forgets the wait of a lock whose operation has ended."""
         self.breakable.discard(lock.id)
         wait = self._waits.pop(lock.id, None)
         self._count()
@@ -114,17 +114,20 @@ class LongWaits:
         return None if waits is None else waits[next(reversed(waits))]
 
     def of_owner(self, lock: LockEntry) -> list[LongWait]:
-        """Those of the owner of `lock`."""
+        """Returns the long waits of the owner of `lock`."""
         key = (lock.address >> 32, lock.owner) if lock.owner else (-1, lock.id)
         return list(islice(self._owners.get(key, {}).values(), OWN_MAX))
 
     def after(self, lock_id: int, limit: int) -> list[LongWait]:
-        """Those with a higher number of their lock, in its order."""
+        """Returns the long waits whose lock has a higher number than `lock_id`, in the order of these numbers."""
         return [self._waits[each] for each in nsmallest(limit, (each for each in self._waits if each > lock_id))]
 
 
 def find_blockers(resource: Resource, lock: LockEntry, me: MemberId) -> list[Blocker]:
-    """On the master: the locks that must end or be lowered before `lock` can have what it requests.
+    """Returns the locks that must end or be lowered before `lock` can have what it requests. Only the master calls
+    this. The locks whose modes exclude `lock` come first. Then, because the queue keeps its order, come the locks for
+    which an earlier operation waits. Locks with NODLCKBLK are left out, because their holders give way when they are
+    asked.
 
     Those whose modes exclude it are the first. Then, because the queue keeps its order, those for which an earlier
     operation waits. Locks with NODLCKBLK are left out, because their holders give way when they are asked."""
@@ -163,7 +166,7 @@ def _before(resource: Resource, lock: LockEntry) -> Iterator[LockEntry]:
 
 
 def _excludes(holder: LockEntry, asking: LockEntry) -> bool:
-    """Whether `asking` must wait for `holder`, also with the other mode that it accepts (ALTPR, ALTCW)."""
+    """Returns whether `asking` must wait for `holder`, also with the other mode that it accepts (ALTPR, ALTCW)."""
     if COMPATIBLE[asking.requested][holder.granted] or not overlap(asking.wanted, holder.extent):
         return False
     other = alternative(asking.requested, asking.flags)

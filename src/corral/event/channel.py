@@ -61,7 +61,7 @@ class KnownChannel:
         self._recent_bytes = 0
 
     def publish(self, now: Instant, published: Publish, *, alone: bool = False, side: int = 1) -> RetainedEvent:
-        """`side`: the lowest of the nodes that are together."""
+        """Gives an event its id, and keeps it. `side`: the lowest of the nodes that are together."""
         if not self.last or self.parted or (alone and not self.alone):
             self.before = self.last
             self.first = self._first_of_row(published, 0 if not self.last and not alone else side)
@@ -87,14 +87,14 @@ class KnownChannel:
         return max(time, self.last) + APART + int.from_bytes(blake2b(name, digest_size=8).digest(), "little") % SPREAD
 
     def missing(self, after: int, retained: int, newer: list[RetainedEvent]) -> int:
-        """How many events with ids above `after` are missing, if the caller has these: so many retained ones of the
-        present row, and `newer`. Those of earlier rows count as one, because their number is unknown."""
+        """Returns how many events with ids above `after` are missing, if the caller has `retained` retained events of
+        the present row, and `newer`. The events of earlier rows count as one, because their number is unknown."""
         start = max(after, self.first - 1)
         earlier = (after < self.before or self.before < after < self.first - 1) and not self._has_all(after)
         return self.last - start - retained - sum(entry.id > start for entry in newer) + earlier
 
     def _has_all(self, after: int) -> bool:
-        """Whether all events from this one on are among the newest."""
+        """Returns whether all events from the id `after` on are among the newest."""
         following = 0
         for entry in self._recent:
             if entry.id == after or (following and entry.id == following):
@@ -142,7 +142,7 @@ class KnownChannel:
 
     @property
     def row(self) -> Snapshot:
-        """Without events."""
+        """Returns a snapshot of the channel without its events."""
         place = self.first, self.before, self.alone, self.parted
         return Snapshot(self.name, self.last, [], False, *place, self.used_until)
 
@@ -160,9 +160,9 @@ class KnownChannel:
             self._continue(part)
 
     def restore(self, now: Instant, snapshot: Snapshot) -> tuple[list[RetainedEvent], int] | None:
-        """After a partition, replaces the events by those of the other side.
-        Returns the events that this side never had, and the number of missing ones. None: the sides have nothing in
-        common, so the caller takes the other channel as a new one."""
+        """Replaces the events by the events of the other side, after a partition. Returns the events that this side
+        never had, and the number of missing ones. None: the sides have nothing in common, so the caller takes the other
+        channel as a new one."""
         had = {entry.id: entry for entry in self._kept(now)}
         # The last events before a separation can reach both sides after it, and get an id on each.
         names = {entry.name for entry in had.values()}

@@ -20,7 +20,7 @@ KEPT_BYTES: Final = 512 << 20  # of all channels; above this limit a new event r
 
 @final
 class EventEngine:
-    """`fed`: the subscribers with new items; the caller removes them."""
+    """The channels and subscribers of one node. `fed`: the subscribers with new items; the caller removes them."""
 
     def __init__(self) -> None:
         self.channels: Final[dict[str, KnownChannel]] = {}
@@ -34,7 +34,8 @@ class EventEngine:
         self._by_use: Final[list[tuple[float, str]]] = []
 
     def nodes_changed(self, lowest: int, *, parted: bool) -> None:
-        """To be called in the order of the events. `parted`: nodes were lost, and the remaining ones have no quorum."""
+        """Records a change of the nodes. It must be called in the order of the events. `parted`: nodes were lost, and
+        the remaining ones have no quorum."""
         self._side = lowest
         if parted:
             self.separated()
@@ -91,8 +92,9 @@ class EventEngine:
             self._full[channel] = None
 
     def subscribe(self, now: Instant, name: str, patterns: tuple[str, ...], after: int | None) -> Subscriber:
-        """`after`: the id of the last event that the subscriber has; None: it begins with the retained events. If this
-        node does not know that id, call `begin` when it has applied all that was ordered up to now."""
+        """Adds a subscriber to a channel. `after`: the id of the last event that the subscriber has; None: it begins
+        with the retained events. If this node does not know that id, call `begin` when it has applied all that was
+        ordered up to now."""
         subscriber = Subscriber(patterns, after)
         self._subscribers.setdefault(name, {})[subscriber] = None
         channel = self.channels.get(name)
@@ -158,8 +160,8 @@ class EventEngine:
             self._look(now, channel, subscriber)
 
     def restore(self, now: Instant, snapshot: Snapshot) -> None:
-        """After a partition, makes the channel the same as on the other side.
-        Events that only this side published are removed from it."""
+        """Makes the channel the same as on the other side, after a partition. Events that only this side published are
+        removed from it."""
         channel = self.channels[snapshot.channel]
         subscribers = self._subscribers.get(snapshot.channel, {})
         self._kept -= channel.size

@@ -17,7 +17,7 @@ Answer = Callable[[int | None, str], None]  # the id of a published event, and t
 
 
 class Outgoing(NamedTuple):
-    """`ordered` gets its serial when it leaves the outbox."""
+    """A request in the outbox. `ordered` gets its serial when it leaves the outbox."""
 
     ordered: Ordered
     answer: Answer

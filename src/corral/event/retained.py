@@ -20,8 +20,8 @@ Name = tuple[int, int, int]  # node, incarnation, serial: identifies an event pe
 
 @final
 class RetainedEvent:
-    """`until`: the end of its retention; 0: it has ended.
-    `place`: its place in the row of its priority, if it was retained."""
+    """An event that a channel keeps. `until`: the end of its retention; 0: it has ended. `place`: its place in the row
+    of its priority, if it was retained."""
 
     __slots__ = ("id", "place", "published", "until")
 
@@ -42,7 +42,8 @@ class RetainedEvent:
 
 @final
 class RetainedRow:
-    """`entries`: by place. `ids`: the ids of all events from the oldest entry to the newest, whose place is `last`."""
+    """The retained events of one priority. `entries`: by place. `ids`: the ids of all events from the oldest entry to
+    the newest, whose place is `last`."""
 
     __slots__ = ("entries", "ids", "last")
 

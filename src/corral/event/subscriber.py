@@ -104,7 +104,7 @@ class Subscriber:
 
     @property
     def searching(self) -> bool:
-        """Whether `take()` may find an item later, although it has returned None."""
+        """True if `take()` may find an item later, although it has returned None."""
         return any(self._backlogs)
 
     def take(self) -> RetainedEvent | Lost | None:

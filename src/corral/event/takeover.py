@@ -15,7 +15,7 @@ class Takeover:
     """A channel appears in the engine when it is complete, so that subscribers begin with all its events."""
 
     def __init__(self, engine: EventEngine, *, again: bool = False) -> None:
-        """`again`: as for `EventEngine.adopt`."""
+        """Begins to take over the channels of another node. `again` has the same meaning as in `EventEngine.adopt`."""
         self._again: Final = again
         self._engine: Final = engine
         self._names: Final[set[str]] = set()

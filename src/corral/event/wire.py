@@ -15,8 +15,8 @@ Topic = Annotated[str, msgspec.Meta(min_length=1, max_length=TOPIC_MAX)]
 
 
 class Publish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """`node`, `incarnation` and `serial` identify the event permanently.
-    `retain_ms`: the time during which new subscribers still receive it."""
+    """An event to be published. `node`, `incarnation` and `serial` identify the event permanently. `retain_ms`: the
+    time during which new subscribers still receive it."""
 
     node: NodeId
     incarnation: Incarnation

@@ -704,7 +704,7 @@ class FenceEngine:
         return True
 
     def _why_not_requested(self, wanted: NodeIncarnation) -> str:
-        """Why `_add_request` refused."""
+        """Returns the reason why `_add_request` refused."""
         node = self._label(wanted.node)
         if self._rejoined_clean(wanted):
             return f"node {node} has joined again clean, so incarnation {wanted.incarnation} is no danger any more"

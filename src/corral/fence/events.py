@@ -97,7 +97,7 @@ class CancelAttempt(NamedTuple):
 
 
 class RoundDone(NamedTuple):
-    """For this node, every victim of the round is fenced or averted, so services may start."""
+    """Every victim of the round is fenced or averted as far as this node is concerned, so services may start."""
 
     round: int
 

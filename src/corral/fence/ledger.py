@@ -43,7 +43,8 @@ class Ledger:
         return True
 
     def forget(self, victim: NodeIncarnation) -> None:
-        """For incarnation 0 only, because the node may have started again since."""
+        """Forgets the facts of a victim. This is for incarnation 0 only, because the node may have started again
+        since."""
         self._facts.pop(victim, None)
 
     def recall(self, facts: list[VictimDone]) -> None:

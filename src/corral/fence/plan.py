@@ -40,7 +40,8 @@ class Delays:
         self._post_fail = from_seconds(config.post_fail_delay)
 
     def of(self, victim: NodeIncarnation, joining: bool) -> Nanoseconds:
-        """`joining`: nodes are joining, so this victim may join soon as well."""
+        """Returns the delay before a victim is fenced. `joining`: nodes are joining, so this victim may join soon as
+        well."""
         fencing = self._config.nodes.get(victim.node)
         own = from_seconds(fencing.delay) if fencing is not None else 0
         if victim.incarnation == ANY_INCARNATION:

@@ -13,8 +13,8 @@ NUMBER: Final = re.compile(r"\d+")
 
 @final
 class Victim:
-    """`turn` counts the turns that are over, `method` the methods tried in this node's turn. `gates`: RoundDone waits
-    for this victim."""
+    """The progress of one victim. `turn` counts the turns that are over, `method` the methods tried in this node's
+    turn. `gates`: RoundDone waits for this victim."""
 
     __slots__ = (
         "deferrals",
@@ -49,7 +49,7 @@ class Victim:
 
     @property
     def turn_begun(self) -> bool:
-        """Whether the member whose turn it is has begun an attempt on another node, or has failed with one here."""
+        """True if the member whose turn it is has begun an attempt on another node, or has failed with one here."""
         return self.remote != "" or self.method > 0
 
     def note_failure(self, text: str, *, operator: bool) -> None:

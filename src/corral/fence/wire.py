@@ -20,7 +20,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 53))]
 
 
 class VictimDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """`victim` can do no harm any more; `by` is the node that learned it first."""
+    """A report that `victim` can do no harm any more; `by` is the node that learned it first."""
 
     round: Count
     victim: NodeIncarnation
@@ -45,8 +45,8 @@ class TurnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 def waits_for_operator(message: TurnFailed) -> bool:
-    """Whether the turn has ended with a method that waits for a person. Released versions mark this only by the fixed
-    beginning of their text."""
+    """Returns whether the turn has ended with a method that waits for a person. Released versions mark this only by the
+    fixed beginning of their text."""
     return message.text.startswith("waiting for ") if message.operator is None else message.operator
 
 

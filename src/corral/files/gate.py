@@ -14,7 +14,8 @@ T = TypeVar("T")
 
 @final
 class Gate:
-    """`may_act`: whether this node's lease is running. While it is not, answers wait; it is checked every `poll_ns`."""
+    """The gate of one filesystem. `may_act`: whether this node's lease is running. While it is not, answers wait; it is
+    checked every `poll_ns`."""
 
     def __init__(self, may_act: Callable[[], bool], poll_ns: Nanoseconds) -> None:
         self._may_act = may_act

@@ -142,13 +142,14 @@ class Handle:
         return self._locked > 0
 
     def undo_flock(self) -> None:
-        """For a call of `flock` that has succeeded, but whose caller was interrupted. A lock that another call has got
-        too stays."""
+        """Undoes a call of `flock` that has succeeded, but whose caller was interrupted. A lock that another call has
+        got too stays."""
         self._locked = max(0, self._locked - 1)
         self._unlock_unused()
 
     def _unlock_unused(self) -> None:
-        """In a task of its own, because the caller may have been cancelled, and the lease may have lapsed."""
+        """Releases the flock if no call has it or requests it. This runs in a task of its own, because the caller may
+        have been cancelled, and the lease may have lapsed."""
         if not self._locked and not self._locking and not self.closed and self._undoing is None:
             self._undoing = asyncio.create_task(self._undo())
 

@@ -32,8 +32,9 @@ def form(
     errors: str | None = None,
     newline: str | None = None,
 ) -> Form:
-    """`flags` is a mode such as "w", or flags of `os.open`. `mode` has the permissions of a new file, or a mode when it
-    is given by that name. Raises TypeError, ValueError, and LookupError for an unknown encoding."""
+    """Checks and combines the arguments of `open`. `flags` is a mode such as "w", or flags of `os.open`. `mode` has the
+    permissions of a new file, or a mode when it is given by that name. Raises TypeError, ValueError, and LookupError
+    for an unknown encoding."""
     if isinstance(mode, str):
         if flags != os.O_RDONLY:
             raise TypeError("open() takes one mode")

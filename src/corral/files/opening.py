@@ -112,7 +112,8 @@ class Opening:
                 await self.close()
 
     def _loop_ends(self) -> None:
-        """`asyncio.run` has cancelled the tasks of the program, and waits for them and for those of the filesystem."""
+        """Begins to close the filesystem when the event loop ends. `asyncio.run` has cancelled the tasks of the
+        program, and waits for them and for those of the filesystem."""
         if self._ending is None and not self._forked:
             self._ending = self._loop.create_task(self._close_after_tasks())
 
@@ -202,8 +203,8 @@ os.register_at_fork(after_in_child=_forked)
 
 @contextmanager
 def reported_beside(error: BaseException | None) -> Iterator[None]:
-    """For the end of a `with` whose body has raised `error`, or None: an OSError of the closing does not replace that
-    exception, but becomes a note of it."""
+    """Guards the closing at the end of a `with` whose body has raised `error`, or None. An OSError of the closing does
+    not replace that exception, but becomes a note of it."""
     try:
         yield
     except OSError as failure:

@@ -275,7 +275,7 @@ class TextStream:
         return text.encode(self._encoding, self._errors)
 
     def _forget(self, state: int | None) -> None:
-        """None: the beginning of the file."""
+        """Drops the decoded text, and sets the decoder to `state`. None stands for the beginning of the file."""
         self._text, self._used = "", 0
         self._parts.clear()
         self._decoder.reset()

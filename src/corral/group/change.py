@@ -128,7 +128,7 @@ class ViewChange:
         return max(self._reports[node].stable for node in self.companions)
 
     def supplies(self, node: NodeId) -> bool:
-        """Whether this node sends `node` the entries that it lacks."""
+        """Returns whether this node sends `node` the entries that it lacks."""
         received = self.received
         supplier = next(node for node in self.companions if self._reports[node].received == received)
         return supplier == self._me and self._reports[node].received < received
@@ -137,7 +137,8 @@ class ViewChange:
         return self._reports[node].received
 
     def has_everything(self, received: int) -> bool:
-        """`received`: the number up to which this node has the old view's entries."""
+        """Returns whether this node has all entries of the old view, and the pending entries of its companions.
+        `received`: the number up to which this node has the old view's entries."""
         others = (node for node in self.companions if node != self._me)
         return received >= self.received and all(
             len(self._pending.get(node, ())) >= self._reports[node].pending for node in others
@@ -180,7 +181,7 @@ class ViewChange:
 
     @property
     def heritage(self) -> int:
-        """As for `Order`, for the new view. The best rank has the highest one."""
+        """The heritage of the new view, as `Order` defines it. The best rank has the highest one."""
         if self.installed.quorate:
             return self.installed.view.epoch
         return max(report.heritage for report in self._reports.values())

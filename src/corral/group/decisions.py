@@ -54,7 +54,8 @@ class Decisions:
         return due
 
     def forget_mark(self) -> None:
-        """Also when a view change begins: a node that gets the mark in it may never deliver the decisions."""
+        """Forgets the mark. This is also done when a view change begins, because a node that gets the mark in it may
+        never deliver the decisions."""
         self._covered = self._sequence = self._number = 0
 
     def view_ended(self, *, lost: bool, quorate: bool) -> list[Confirm]:

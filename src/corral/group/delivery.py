@@ -18,7 +18,7 @@ from corral.group.wire import JOINED, LEFT, MESSAGES, QUORUM, READY, SAFE, STATE
 
 @final
 class Delivery:
-    """`out`: events for the members."""
+    """Delivers the ordered entries to the groups. `out`: events for the members."""
 
     __slots__ = ("_batch_of", "_held", "_lost", "_node", "_owed", "_quorate", "groups", "incarnations", "out")
 
@@ -56,7 +56,7 @@ class Delivery:
         return released
 
     def release_all(self, base: int, quorate: bool) -> list[tuple[int, Entry]]:
-        """At the end of the view, delivers the entries that still wait, in order."""
+        """Delivers the entries that still wait at the end of the view, in order."""
         released: list[tuple[int, Entry]] = []
         for _, group in sorted(self._held.items()):
             released += self._release(group, len(group.held), base, quorate)
@@ -130,8 +130,8 @@ class Delivery:
         self._drop_if_empty(group)
 
     def _decides(self, quorate: bool) -> bool:
-        """Whether a state with which a member begins now is that of its group. At the end of a view it is not yet,
-        because the next one may still include the lost nodes, with their states."""
+        """Returns whether the state with which a member begins now becomes the state of its group. At the end of a view
+        it does not yet, because the next view may still include the lost nodes, with their states."""
         return quorate and not self._lost
 
     def _group(self, name: str) -> GroupMembers:
@@ -154,8 +154,8 @@ class Delivery:
         left: tuple[Departure, ...] = (),
         newcomer: Seat | None = None,
     ) -> None:
-        """Only a new member receives the whole list.
-        The others have it already, and sending it again would make every change expensive in a large group."""
+        """Reports a change of a group to its local members. Only a new member receives the whole list. The others have
+        it already, and sending it again would make every change expensive in a large group."""
         if self._lost:
             self._owed.add(group.name)
         if group.local:

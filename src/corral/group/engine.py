@@ -65,7 +65,7 @@ EARLY_MAX: Final = 1 << 17  # messages of views that have not begun here
 
 @final
 class GroupEngine:
-    """`me`: the incarnation of this node."""
+    """The groups of one node. `me`: the incarnation of this node."""
 
     deadline: Final[Instant] = FOREVER  # the engine does not depend on time
 
@@ -374,7 +374,7 @@ class GroupEngine:
         self._go_on(change)
 
     def _pass_on(self, change: ViewChange) -> None:
-        """When all members have reported, sends the companions the entries that they lack."""
+        """Sends the companions the entries that they lack, when all members have reported."""
         if not change.companions:
             return
         view, order = change.installed.view, self._order

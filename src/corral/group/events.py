@@ -115,7 +115,8 @@ class MemberEnded(NamedTuple):
 
 
 class SnapshotDue(NamedTuple):
-    """At this place of the stream the local member `donor` takes a snapshot of its state and sends it to `receiver`."""
+    """The local member `donor` takes a snapshot of its state at this place of the stream, and sends it to
+    `receiver`."""
 
     donor: GroupMember
     receiver: GroupMember
@@ -123,7 +124,7 @@ class SnapshotDue(NamedTuple):
 
 
 class StateExpected(NamedTuple):
-    """At this place of the stream the local member `number` needs the state of the group. `donor` is sending a snapshot
+    """The local member `number` needs the state of the group at this place of the stream. `donor` is sending a snapshot
     that it took here, which replaces an earlier one that has not arrived. The position alone would not identify the
     snapshot, because views that a partition has separated use the same positions."""
 
@@ -133,7 +134,7 @@ class StateExpected(NamedTuple):
 
 
 class StateMissing(NamedTuple):
-    """No member has the state of the group, so the local member `number` begins with its own."""
+    """The state of the group is missing at all members, so the local member `number` begins with its own."""
 
     number: int
     position: int

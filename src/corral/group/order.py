@@ -14,12 +14,12 @@ from corral.group.wire import Entry
 
 @final
 class Order:
-    """`part`: 0, or the lowest member if only some members of the view have reached it (see `change.py`). `base`: the
-    position of the last item before this view.
-    `unnumbered`: None until this node has every entry of all members, in a change of the view. Then the entries without
-    a number, which another member may have delivered already.
-    `bound`: this node has sent Complete in a change of the view, so a companion may have ended it after `received`.
-    `heritage`: the epoch of the newest quorate view from which the members have the states of their groups; 0: none."""
+    """The entries of one view, in their order. `part`: 0, or the lowest member if only some members of the view have
+    reached it (see `change.py`). `base`: the position of the last item before this view. `unnumbered`: None until this
+    node has every entry of all members, in a change of the view. Then the entries without a number, which another
+    member may have delivered already. `bound`: this node has sent Complete in a change of the view, so a companion may
+    have ended it after `received`. `heritage`: the epoch of the newest quorate view from which the members have the
+    states of their groups; 0: none."""
 
     __slots__ = (
         "_kept",
@@ -58,7 +58,7 @@ class Order:
 
     @property
     def open(self) -> bool:
-        """Whether entries can be numbered: every member of the view has begun it or will."""
+        """True if entries can be numbered: every member of the view has begun it or will."""
         return self.view != NO_VIEW and not self.part
 
     def append(self, entry: Entry) -> int:
@@ -75,8 +75,8 @@ class Order:
         return self._kept[number - self.stable :]
 
     def acknowledge(self, node: NodeId, number: int) -> int:
-        """For the sequencer: `node` has everything up to `number`.
-        Returns the number up to which all members have it."""
+        """Records on the sequencer that `node` has everything up to `number`. Returns the number up to which all
+        members have it."""
         if self.acknowledged.get(node, number) < number <= self.received:
             self.acknowledged[node] = number
         return min(self.acknowledged.values())

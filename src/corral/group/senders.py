@@ -34,7 +34,7 @@ class LocalSender:
 
 @final
 class Senders:
-    """`submitted`: own entries that are not numbered yet, oldest first."""
+    """The senders at this node. `submitted`: own entries that are not numbered yet, oldest first."""
 
     __slots__ = ("_batches", "_sequence", "_turns", "_unstable", "_window", "congested", "members", "node", "submitted")
 

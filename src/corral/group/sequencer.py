@@ -17,8 +17,8 @@ from corral.group.wire import Entry
 
 @final
 class Sequencer:
-    """For one view. The window of each node limits its entries here. They end with the view, because their origin still
-    has them."""
+    """The sequencer of one view. The window of each node limits its entries here. They end with the view, because their
+    origin still has them."""
 
     __slots__ = ("_newest", "_order", "_waiting")
 

@@ -27,14 +27,15 @@ def seat(member: GroupMember) -> Seat:
 
 
 def _from_another_node(row: Row) -> bool:
-    """Whether the member gets the state of its group from another node."""
+    """Returns whether the member gets the state of its group from another node."""
     return row.donor is not None and row.donor[0] != row.member.node
 
 
 @final
 class GroupMembers:
-    """`held`: entries with their numbers that wait until a SAFE entry before them is stable. `lost`: members at nodes
-    that were lost with the old view. They have left the group, but their messages in that view are still delivered."""
+    """The members of one group. `held`: entries with their numbers that wait until a SAFE entry before them is stable.
+    `lost`: members at nodes that were lost with the old view. They have left the group, but their messages in that view
+    are still delivered."""
 
     __slots__ = ("held", "local", "lost", "name", "rows")
 
@@ -61,7 +62,7 @@ class GroupMembers:
 
     @property
     def restoring(self) -> bool:
-        """Whether a member needs the state of the group."""
+        """True if a member needs the state of the group."""
         return any(row.donor is not None for row in self.rows.values())
 
     # --- state transfer ----------------------------------------------------------------------------------------------
@@ -74,13 +75,13 @@ class GroupMembers:
         return seat(min(having)) if having else taking[0].donor if taking else None
 
     def has_spare(self) -> bool:
-        """Whether a member has the state and is no donor, so the state outlasts the removal of the donors."""
+        """Returns whether a member has the state and is no donor, so the state outlasts the removal of the donors."""
         donors = {row.donor for row in self.rows.values()}
         return any(row.flags & STATE and row.donor is None and place not in donors for place, row in self.rows.items())
 
     def new_row(self, member: GroupMember, flags: int, *, quorate: bool) -> Row:
-        """For a member that joins. If it begins with its own state and there is no quorum, this state gives way to
-        another one later, because nodes that cannot be reached may have that of the group."""
+        """Returns the row of a member that joins. If it begins with its own state and there is no quorum, this state
+        gives way to another one later, because nodes that cannot be reached may have the state of the group."""
         if not flags & STATE:
             return Row(self.name, member, 0, None, member.joined)
         donor = self.donor()
@@ -90,7 +91,7 @@ class GroupMembers:
         return Row(self.name, member, STATE | (source.flags & OWN if source is not None else 0), donor, member.joined)
 
     def settle(self) -> None:
-        """In a view with a quorum, the state of the group is the one that it has."""
+        """Accepts the own states of the members as the state of the group, because the view has a quorum."""
         for place, row in self.rows.items():
             if row.flags & OWN:
                 self.rows[place] = msgspec.structs.replace(row, flags=row.flags & ~OWN)
@@ -126,7 +127,8 @@ class GroupMembers:
         return sorted(changed, key=lambda row: row.donor is not None)
 
     def _served(self, row: Row, best: Row, rank: Rank) -> bool:
-        """Whether the member has the state of the best side, or a donor there from which it was not separated."""
+        """Returns whether the member has the state of the best side, or a donor there from which it was not
+        separated."""
         source = row if row.donor is None else self.rows.get(row.donor)
         if source is None or source.donor is not None or source.flags & OWN != best.flags & OWN:
             return False

@@ -30,7 +30,8 @@ GroupName = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_MAX)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`sequence` counts the entries of one incarnation of corrald. `target`: node and number of the only receiver."""
+    """An item in the total order. `sequence` counts the entries of one incarnation of corrald. `target`: node and
+    number of the only receiver."""
 
     origin: NodeId
     sequence: Count
@@ -54,15 +55,15 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """To the sequencer of the view: assign numbers to these entries."""
+    """Asks the sequencer of the view to assign numbers to these entries."""
 
     view: ViewId
     entries: list[Entry]
 
 
 class Ordered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """From the sequencer: `entries` have the numbers from `first` on. Every member has all entries up to `stable`.
-    An entry of the receiver itself consists of its `sequence` alone, because the receiver has the rest."""
+    """The sequencer announces that `entries` have the numbers from `first` on. Every member has all entries up to
+    `stable`. An entry of the receiver itself consists of its `sequence` alone, because the receiver has the rest."""
 
     view: ViewId
     first: Count
@@ -71,15 +72,15 @@ class Ordered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Received(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """To the sequencer: this member has every entry up to `number`."""
+    """A member reports to the sequencer that it has every entry up to `number`."""
 
     view: ViewId
     number: Count
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """To every member of the new view: the view that the sender ended last, and the number of that view's entries that
-    it has.
+    """A member reports to every member of the new view the view that it ended last, and the number of that view's
+    entries that it has.
 
     `complete`: in an earlier change the sender has sent Complete to all other members of the view `previous`, so one of
     them may have ended it. Older versions do not report this.
@@ -124,8 +125,8 @@ class Complete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """To the members that come from other views: the group members at the sender's node.
-    `more`: further rows follow."""
+    """The group members at the sender's node, for the members that come from other views. `more`: further rows
+    follow."""
 
     view: ViewId
     rows: list[Row]

@@ -117,7 +117,8 @@ class CorralFileSystem(AbstractFileSystem):
         return (entry,)
 
     def _type(self, path: str) -> str | None:
-        """None when there is no such path. Raises all other errors, which are no answer to the question."""
+        """Returns the type of a path, or None when there is no such path. Raises all other errors, which are no answer
+        to the question."""
         try:
             return str(self.info(path)["type"])
         except (FileNotFoundError, NotADirectoryError):

@@ -143,8 +143,8 @@ class CorralLock(locking.Lock):
         return self.acquired
 
     def acquire(self, blocking: bool | float | str = True, shared: bool = False, timeout: float | None = None) -> bool:
-        """`blocking`: a number, also as text, is a timeout too. Without waiting it returns False when the cluster does
-        not answer."""
+        """Takes the lock. `blocking`: a number, also as text, is a timeout too. Without waiting it returns False when
+        the cluster does not answer."""
         with _translated():
             seconds = timeout if isinstance(blocking, bool) else float(blocking)
             wait = blocking is not False and (seconds is None or seconds > 0)
@@ -328,7 +328,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         return Election(self._connected.space, resource("leader", group), self._member_id)
 
     def run_watchers(self, timeout: float | None = None) -> list[Any]:
-        """Also stands for the leadership of the groups that have a callback for it."""
+        """Runs the watchers, and also stands for the leadership of the groups that have a callback for it."""
         self._check()
         results = super().run_watchers(timeout)
         self.run_elect_coordinator()

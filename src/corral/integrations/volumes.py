@@ -77,8 +77,9 @@ class RawFile(io.RawIOBase):
         return written
 
     async def _append(self, data: bytes) -> int:
-        """After an interrupted append, `io.BufferedWriter` passes the same data again, perhaps with more behind it. It
-        is in the file already, or will be soon. Only what is larger than the buffer is not repeated."""
+        """Appends data once. After an interrupted append, `io.BufferedWriter` passes the same data again, perhaps with
+        more behind it. It is in the file already, or will be soon. Only what is larger than the buffer is not
+        repeated."""
         if self._appending is not None:
             before, task = self._appending
             await asyncio.wait([task])
@@ -123,8 +124,8 @@ class RawFile(io.RawIOBase):
         return True
 
     def close(self) -> None:
-        """What was written is on the disk then, because the process may end without closing the filesystem: a pool of
-        processes kills its workers."""
+        """Closes the file, and makes what was written durable, because the process may end without closing the
+        filesystem: a pool of processes kills its workers."""
         if self.closed:
             return
         super().close()
@@ -143,7 +144,7 @@ class RawFile(io.RawIOBase):
 
 @final
 class Reader(io.BufferedReader):
-    """With `size`, which fsspec expects of a file that is read."""
+    """A buffered reader with `size`, which fsspec expects of a file that is read."""
 
     raw: RawFile
 
@@ -164,7 +165,7 @@ class Volume:
         self._writing: WeakSet[io.BufferedWriter | io.BufferedRandom] = WeakSet()
 
     def open(self, path: str, mode: str, buffer: int = BUFFER) -> Buffered:
-        """`mode`: one of Python's own `open` for bytes, such as "rb"."""
+        """Opens a file. `mode` is a mode of Python's own `open` for bytes, such as "rb"."""
         access = flags_of(mode) & os.O_ACCMODE
         raw = RawFile(self.files.open(path, mode), buffer)
         if access == os.O_RDONLY:

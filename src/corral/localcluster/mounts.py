@@ -33,7 +33,7 @@ class Mounts:
         return mounted_at(str(self._layout.node(node).mount)) is not None
 
     def is_served(self, node: NodeId) -> bool:
-        """Whether the process of its mount is alive. Without that process, the mount only returns errors."""
+        """Returns whether the process of its mount is alive. Without that process, the mount only returns errors."""
         return self.server(node) is not None or (
             self.is_mounted(node) and not is_dead(str(self._layout.node(node).mount))
         )
@@ -46,7 +46,7 @@ class Mounts:
         return found or processes.read_pid_file(files.mount_pid)
 
     def were_there(self, node: NodeId) -> bool:
-        """Whether this node has had a mount since the cluster was created."""
+        """Returns whether this node has had a mount since the cluster was created."""
         if not self._layout.disk.exists():
             return False
         return self.is_mounted(node) or self._layout.node(node).mount.is_dir()

@@ -18,7 +18,8 @@ from corral.node.config import ClusterConfig
 
 
 class LocalStatus(NamedTuple):
-    """`snapshot` has the view of a node in the best state, and is None if no node answers."""
+    """The status of a local cluster. `snapshot` has the view of a node in the best state, and is None if no node
+    answers."""
 
     snapshot: Snapshot | None
     document: dict[str, Any]

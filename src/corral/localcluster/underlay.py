@@ -155,7 +155,7 @@ class Underlay:
 
     @staticmethod
     def missing(provider: str) -> str:
-        """Why a cluster of this kind cannot run here, with the next step; empty if it can."""
+        """Returns why a cluster of this kind cannot run here, with the next step; empty if it can."""
         kind = KINDS[provider]
         if os.geteuid() != 0:
             return f"`--over {provider}` needs root, because each node gets a network namespace"

@@ -78,11 +78,11 @@ class HandleTable:
 
 
 def _no_callback(_handle: int, _completion: Completion) -> None:
-    """For requests without a callback."""
+    """Stands in for the callback of a request that has none."""
 
 
 def no_listener(_event: LockWaits | None) -> None:
-    """For lockspaces without a listener."""
+    """Stands in for the listener of a lockspace that has none."""
 
 
 def no_lease() -> Instant:

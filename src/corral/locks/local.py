@@ -205,8 +205,8 @@ def _no_lease() -> Instant:
 
 
 def _no_listener(_event: LockWaits | None) -> None:
-    """For lockspaces without a listener."""
+    """Stands in for the listener of a lockspace that has none."""
 
 
 def _no_owner() -> None:
-    """For backends whose owner needs no notice of the end."""
+    """Stands in for the owner of a backend that needs no notice of the end."""

@@ -119,7 +119,7 @@ class Backend(Protocol):
 
     @property
     def suspended(self) -> bool:
-        """Whether a recovery is running."""
+        """True if a recovery is running."""
 
     notify: Callable[[LockWaits | None], None]
     """A callback for waits that last too long, and with None for a change of `suspended`."""
@@ -222,7 +222,7 @@ class HeldLock:
 
     @property
     def kept(self) -> bool:
-        """Whether `with` would take it again now."""
+        """True if `with` would take it again now."""
         return self._idle and self._space.valid
 
     def __enter__(self) -> "HeldLock":
@@ -290,8 +290,8 @@ class HeldLock:
             self._space.release_lock(self)
 
     def used_by(self, task: "asyncio.Task[Any] | None") -> None:
-        """`task` has taken this lock, which is to be kept, for a body. None: a program has taken it by `await`, and any
-        of its tasks may release it."""
+        """Records that `task` has taken this lock, which is to be kept, for a body. None: a program has taken it by
+        `await`, and any of its tasks may release it."""
         if task is None:
             self._user = self._former = None
             return
@@ -307,8 +307,8 @@ class HeldLock:
         self._user = ref(task)
 
     def _passed_on(self) -> bool:
-        """Whether the calling task has left this kept lock, and another task uses it now. Tasks that have never taken
-        it may change it, because they can work for its user. A task that has ended took it for another one."""
+        """Returns whether the calling task has left this kept lock, and another task uses it now. Tasks that have never
+        taken it may change it, because they can work for its user. A task that has ended took it for another one."""
         if self._idle or self._former is None or current_task(self._space.loop) not in self._former:
             return False
         user = None if self._user is None else self._user()
@@ -543,9 +543,9 @@ class LockSpace:
         return self._watching.watch()
 
     async def release(self, force: int = 0) -> None:
-        """This node leaves the lockspace, and every client on this node loses it. Raises Busy: with `force` 0 while
-        clients on this node have locks or other nodes have locks that are mastered here, with `force` 1 while clients
-        on this node have locks. Idle kept locks are released first."""
+        """Makes this node leave the lockspace, so that every client on this node loses it. Raises Busy: with `force` 0
+        while clients on this node have locks or other nodes have locks that are mastered here, with `force` 1 while
+        clients on this node have locks. Idle kept locks are released first."""
         self.check_thread()
         self._release_idle()
         await self.backend.release(force)
@@ -621,7 +621,7 @@ class LockSpace:
 
     @property
     def valid(self) -> bool:
-        """Whether held locks are guaranteed now, because the lease is running."""
+        """True if held locks are guaranteed now, because the lease is running."""
         return self.now() < self.backend.lease_until()
 
     def retake(self, key: Key, on_block: Callable[[int], None] | None, until: Instant) -> HeldLock | None:

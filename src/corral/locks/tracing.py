@@ -167,7 +167,7 @@ class TracedBackend:
 
 
 def _end(span: "Span", error: str) -> None:
-    """`error`: the name of the exception that the program gets."""
+    """Ends a span. `error`: the name of the exception that the program gets."""
     if error:
         from opentelemetry.trace import Status, StatusCode
 
@@ -177,4 +177,4 @@ def _end(span: "Span", error: str) -> None:
 
 
 def _no_listener(_event: LockWaits | None) -> None:
-    """For lockspaces without a listener."""
+    """Stands in for the listener of a lockspace that has none."""

@@ -170,8 +170,8 @@ def _dead_device(mountpoint: Path) -> Iterator[int | None]:
 def mount_in_background(
     socket: str, device: Path, mountpoint: Path, participants: Path, options: str, progress: Progress
 ) -> None:
-    """For `corral gfs mount`. The log and the pid file are in the node's state directory, one of each per
-    mountpoint."""
+    """Starts the process of a mount for `corral gfs mount`. The log and the pid file are in the node's state directory,
+    one of each per mountpoint."""
     name = "mount" + str(mountpoint).replace("/", "-")[-LOG_NAME_MAX:]
     log = participants.with_name(f"{name}.log")
     with processes.alone(log):

@@ -66,8 +66,8 @@ class MountOptions(NamedTuple):
 
 
 def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
-    """If options contradict each other, the last one applies, as with mount(8). `sloppy`: unknown options are ignored.
-    Raises ClusterError."""
+    """Parses mount options. If options contradict each other, the last one applies, as with mount(8). `sloppy`: unknown
+    options are ignored. Raises ClusterError."""
     chosen: dict[str, bool | str] = {}
     for option in (option for text in texts for option in text.split(",") if option):
         if option in SWITCHES:

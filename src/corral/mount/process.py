@@ -87,7 +87,7 @@ async def serve(
 
 
 async def serve_standalone(world: RealWorld, device: str, mountpoint: str, options: MountOptions) -> str:
-    """Like `serve`, without a cluster."""
+    """Serves a mount as `serve` does, without a cluster."""
     withdrawn: asyncio.Future[str] = world.future()
     local = await standalone.open_mount(world, device, options, _volume_options(options, withdrawn))
     try:
@@ -176,7 +176,7 @@ def _report(mounted: Mount, mountpoint: str, world: RealWorld, native: NativeMou
 
 
 def _log_waiting(mounted: Mount, native: AnyMount) -> None:
-    """On SIGUSR1, logs the requests and locks for which this mount waits."""
+    """Logs the requests and locks for which this mount waits. SIGUSR1 calls this."""
     for each in mounted.session.waiting():
         log.info(
             "thread %d has waited %.1f s in %s of inode %d", each.pid, each.waited_ns / 1e9, each.request, each.node
@@ -188,7 +188,7 @@ def _log_waiting(mounted: Mount, native: AnyMount) -> None:
 
 
 async def _until_over(world: RealWorld, mounted: Mount, native: AnyMount, ends: "list[asyncio.Future[str]]") -> str:
-    """`ends`: each of them resolves with a reason why this mount cannot go on."""
+    """Serves the mount until it ends. Each future in `ends` resolves with a reason why this mount cannot go on."""
     served = asyncio.ensure_future(mounted.run())
     try:
         awaited: list[asyncio.Future[Any]] = [served, *ends]

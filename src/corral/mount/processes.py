@@ -118,7 +118,7 @@ def is_alive(process: ProcessId) -> bool:
 
 
 def was_killed(process: ProcessId) -> bool:
-    """Whether this command started the process, and SIGKILL ended it."""
+    """Returns whether this command started the process, and SIGKILL ended it."""
     return not is_alive(process) and process in _killed
 
 

@@ -19,13 +19,13 @@ REASON_MAX: Final = 1000  # bytes
 
 @final
 class MountResult:
-    """That of the calling process."""
+    """The result of the mount that the calling process serves."""
 
     def __init__(self) -> None:
         self._file = open(os.memfd_create(NAME), "wb", buffering=0)  # noqa: SIM115 (open as long as the process runs)
 
     def begin(self) -> None:
-        """From here on programs can write."""
+        """Records that programs can write from now on, so a killed process may lose data."""
         self.set("its process was killed")
 
     def set(self, reason: str) -> None:
@@ -50,7 +50,8 @@ class EndingMount:
                     self.log = target
 
     def missing(self) -> str:
-        """After its end: why data may be missing on the disk, and where to read more. Empty if everything is there."""
+        """Returns why data may be missing on the disk after the end of the mount, and where to read more. Empty if
+        everything is there."""
         if self._file is None:
             return ""
         with self._file:

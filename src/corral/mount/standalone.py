@@ -50,7 +50,7 @@ def _this_mount(device: str) -> Writer:
 
 
 def log_directory() -> Path:
-    """For the logs and pid files of mounts in the background. Raises ClusterError."""
+    """Returns the directory for the logs and pid files of mounts in the background. Raises ClusterError."""
     user = os.geteuid()
     for directory in [ROOT_DIRECTORY] * (user == 0) + [Path(tempfile.gettempdir(), f"corral-mounts-{user}")]:
         try:

@@ -1,4 +1,5 @@
-"""`corral gfs umount`, which is also the helper of umount(8): it unmounts, and waits until the data is on the disk.
+"""Unmounts, and waits until the data is on the disk. This is `corral gfs umount`, which is also the helper of
+umount(8).
 
 The process of a mount writes its data and ends when the kernel releases the filesystem. That happens with the last use
 on this machine: other uses are bind mounts, copies in other mount namespaces, and open files of a detached mount. While
@@ -95,7 +96,7 @@ def _force(mounted: MountEntry, server: ProcessId | None, error: MountError, *, 
 
 
 def _remount_read_only(mounted: MountEntry, error: MountError) -> None:
-    """By mount(8), which keeps the other options."""
+    """Remounts read-only by mount(8), which keeps the other options."""
     argv = ["mount", "-i", "-o", "remount,ro", mounted.path]
     try:
         subprocess.run(argv, capture_output=True, timeout=MOUNT_SECONDS, check=True)

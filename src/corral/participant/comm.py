@@ -78,10 +78,10 @@ class _Wire:
 
 @final
 class NativeComm:
-    """`cluster` and `cluster_uuid` are compared in every hello. `ticket` is the one announced for this participant
-    (empty for a corrald). `rejected` is called for mistakes of peers, once per kind and node. `outdated` is called when
-    a node of the cluster knows a higher incarnation of this corrald and therefore refuses its connection.
-    `features` is the compatible feature mask that every hello announces."""
+    """The sessions of one corrald or participant. `cluster` and `cluster_uuid` are compared in every hello. `ticket` is
+    the one announced for this participant (empty for a corrald). `rejected` is called for mistakes of peers, once per
+    kind and node. `outdated` is called when a node of the cluster knows a higher incarnation of this corrald and
+    therefore refuses its connection. `features` is the compatible feature mask that every hello announces."""
 
     def __init__(
         self,

@@ -83,8 +83,8 @@ def _a_copy(superblock: Superblock, evidence: str) -> MountRefused:
 
 @final
 class DiskProof:
-    """`admit` once, then `keep` until `leave`. After an error of `admit`, `leave` is needed too. `waits_for` describes
-    the step of the admission that is under way."""
+    """The admission of one mount. Call `admit` once, then `keep` until `leave`. After an error of `admit`, `leave` is
+    needed too. `waits_for` describes the step of the admission that is under way."""
 
     def __init__(
         self, world: World, backend: NativeBackend, superblock: Superblock, ownership: Ownership, *, writes: bool
@@ -161,7 +161,8 @@ class DiskProof:
             await self._unlock(handle)
 
     async def _survey(self, *, vouched: bool) -> None:
-        """No admitted mount writes to the disk, so what is open on it must be explained in another way."""
+        """Checks that no other mount uses the disk. No admitted mount writes to the disk, so what is open on it must be
+        explained in another way."""
         ownership, superblock = self._ownership, self._superblock
         signs = await read_signs(ownership.device, superblock)
         refuse_foreign(ownership, signs)
@@ -242,7 +243,7 @@ class DiskProof:
         return False
 
     async def leave(self) -> None:
-        """After the last write of the mount. The last mount that may write closes the owner record."""
+        """Leaves after the last write of the mount. The last mount that may write closes the owner record."""
         self._leaving = True
         self._asked.set()
         if self._keeping is not None:

@@ -7,7 +7,8 @@ from corral.participant.comm import NativeComm
 
 
 def native_endpoint(world: World, identity: Attached, ticket: bytes) -> NativeComm:
-    """`identity` is corrald's answer to `Attach`; `ticket` is announced with the ordered join."""
+    """Makes the endpoint of a participant. `identity` is corrald's answer to `Attach`; `ticket` is announced with the
+    ordered join."""
     return NativeComm(
         world,
         identity.me,

@@ -32,7 +32,8 @@ log = logging.getLogger("corral.files")
 
 @final
 class LocalMount:
-    """No other process of this host may have the device, so an earlier mount with the same `me.cluster` is over."""
+    """A mount without a cluster. No other process of this host may have the device, so an earlier mount with the same
+    `me.cluster` is over."""
 
     def __init__(self, world: World, disk: Disk, options: VolumeOptions, me: Writer) -> None:
         self.filesystem: GfsFilesystem | None = None
@@ -65,7 +66,7 @@ class LocalMount:
         await self._ownership.write_proof(new_ticket(self._world))
 
     async def close(self) -> None:
-        """After a withdrawal the record stays open, as after a crash."""
+        """Unmounts, and closes the owner record. After a withdrawal the record stays open, as after a crash."""
         if self.filesystem is not None:
             await self.filesystem.destroy()
         if self._signing is not None:

@@ -226,7 +226,7 @@ class NativeLockspace:
         return completion
 
     def name_client(self, client: int, pid: int) -> None:
-        """For reports: the process of a client on this node. The others belong to this process."""
+        """Records the process of a client on this node, for reports. Clients without a name belong to this process."""
         self._feed(Named(client, f"{pid} {self._world.process.name_of(pid)}".strip()))
 
     def client_gone(self, client: int) -> None:
@@ -242,7 +242,7 @@ class NativeLockspace:
             self._driver.feed(*events)
 
     def _watch_lease(self) -> None:
-        """After a lapsed lease has been renewed, sends the held back decisions soon, without waiting for another
+        """Sends the held back decisions soon after a lapsed lease has been renewed, without waiting for another
         event."""
         if not self._open or self._lost_reason:
             return

@@ -135,8 +135,8 @@ class NativeMount:
         *,
         gives_up: bool = True,
     ) -> None:
-        """`gives_up`: the end of the filesystem waits only `recover` for a quorum, which may never come back when all
-        machines are being shut down. Then it withdraws, and this process has to end."""
+        """Prepares a mount. `gives_up`: the end of the filesystem waits only `recover` for a quorum, which may never
+        come back when all machines are being shut down. Then it withdraws, and this process has to end."""
         self.superblock: Superblock
         self.filesystem: GfsFilesystem | None = None
         self.answers: MountAnswers
@@ -240,9 +240,9 @@ class NativeMount:
         proof.keep(lambda: participant.lost.done() or bool(self._attached and self._attached.withdrawn))
 
     async def open_for_program(self) -> GfsFilesystem:
-        """Like `open`, for a process that has other work to do. If this call is cancelled, it first leaves the groups
-        in order, because corrald kills a process that could still have locks or a journal. A second cancellation ends
-        that."""
+        """Opens the filesystem as `open` does, for a process that has other work to do. If this call is cancelled, it
+        first leaves the groups in order, because corrald kills a process that could still have locks or a journal. A
+        second cancellation ends that."""
         opening = asyncio.create_task(self.open(None))
         try:
             return await asyncio.shield(opening)
@@ -409,7 +409,7 @@ class NativeMount:
         return "" if slot is None else f"the replay of journal {slot}"
 
     def figures(self) -> dict[str, Any]:
-        """For metrics: the statistics of the filesystem, without the list of damaged blocks."""
+        """Returns the metrics of the filesystem: its statistics without the list of damaged blocks."""
         found = {} if self.filesystem is None else self.filesystem.statistics()
         found.pop("damaged_blocks", None)
         return found
@@ -425,7 +425,7 @@ class NativeMount:
         return self._participant.may_act() and self._ownership.is_valid()
 
     def _lease(self) -> Awaitable[None] | None:
-        """Without a lease nothing is written."""
+        """Returns a wait for the lease if it has lapsed, because nothing is written without a lease."""
         if self._participant.may_act():
             self._lapsed = FOREVER
             return None

@@ -162,7 +162,7 @@ class Participant:
         self._over: dict[int, int] = {}  # by number: the last round of a group that was left
         self._session_changed: asyncio.Event = asyncio.Event()
         self.answers: dict[str, Answerer] = {}
-        """By group: the coroutine that answers questions of operators about a service. "" stands for the process."""
+        """The coroutines that answer questions of operators about a service, by group. "" stands for the process."""
         self._page: PageReader
         self._view: View | None = None
         self._active = False
@@ -215,7 +215,7 @@ class Participant:
             self._registration.release()
 
     def end_lease(self) -> None:
-        """From now on this process may not act, and no longer maps the shared page."""
+        """Ends the lease: this process may not act any more, and no longer maps the shared page."""
         if hasattr(self, "_page"):
             self._page.end()
 
@@ -382,7 +382,7 @@ class Participant:
         return found | {name: figures() for name, figures in self.figures.items()}
 
     def _end(self, group: str) -> _Membership | None:
-        """This process is no longer in that group, or never was."""
+        """Forgets a group in which this process is no longer a member, or never was."""
         membership = self._groups.pop(group, None)
         if membership is not None:
             self._by_number.pop(membership.number, None)

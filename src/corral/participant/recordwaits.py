@@ -28,7 +28,8 @@ from corral.gfs.locking.posix.wire import CODEC, RecordWait
 
 @final
 class RecordWaits:
-    """`send(peer, payload)` sends to another mount. To be closed before the mount leaves its group."""
+    """The search for deadlocks among record locks on one mount. `send(peer, payload)` sends to another mount. It must
+    be closed before the mount leaves its group."""
 
     def __init__(
         self,

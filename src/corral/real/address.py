@@ -29,9 +29,9 @@ def unparse(name: Any) -> str:
 
 
 def names_only_itself(host: str, ip: str, machine: str) -> bool:
-    """Whether `host` is the name of this machine (`machine` is the result of gethostname) and /etc/hosts resolves it to
-    the loopback address `ip`. Other machines resolve that name to another address, where a socket bound to `ip` cannot
-    be reached. A numeric address and `localhost` are taken literally."""
+    """Returns whether `host` is the name of this machine (`machine` is the result of gethostname) and /etc/hosts
+    resolves it to the loopback address `ip`. Other machines resolve that name to another address, where a socket bound
+    to `ip` cannot be reached. A numeric address and `localhost` are taken literally."""
     if _is_numeric(host) or not ipaddress.ip_address(ip.partition("%")[0]).is_loopback:
         return False
     label = host.lower().partition(".")[0]

@@ -39,7 +39,7 @@ _syscall: Final = ctypes.CDLL(None, use_errno=True).syscall
 
 @final
 class DirectReads:
-    """For one loop. Made by `open_reads`."""
+    """The asynchronous reads of one event loop. `open_reads` makes them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, calls: tuple[int, int, int, int], context: int) -> None:
         self._loop = loop
@@ -59,9 +59,9 @@ class DirectReads:
         loop.add_reader(self._eventfd, self._completed)
 
     def read(self, fd: int, offset: int, length: int, ended: Ended) -> "asyncio.Future[bytearray | None] | None":
-        """None if this read cannot take this way now. The result is None if the read failed, was short or would have
-        had to wait: the same read in a thread then waits, or shows the error. `ended` is called when the read has
-        ended, also if the awaiting task was cancelled before."""
+        """Starts a read and returns its future, or None if this read cannot take this way now. The future's result is
+        None if the read failed, was short or would have had to wait: the same read in a thread then waits, or shows the
+        error. `ended` is called when the read has ended, also if the awaiting task was cancelled before."""
         if not self._supported or not self._free or length > SLOT_SIZE:
             return None
         slot = self._free[-1]
@@ -97,7 +97,7 @@ class DirectReads:
             ended(None, False)
 
     def close(self) -> None:
-        """No read may be under way."""
+        """Releases the kernel's context. No read may be under way."""
         assert not self._waiting
         self._loop.remove_reader(self._eventfd)
         os.close(self._eventfd)
@@ -105,7 +105,8 @@ class DirectReads:
 
 
 def open_reads(loop: asyncio.AbstractEventLoop) -> DirectReads | None:
-    """None where the kernel, a container or the limit fs.aio-max-nr does not allow it."""
+    """Returns the asynchronous reads of a loop, or None where the kernel, a container or the limit fs.aio-max-nr does
+    not allow them."""
     calls = _CALLS.get(platform.machine())
     if calls is None:
         return None

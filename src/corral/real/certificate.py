@@ -32,7 +32,8 @@ def load_certificate(directory: str | Path, node: NodeId) -> NodeCertificate:
 
 
 def _load(home: Path, node: NodeId) -> NodeCertificate | None:
-    """None if this is not the certificate of that node, if a file is too long, or if others can read its key."""
+    """Loads the certificate of a node. Returns None if it belongs to another node, if a file is too long, or if others
+    can read its key."""
     ca, certificate, key = home / "ca.crt", home / f"node-{node}.crt", home / f"node-{node}.key"
     if any(file.stat().st_size > FILE_MAX for file in (ca, certificate, key)):
         return None
@@ -46,7 +47,7 @@ def _load(home: Path, node: NodeId) -> NodeCertificate | None:
 
 
 def ends_of(certificate: NodeCertificate) -> tuple[int, int]:
-    """When a loaded certificate ends, and when that of its authority does, in seconds since 1970."""
+    """Returns the end of a loaded certificate and the end of its authority's certificate, in seconds since 1970."""
     client = certificate.client_context
     authorities: list[Any] = client.get_ca_certs()
     try:

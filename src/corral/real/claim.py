@@ -58,7 +58,7 @@ def share(fd: int, path: str) -> int | None:
 
 
 def own(fd: int, path: str) -> int | None:
-    """Like `share`, for a process that must be the only user on this machine."""
+    """Claims a disk as `share` does, for a process that must be the only user on this machine."""
     if not _wait(lambda: _is_only_user(fd) and not _has_flock_of_corral(fd)):
         raise OSError(errno.EBUSY, f"{path} is in use on this machine; unmount it, here and on every other node")
     if not stat.S_ISBLK(os.fstat(fd).st_mode):
@@ -90,7 +90,8 @@ def _used_by_system(path: str) -> str:
 
 
 def _wait(condition: Callable[[], bool]) -> bool:
-    """In a thread."""
+    """Waits until the condition holds, at most WAIT_SECONDS, and returns whether it does. This blocks, so it runs in a
+    thread."""
     end = time.monotonic() + WAIT_SECONDS
     while not condition():
         if time.monotonic() >= end:
@@ -100,7 +101,7 @@ def _wait(condition: Callable[[], bool]) -> bool:
 
 
 def _claim(fd: int) -> int | None:
-    """None when the kernel has given the device to another user."""
+    """Opens a block device exclusively. Returns None when the kernel has given the device to another user."""
     try:
         return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC)
     except OSError as error:
@@ -119,7 +120,7 @@ def _lock(fd: int, kind: int, byte: int) -> bool:
 
 
 def _is_locked(fd: int, byte: int) -> bool:
-    """By another open file."""
+    """Returns whether another open file has locked this byte."""
     try:
         found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _flock(fcntl.F_WRLCK, byte))
     except OSError:
@@ -154,8 +155,8 @@ def _runs_python(pid: int) -> bool:
 
 
 def may_have_writer(path: str) -> bool:
-    """Whether anything may have this image open for writing, as a loop device, an iSCSI target or a virtual machine
-    does. These set no mark. The kernel grants a read lease only if there is no such writer. Raises OSError."""
+    """Returns whether anything may have this image open for writing, as a loop device, an iSCSI target or a virtual
+    machine does. These set no mark. The kernel grants a read lease only if there is no such writer. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # a writer that comes now would cause SIGIO, which kills

@@ -138,7 +138,8 @@ class RealDatagrams:
         return way
 
     def _way(self, found: list[Any]) -> "Way":
-        """`found`: the addresses of the receiver, from getaddrinfo."""
+        """Chooses the socket and the address for a receiver. `found`: the addresses of the receiver, from
+        getaddrinfo."""
         family, _, _, _, name = next((entry for entry in found if entry[0] == self._socks[0].family), found[0])
         socks = [sock for sock in self._socks if sock.family == family]
         if len(socks) > 1:

@@ -55,7 +55,7 @@ _thread: Final = threading.local()
 
 
 def _bounce() -> memoryview:
-    """This thread's aligned buffer."""
+    """Returns the aligned buffer of the calling thread."""
     view: memoryview | None = getattr(_thread, "bounce", None)
     if view is None:
         view = _thread.bounce = memoryview(mmap.mmap(-1, BOUNCE_SIZE))
@@ -63,7 +63,8 @@ def _bounce() -> memoryview:
 
 
 def is_aligned(view: memoryview) -> bool:
-    """Whether O_DIRECT can use this memory directly. Read-only memory does not reveal its address, so it cannot."""
+    """Returns whether O_DIRECT can use this memory directly. Read-only memory does not reveal its address, so it
+    cannot."""
     if view.nbytes % BLOCK or view.readonly or not view.contiguous:
         return False
     return view.nbytes > 0 and ctypes.addressof(ctypes.c_char.from_buffer(view)) % BLOCK == 0
@@ -122,7 +123,7 @@ class RealDisk:
 
     @property
     def size(self) -> int:
-        """As it was at the opening, or at the last transfer beyond the known end."""
+        """The size at the opening, or at the last transfer beyond the known end."""
         return self._size
 
     async def read(self, offset: int, length: int) -> bytearray:
@@ -213,7 +214,8 @@ class RealDisk:
             raise ValueError(f"{self.path}: {length} bytes at {offset} are beyond its end at {self._size}")
 
     def _submit(self, ended: Ended, fn: Any, *arguments: Any) -> "asyncio.Future[Any]":
-        """`ended` is called when the transfer has ended, also if the awaiting task was cancelled before."""
+        """Starts a transfer in a thread. `ended` is called when the transfer has ended, also if the awaiting task was
+        cancelled before."""
         if self._closed:
             raise OSError(errno.EBADF, f"{self.path} is closed")
         future = self._workers.submit(fn, *arguments, ended=ended)
@@ -344,7 +346,7 @@ class RealDisk:
 
 
 def _no_listener() -> None:
-    """For disks without a listener."""
+    """Stands in for the listener of a disk that has none."""
 
 
 def _size_of(fd: int) -> int:
@@ -354,7 +356,7 @@ def _size_of(fd: int) -> int:
 
 
 class _Opened(NamedTuple):
-    """`claimed`: the descriptor of the kernel's claim."""
+    """An opened disk. `claimed`: the descriptor of the kernel's claim."""
 
     fd: int
     direct: bool
@@ -417,7 +419,7 @@ def _filesystem_of(fd: int) -> int:
 
 
 def may_be_shared(path: str) -> bool:
-    """Whether other machines may have this device, or the filesystem on which this image is. Raises OSError."""
+    """Returns whether other machines may have this device, or the filesystem on which this image is. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return stat.S_ISBLK(os.fstat(fd).st_mode) or _filesystem_of(fd) not in ONE_MACHINE
@@ -426,7 +428,8 @@ def may_be_shared(path: str) -> bool:
 
 
 def is_read_only(path: str) -> bool:
-    """Whether this process can read the device or image, but not write to it. False if it cannot open it at all."""
+    """Returns whether this process can read the device or image, but not write to it. False if it cannot open it at
+    all."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
@@ -451,8 +454,8 @@ def _takes_direct(fd: int) -> bool:
 async def open_disk(
     workers: Workers, path: str, *, shared: bool = False, alone: bool = False, read_only: bool = False
 ) -> RealDisk:
-    """`shared`: other hosts use the disk too. `alone`: no other process on this machine may use it. `read_only`: every
-    write fails. Raises OSError with a sentence."""
+    """Opens a block device or an image. `shared`: other hosts use the disk too. `alone`: no other process on this
+    machine may use it. `read_only`: every write fails. Raises OSError with a sentence."""
     opened: _Opened = await workers.submit(
         functools.partial(_open, path, shared=shared, alone=alone, read_only=read_only)
     )

@@ -22,7 +22,7 @@ _owners: WeakValueDictionary[int, Owner] = WeakValueDictionary()
 
 
 def owned_by(owner: Owner) -> None:
-    """From now on a forked child closes the descriptors of `owner`."""
+    """Makes every child that is forked from now on close the descriptors of `owner`."""
     _owners[id(owner)] = owner
 
 

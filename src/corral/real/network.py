@@ -50,7 +50,7 @@ log = logging.getLogger("corral.network")
 
 @final
 class RealNetwork:
-    """With `certificate` None only datagrams work; listen and connect raise."""
+    """The network of a real process. If `certificate` is None, only datagrams work; listen and connect raise."""
 
     def __init__(
         self,
@@ -438,7 +438,7 @@ def _tune(sock: socket.socket) -> None:
 
 
 def _has_ended(error: OSError) -> bool:
-    """Whether the other side just ended the connection, as correct nodes do when they give up an attempt."""
+    """Returns whether the other side just ended the connection, as correct nodes do when they give up an attempt."""
     return isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionError)
 
 

@@ -44,7 +44,8 @@ class RealRegistration:
 
 
 def register_participant(path: str, me: ProcessId) -> RealRegistration | None:
-    """None: a starting corrald holds the exclusive lock; try again."""
+    """Enters a process in the file of participants. Returns None if a starting corrald holds the exclusive lock; the
+    caller then tries again."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
@@ -73,7 +74,8 @@ def register_participant(path: str, me: ProcessId) -> RealRegistration | None:
 
 
 def surviving_participants(path: str) -> list[ProcessId] | None:
-    """None when no participant holds the lock (then the file is emptied), otherwise every line that still counts."""
+    """Returns the process of every line that still counts, or None when no participant holds the lock (then the file is
+    emptied)."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:

@@ -33,7 +33,7 @@ _sched_yield: Final[Callable[[], object]] = ctypes.CDLL(None).sched_yield
 
 @final
 class Polling:
-    """It does nothing until `enable` is called. `clock` and `give_way` are for tests."""
+    """The polling of one event loop. It does nothing until `enable` is called. `clock` and `give_way` are for tests."""
 
     __slots__ = ("_busy", "_clock", "_give_way", "_loop", "_polls", "_rest_until", "_until", "enabled")
 
@@ -53,7 +53,8 @@ class Polling:
         self._rest_until = 0
 
     def enable(self) -> None:
-        """With one processor, the sender of the next event could not run while this process polls."""
+        """Enables polling, unless there is only one processor: the sender of the next event could then not run while
+        this process polls."""
         self.enabled = len(os.sched_getaffinity(0)) > 1
 
     def received(self) -> None:

@@ -52,7 +52,7 @@ def start_time(pid: int) -> int | None:
 
 
 def _open_pidfd(pid: int) -> int | None:
-    """None when no process has this pid (or it is a thread of another one)."""
+    """Opens a pidfd. Returns None when no process has this pid (or it is a thread of another process)."""
     if pid <= 0:
         return None
     try:

@@ -15,6 +15,7 @@ def fields_of(pid: int) -> list[bytes]:
 
 
 def has_died(pid: int) -> bool:
-    """Also if its parent has not learnt it yet, or if other threads than the first one still exist."""
+    """Returns whether a process has died, also if its parent has not learnt it yet, or if other threads than the first
+    one still exist."""
     fields = fields_of(pid)
     return not fields or fields[0] in (b"Z", b"X")

@@ -115,7 +115,7 @@ def parse(content: bytes, path: str) -> tuple[list[bytes], int, int]:
 
 
 def _later_frame(content: bytes, offset: int, sequence: int) -> bool:
-    """Whether a valid frame, newer than `sequence`, begins at `offset` or later."""
+    """Returns whether a valid frame, newer than `sequence`, begins at `offset` or later."""
     while (offset := content.find(_FRAME_START, offset)) >= 0:
         frame = unpack_frame(content, offset)
         if frame is not None and frame[0] > sequence:

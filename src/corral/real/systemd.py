@@ -22,7 +22,7 @@ LINE: Final = "%(asctime)s.%(msecs)03d %(message)s"
 
 
 def is_notified() -> bool:
-    """Whether the service manager waits for the state of this process (Type=notify)."""
+    """Returns whether the service manager waits for the state of this process (Type=notify)."""
     return bool(os.environ.get("NOTIFY_SOCKET"))
 
 
@@ -42,7 +42,7 @@ def watchdog_seconds() -> float:
 
 
 def is_journal(descriptor: int) -> bool:
-    """Whether this open file is the connection to the journal that systemd made for the service."""
+    """Returns whether this open file is the connection to the journal that systemd made for the service."""
     try:
         found = os.fstat(descriptor)
     except OSError:

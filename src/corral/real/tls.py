@@ -63,7 +63,7 @@ def _complete(ready: "asyncio.Future[None]") -> None:
 
 @final
 class TlsTransport:
-    """After the handshake. The stream is paused whenever the socket does not take everything at once.
+    """A TLS connection after its handshake. The stream is paused whenever the socket does not take everything at once.
 
     It has the methods of `asyncio.Transport` that a `MessageStream` calls. It does not derive from that class, because
     mypyc could not compile it then."""
@@ -88,7 +88,7 @@ class TlsTransport:
         return self._extra.get(name, default)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """`data` must not change any more."""
+        """Sends `data`, which must not change any more."""
         if self._closing or not data:
             return
         self._backlog.append(memoryview(data))

@@ -72,7 +72,8 @@ class _Worker:
 
 @final
 class Workers:
-    """`polling`: that of the loop, if it should sleep while it waits for a job."""
+    """Threads that run blocking jobs for a loop. `polling`: the loop's polling, if the loop should sleep while it waits
+    for a job."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, name: str, threads: int, polling: Polling | None = None
@@ -93,8 +94,9 @@ class Workers:
         self._closed = False
 
     def submit(self, fn: Callable[..., Any], *arguments: Any, ended: Ended | None = None) -> "asyncio.Future[Any]":
-        """To be called from the loop. Cancelling the future does not cancel the job. `ended(error, cancelled)` is
-        called in the loop when the job has ended. Raises OSError if there is no thread and none can be started."""
+        """Runs a job in a thread. It must be called from the loop. Cancelling the future does not cancel the job.
+        `ended(error, cancelled)` is called in the loop when the job has ended. Raises OSError if there is no thread and
+        none can be started."""
         assert not self._closed, "the threads were closed"
         job = _Job(self._loop.create_future(), fn, arguments, ended)
         if not self._wake_idle(job) and (len(self._threads) >= self._threads_max or not self._start_thread(job)):
@@ -113,7 +115,8 @@ class Workers:
         return worker is not None
 
     def _start_thread(self, job: _Job) -> bool:
-        """If the system or the end of the program allows no further thread, those that run do the work."""
+        """Starts a thread for a job. Returns False if the system or the end of the program allows no further thread;
+        the running threads then do the work."""
         name = f"{self._name}-{len(self._threads)}"
         thread = OwnThread(target=self._work, args=(_Worker(job),), name=name, daemon=True)
         try:
@@ -126,7 +129,7 @@ class Workers:
         return True
 
     def _queue(self, job: _Job) -> None:
-        """For the next thread that ends its job. One may have become idle since the caller looked."""
+        """Queues a job for the next thread that is free. A thread may have become idle since the caller looked."""
         with self._lock:
             worker = self._idle_workers.pop() if self._idle_workers else None
             if worker is None:

@@ -211,7 +211,7 @@ class RealWorld:
         return store
 
     async def disk(self, name: str, *, shared: bool = False, alone: bool = False, read_only: bool = False) -> RealDisk:
-        """`shared`, `alone` and `read_only`: as for `open_disk`."""
+        """Opens a disk. `shared`, `alone` and `read_only` have the same meaning as in `open_disk`."""
         disk = await open_disk(self._disk_workers, name, shared=shared, alone=alone, read_only=read_only)
         self._disks.add(disk)
         return disk

@@ -62,7 +62,8 @@ EMPTY: Final = State(False, 0, ())
 
 @final
 class DoubleBarrier(OnRegister):
-    """`async with`, or `open` and `close`. One object is one party, which enters and leaves in turn."""
+    """A barrier that parties enter and leave together. Use it with `async with`, or with `open` and `close`. One object
+    is one party, which enters and leaves in turn."""
 
     def __init__(self, space: Lockspace, name: str, parties: int) -> None:
         self.parties: Final = to_integer(parties, "parties", 1, PARTIES_MAX)

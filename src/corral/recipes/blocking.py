@@ -143,7 +143,7 @@ class Register(_Member[register.Register]):
         return self._space.call(self._recipe.read(timeout=timeout))
 
     def update(self, change: Callable[[bytes], bytes | str], *, timeout: Seconds | None = None) -> bytes:
-        """`change` is called in another thread, and must not block."""
+        """Changes the value. `change` is called in another thread, and must not block."""
         return self._space.call(self._recipe.update(change, timeout=timeout))
 
 

@@ -62,8 +62,8 @@ class Leadership:
 
 @final
 class Election:
-    """`identity`: up to value_size - 9 bytes for observers (23,
-    unless the lockspace was opened with larger value blocks)."""
+    """The election of one leader. `identity`: up to value_size - 9 bytes for observers (23, unless the lockspace was
+    opened with larger value blocks)."""
 
     def __init__(self, space: Lockspace, name: str, identity: bytes | str = b"") -> None:
         self.name: Final = named(space, name)
@@ -83,7 +83,8 @@ class Election:
                 announcement.unlock_nowait()
 
     async def stand(self, *, timeout: Seconds | None = None) -> Leadership:
-        """Like `lead`, but without a body: the leadership lasts until `resign`, and only `valid` shows a loss."""
+        """Becomes the leader as `lead` does, but without a body: the leadership lasts until `resign`, and only `valid`
+        shows a loss."""
         deadline = Deadline(timeout)
         seat = await deadline.lock(self._space, self.name, self._waits)
         try:
@@ -93,8 +94,8 @@ class Election:
             raise
 
     async def try_stand(self, *, timeout: Seconds | None = None) -> Leadership:
-        """Like `stand`, but raises WouldBlock when another candidate leads or waits. `timeout` limits the time that the
-        call takes during a recovery, or without a quorum."""
+        """Becomes the leader as `stand` does, but raises WouldBlock when another candidate leads or waits. `timeout`
+        limits the time that the call takes during a recovery, or without a quorum."""
         deadline = Deadline(timeout)
         seat = await deadline.lock(self._space, self.name, f"election {self.name}: stands", wait=False)
         try:

@@ -54,7 +54,7 @@ class Element:
 
     @property
     def token(self) -> int:
-        """For effects outside the cluster: rises with each taker of the same element."""
+        """A token for effects outside the cluster. It rises with each taker of the same element."""
         return self._lock.token
 
     @property
@@ -88,8 +88,8 @@ class Element:
 
 @final
 class Queue(OnRegister):
-    """`async with Queue(space, "name") as queue`, or `open` and `close`. Each open queue is a member and keeps a
-    copy."""
+    """A queue for the whole cluster. Use it as `async with Queue(space, "name") as queue`, or with `open` and `close`.
+    Each open queue is a member and keeps a copy."""
 
     def __init__(self, space: Lockspace, name: str) -> None:
         super().__init__(Register(space, name))
@@ -144,8 +144,8 @@ class Queue(OnRegister):
                     return taken
 
     async def try_take(self, *, timeout: Seconds | None = None) -> Element | None:
-        """None when there is no element to take. `timeout` limits the time that the call takes during a recovery, or
-        without a quorum."""
+        """Takes an element, or returns None when there is no element to take. `timeout` limits the time that the call
+        takes during a recovery, or without a quorum."""
         deadline = Deadline(timeout)
         what = f"queue {self.name}: looks for an element"
         for entry in _decode((await self._register.read_value(deadline)).data):
@@ -167,8 +167,8 @@ class Queue(OnRegister):
         return f"{self.name}/e/{entry.number:x}"
 
     async def _taken(self, entry: QueueEntry, lock: Lock, deadline: Deadline) -> Element | None:
-        """With the lock held: checks that the element is still in the queue.
-        If it is done, releases the lock; None then."""
+        """Returns the element whose lock is held, if it is still in the queue. If the element is done, releases the
+        lock and returns None."""
         try:
             if entry in _decode((await self._register.read_value(deadline)).data):
                 return Element(self, entry, lock)

@@ -59,10 +59,11 @@ class _TooEarly(Exception):
 
 @final
 class RateLimit(OnRegister):
-    """`async with`, or `open` and `close`. The limit lasts as long as a process has it open."""
+    """A rate limit for the whole cluster. Use it with `async with`, or with `open` and `close`. The limit lasts as long
+    as a process has it open."""
 
     def __init__(self, space: Lockspace, name: str, uses: int, per: Seconds, *, burst: int | None = None) -> None:
-        """`per`: seconds. `burst`: as many as `uses`, if it is not given."""
+        """Allows `uses` uses in `per` seconds. If `burst` is not given, it is as large as `uses`."""
         self.uses: Final = to_integer(uses, "uses", 1, USES_MAX)
         check_seconds(per, "per")
         if per > PERIOD_MAX:
@@ -139,7 +140,7 @@ class RateLimit(OnRegister):
         return f"{self.name}/t"
 
     async def _another_waits(self) -> bool:
-        """Whether the call that has the turn waits until it is within the limit."""
+        """Returns whether the call that has the turn waits until it is within the limit."""
         turn = await query(self._space, self._turn)
         return turn is not None and any(lock.granted == PW for lock in turn.locks)
 

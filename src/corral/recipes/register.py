@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class ValueLost(ClusterError):
-    """Both copies of the value are invalid although a member has it open, so the value is unknown."""
+    """The value is unknown, because both copies of it are invalid although a member has it open."""
 
 
 class Value(NamedTuple):
@@ -78,7 +78,7 @@ class Copy:
 
     @property
     def valid(self) -> bool:
-        """Whether this copy can be used."""
+        """True if this copy can be used."""
         return self.lock.value_valid and self.value.version > 0
 
     @property
@@ -98,7 +98,7 @@ class Copy:
         self._wakeup.notify()
 
     async def write(self, value: Value, deadline: Deadline) -> None:
-        """To be called only under `name/w`. After TimedOut nothing has been written."""
+        """Writes a value to this copy. The caller must hold `name/w`. After TimedOut nothing has been written."""
         what = f"{self.name}: waits for every member to let go of its copy"
         while True:
             try:
@@ -116,7 +116,7 @@ class Copy:
 
 
 class Openable(ABC):
-    """`async with` for objects with `open` and `close`."""
+    """The base of objects with `open` and `close`, which gives them `async with`."""
 
     @abstractmethod
     async def open(self, *, timeout: Seconds | None = None) -> None: ...
@@ -135,8 +135,8 @@ class Openable(ABC):
 
 @final
 class Register(Openable):
-    """`async with Register(space, "name") as register`, or `open` and `close`. One per process and name is enough,
-    because many tasks may call its methods."""
+    """A value that the whole cluster shares. Use it as `async with Register(space, "name") as register`, or with `open`
+    and `close`. One per process and name is enough, because many tasks may call its methods."""
 
     def __init__(self, space: Lockspace, name: str, initial: bytes | str = b"") -> None:
         self.name: Final = named(space, name)
@@ -299,8 +299,8 @@ class Register(Openable):
         return None
 
     def _current(self) -> bool:
-        """Whether the copies here are the present value:
-        no writer can have changed it since, and no change is unfinished."""
+        """Returns whether the copies here are the present value: no writer can have changed it since, and no change is
+        unfinished."""
         return (
             self._a.settled
             and self._b.settled
@@ -319,7 +319,8 @@ class Register(Openable):
             raise ValueError(f"{self.name} is not open")
 
     def _result(self, ended: "asyncio.Task[T]") -> T:
-        """Only `close` cancels the tasks of a register. The tasks that wait for them were not cancelled."""
+        """Returns the result of a task. Only `close` cancels the tasks of a register. The tasks that wait for them were
+        not cancelled."""
         if ended.cancelled():
             raise ClusterError(f"{self.name} was closed during the call")
         return ended.result()
@@ -342,7 +343,7 @@ class Register(Openable):
         return await self.carry_through(changing, ended, deadline)
 
     async def _change(self, change: Callable[[Value], bytes], deadline: Deadline, *, opening: bool = False) -> Value:
-        """To be called under `name/w`."""
+        """Changes the value in both copies. The caller must hold `name/w`."""
         what = f"{self.name}: waits for its copies"
         self._writing = True
         while not (self._a.settled and self._b.settled):

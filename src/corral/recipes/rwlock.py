@@ -29,5 +29,5 @@ class ReadWriteLock:
         return self._space.lock(self.name, PR, timeout=timeout, wait=wait)
 
     def write(self, *, timeout: Seconds | None = None, wait: bool = True) -> Pending:
-        """Like `read`, but exclusively."""
+        """Takes the lock as `read` does, but exclusively."""
         return self._space.lock(self.name, EX, timeout=timeout, wait=wait)

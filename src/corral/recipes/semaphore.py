@@ -121,7 +121,7 @@ class Semaphore:
             raise ValueError(f"semaphore {self.name} has {others} permits elsewhere, not {self.permits}")
 
     async def _another_waits(self) -> bool:
-        """Whether the holder of the gate waits for a permit: then it has requested all of them."""
+        """Returns whether the holder of the gate waits for a permit: then it has requested all of them."""
         permit = await query(self._space, self._permit(0))
         return permit is not None and permit.waiting > 0
 

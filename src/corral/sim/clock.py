@@ -13,7 +13,8 @@ MILLION: Final = 1_000_000
 
 @final
 class Clock:
-    """`rate` is the number of local nanoseconds per million virtual ones; 0 while the clock is stopped."""
+    """The clock of one machine. `rate` is the number of local nanoseconds per million virtual ones; 0 while the clock
+    is stopped."""
 
     __slots__ = ("_thawed_rate", "base_local", "base_virtual", "rate", "waiting")
 

@@ -21,7 +21,8 @@ from corral.sim.process import Process
 
 
 class Segment:
-    """With `messages` None this is a close segment, and `reason` describes the cause."""
+    """Messages in transit on a connection. If `messages` is None, this is a close segment, and `reason` describes the
+    cause."""
 
     __slots__ = ("arrival", "messages", "reason", "sent", "size")
 

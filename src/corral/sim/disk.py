@@ -142,7 +142,7 @@ class SimDevice:
 
 
 async def each_in_order(disk: Any, writes: Sequence[Write], may_go_on: Callable[[], bool]) -> int:
-    """`Disk.write_in_order` by the other methods of `disk`."""
+    """Implements `Disk.write_in_order` by the other methods of `disk`."""
     for done, (offset, buffers, flush) in enumerate(writes):
         if done and not may_go_on():
             return done

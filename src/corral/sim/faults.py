@@ -348,7 +348,7 @@ def draw_plan(
     count: int,
     kinds: Sequence[type[Fault]] = KINDS,
 ) -> list[Timed]:
-    """`count` faults of these kinds within `duration_ns`, most of them short, sorted by their beginning."""
+    """Draws `count` faults of these kinds within `duration_ns`, most of them short, sorted by their beginning."""
     plan = []
     for _ in range(count):
         kind = rng.choice(kinds)

@@ -43,7 +43,7 @@ class Outcome(NamedTuple):
 
     @property
     def course(self) -> tuple[int, int, int, int]:
-        """These values must be equal in two runs of the same seed."""
+        """The values that must be equal in two runs of the same seed."""
         return self.digest, self.events, self.steps, self.virtual_ns
 
 

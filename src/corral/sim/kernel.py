@@ -132,7 +132,8 @@ class CachedPage:
 
 
 class Dentry:
-    """With `ino` 0 the name is known not to exist. `place`: the last name of a directory, and the names beside it."""
+    """A name in the kernel's cache. With `ino` 0 the name is known not to exist. `place`: the last name of a directory,
+    and the names beside it."""
 
     __slots__ = ("ino", "place", "until")
 
@@ -186,8 +187,8 @@ class KernelInode:
 
 
 class SimKernel:
-    """`may_reply`: answers wait until it returns True, as in the real FUSE session after the lease has lapsed. `busy`:
-    the share of answers whose caller does not run again for a while."""
+    """The kernel's side of one simulated mount. `may_reply`: answers wait until it returns True, as in the real FUSE
+    session after the lease has lapsed. `busy`: the share of answers whose caller does not run again for a while."""
 
     waits_for_writes = True
     drops_overwritten = True
@@ -231,7 +232,8 @@ class SimKernel:
 
     @property
     def version(self) -> int:
-        """To be read before a request: its answer is older than every invalidation that comes later."""
+        """The version of the caches. A caller reads it before a request, because the answer is older than every
+        invalidation that comes later."""
         return self._version
 
     async def in_kernel(self, work: Coroutine[Any, Any, T]) -> T:
@@ -321,8 +323,8 @@ class SimKernel:
     async def lookup(
         self, parent: KernelInode, name: bytes, caller: Any, *, locked: bool = False
     ) -> KernelInode | None:
-        """From the cache while it is valid, otherwise by LOOKUP under the directory's lock. None: the name does not
-        exist."""
+        """Finds a name in the cache while it is valid, otherwise by LOOKUP under the directory's lock. Returns None if
+        the name does not exist."""
         await self.getattr(parent)  # for the permission to search it
         known = self._valid(parent, name)
         if known is None:
@@ -343,7 +345,8 @@ class SimKernel:
         return known if not known.ino or known.ino in self.inodes else None
 
     async def _ask_again(self, parent: KernelInode, name: bytes, caller: Any) -> KernelInode | None:
-        """If the name was that of a directory. The answer changes its dentry, wherever this is by then."""
+        """Looks a name up again if it was the name of a directory. The answer changes its dentry, wherever that is by
+        then."""
         known = parent.children.get(name)
         inode = self.inodes.get(known.ino) if known is not None else None
         if known is None or inode is None or inode.dentry is not known:
@@ -557,8 +560,9 @@ class SimKernel:
         """Needed only by kernels that do not wait for writes."""
 
     async def setattr_applied(self, ino: int) -> None:
-        """As in fuse/applied.py: a notification waits for the file's lock. A request whose caller holds this lock
-        proves the same, and may itself wait for the cluster lock that the server is about to give up."""
+        """Waits for the replies to SETATTR as fuse/applied.py does: a notification waits for the file's lock. A request
+        whose caller holds this lock proves the same, and may itself wait for the cluster lock that the server is about
+        to give up."""
         inode = self.inodes.get(ino)
         if inode is None or self.withdrawn or not inode.resized:
             return
@@ -617,7 +621,7 @@ class SimKernel:
     # --- pages ---
 
     async def page(self, inode: KernelInode, handle: int, index: int) -> CachedPage:
-        """This page, which is read if necessary."""
+        """Returns a page, and reads it if necessary."""
         while True:
             page = inode.pages.get(index)
             if page is None:

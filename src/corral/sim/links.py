@@ -23,7 +23,7 @@ class Rule(Protocol):
 
 
 class Cut:
-    """No packet passes."""
+    """A fault that lets no packet pass."""
 
     def judge(self, rng: Random, size: int) -> int:
         return DROP

@@ -20,7 +20,8 @@ class SimLocalListener:
         process.resources[self] = None
 
     def close(self) -> None:
-        """As after a crash, the socket file stays until it is removed or a process listens there again."""
+        """Stops listening. As after a crash, the socket file stays until it is removed or a process listens there
+        again."""
         self.open = False
         self.process.resources.pop(self, None)
 
@@ -39,7 +40,7 @@ class Greeting:
 
 
 class SimLocal:
-    """`World.local` of one process."""
+    """Implements `World.local` for one process."""
 
     def __init__(self, fabric: Fabric, process: Process, sockets: dict[str, SimLocalListener]) -> None:
         self._fabric = fabric

@@ -47,7 +47,7 @@ class LiveLock(SimulationError):
 
 
 class Stuck(SimulationError):
-    """No callback is ready and no timer is set, but the run is not finished."""
+    """The run is not finished, but no callback is ready and no timer is set."""
 
 
 class Escaped(SimulationError):
@@ -119,7 +119,8 @@ class Scheduler:
         self._ready.append(handle)
 
     def push(self, when: Instant, handle: SimHandle) -> None:
-        """`when` is in virtual time. An instant in the past means now, after all events that are already due."""
+        """Schedules a callback. `when` is in virtual time. An instant in the past means now, after all events that are
+        already due."""
         self._sequence += 1
         handle._scheduled = True
         heappush(self._heap, (when, self._sequence, handle))
@@ -370,7 +371,7 @@ class SimLoop(asyncio.BaseEventLoop):
     # --- process states ---
 
     def hold(self) -> None:
-        """From now on, events of this loop wait. `hold` can be nested."""
+        """Makes the events of this loop wait. `hold` can be nested."""
         if self.state != DEAD:
             self._holds += 1
             self.state = HELD
@@ -397,7 +398,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._kept.append(generator)
 
     def unwind(self) -> None:
-        """After the run: ends every remaining coroutine. Its `finally` blocks have no world to change any more."""
+        """Ends every remaining coroutine after the run. Its `finally` blocks have no world to change any more."""
         self.die()
         self._closed = True
         tasks, self._tasks = self._tasks, []
@@ -432,10 +433,10 @@ class SimLoop(asyncio.BaseEventLoop):
         self._debug = enabled
 
     async def shutdown_asyncgens(self) -> None:
-        """`unwind` ends async generators."""
+        """Does nothing, because `unwind` ends async generators."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """There is no executor."""
+        """Does nothing, because there is no executor."""
 
     def close(self) -> None:
         if self.is_running():

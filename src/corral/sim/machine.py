@@ -186,7 +186,7 @@ class Machine(BareMachine):
                 process.loop.release()
 
     def set_drift(self, ppm: int) -> None:
-        """From now on this machine's clock gains `ppm` microseconds a second."""
+        """Makes this machine's clock gain `ppm` microseconds a second from now on."""
         self._ppm = ppm
         if self.clock.frozen or not self.powered:
             return

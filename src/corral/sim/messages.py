@@ -1,4 +1,4 @@
-"""How messages are written in a trace: kind and fields, such as `Request lock=3.2 operation=1 name=orders mode=PR`.
+"""Writes messages for a trace: kind and fields, such as `Request lock=3.2 operation=1 name=orders mode=PR`.
 
 Fields that are empty or zero are omitted. Long values are cut. Tests write the messages between their engines in the
 same way.

@@ -365,7 +365,7 @@ class ConnectionAttempt:
 
 
 class SimNetwork:
-    """`World.network` of one process."""
+    """Implements `World.network` for one process."""
 
     def __init__(self, fabric: Fabric, process: Process) -> None:
         self._fabric = fabric

@@ -39,8 +39,8 @@ METADATA: Final = b"""<?xml version="1.0" ?>
 
 
 class PowerSwitch:
-    """`took_ns`: the shortest time for switching; the longest is twice that.
-    `cuts`: number of machines switched off."""
+    """A simulated power switch. `took_ns`: the shortest time for switching; the longest is twice that. `cuts`: number
+    of machines switched off."""
 
     def __init__(self, sim: "Simulation", *, took_ns: int = 300 * MILLISECOND) -> None:
         self._sim = sim

@@ -196,8 +196,8 @@ class Process:
         self.exit(code if isinstance(code, int) else int(code is not None))
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """For callers outside (a test's body, another process): runs this coroutine in this process and returns its
-        result. Raises ProcessDied when the process dies first."""
+        """Runs a coroutine in this process and returns its result, for a caller outside (a test's body, another
+        process). Raises ProcessDied when the process dies first."""
         if not self.alive:
             coroutine.close()
             raise ProcessDied(self.name)

@@ -1,4 +1,5 @@
-"""`World.process` of a simulated process: other processes, programs that it runs, and the file of participants."""
+"""Implements `World.process` for a simulated process: other processes, programs that it runs, and the file of
+participants."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -23,7 +24,7 @@ class Launcher(Protocol):
 
 
 class SimProcesses:
-    """`World.process` of one process."""
+    """Implements `World.process` for one process."""
 
     def __init__(self, process: Process, machine: Launcher, programs: Mapping[str, Program]) -> None:
         self._process = process

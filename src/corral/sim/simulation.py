@@ -88,7 +88,7 @@ class Simulation:
         self.trace.note(self.scheduler.now, "body", what)
 
     async def wait_until(self, when: Instant) -> None:
-        """For the body: sleeps exactly until this virtual time."""
+        """Lets the body of a simulation sleep exactly until this virtual time."""
         woken = asyncio.Event()
         self.loop.call_at_ns(when, woken.set)
         await woken.wait()

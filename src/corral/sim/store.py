@@ -50,15 +50,15 @@ class StateDirectory:
             file.free_at = file.again_at = 0
 
     def damage(self, name: str, where: str) -> None:
-        """From now on, reading this store finds damage."""
+        """Makes every further read of this store find damage."""
         self._files[name].damage = where
 
     def records(self, name: str) -> list[bytes]:
-        """For checkers: the records on disk now."""
+        """Returns the records that are on the disk now, for checkers."""
         return list(self._files[name].records) if name in self._files else []
 
     def put(self, name: str, records: Sequence[bytes]) -> None:
-        """For tests: replaces the records, as an administrator's tool would."""
+        """Replaces the records, as an administrator's tool would. Tests use this."""
         self._files.setdefault(name, StoreFile()).records = list(records)
 
     def check_writable(self) -> None:

@@ -45,13 +45,13 @@ class OpenFile:
 
 
 class SystemCall:
-    """Its process is not gone before the call has ended."""
+    """A system call under way. Its process is not gone before the call has ended."""
 
     def begin(self) -> None:
-        """Nothing to do: the operation that it waits for starts again itself."""
+        """Does nothing, because the operation that the call waits for starts again itself."""
 
     def power_cut(self) -> None:
-        """Nothing to do: the calling process has ended."""
+        """Does nothing, because the calling process has ended."""
 
 
 def _put(page: CachedPage, index: int, data: bytes, offset: int) -> None:
@@ -144,7 +144,8 @@ class Syscalls:
         inode.holders -= 1
 
     async def _again_if_stale(self, attempt: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """As in the VFS: after ESTALE from a cached name, every name of the path is looked up again, once."""
+        """Repeats an attempt once after ESTALE from a cached name, as the VFS does. Every name of the path is then
+        looked up again."""
         try:
             return await attempt()
         except OSError as error:
@@ -396,7 +397,7 @@ class Syscalls:
         return written
 
     async def pwrite(self, file: OpenFile, data: bytes, offset: int) -> int:
-        """For O_APPEND files the offset is ignored."""
+        """Writes at an offset. The offset is ignored if the file was opened with O_APPEND."""
         return await self._call(self._write(file, data, offset))
 
     async def fstat(self, file: OpenFile) -> Attributes:

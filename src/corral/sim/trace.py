@@ -23,7 +23,7 @@ Entry = tuple[Instant, str, str, int, int, Iterable[bytes]]
 
 
 class Trace:
-    """`file` gets every entry as a line, the last ones with `flush`."""
+    """The trace of one run. `file` gets every entry as a line, the last ones with `flush`."""
 
     def __init__(self, file: TextIO | None = None) -> None:
         self.digest = 0

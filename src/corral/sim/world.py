@@ -1,4 +1,4 @@
-"""`corral.base.world.World` for one simulated process. Everything that it returns ends with the process."""
+"""Implements `corral.base.world.World` for one simulated process. Everything that it returns ends with the process."""
 
 import asyncio
 import errno
@@ -98,8 +98,8 @@ class SimWorld:
         return SimDisk(device, self._process)
 
     def page(self, path: str, size: int, *, create: bool) -> memoryview:
-        """Like a mapped file: creating the page makes a new one,
-        and a process that has mapped the old one keeps that."""
+        """Returns a page that behaves like a mapped file: creating the page makes a new one, and a process that has
+        mapped the old page keeps it."""
         pages = self._process.machine.pages
         if create:
             pages[path] = bytearray(size)

@@ -110,7 +110,7 @@ def _other_threads() -> list[threading.Thread]:
 
 
 def _ends_without_atexit() -> bool:
-    """Whether this process is a forked child of multiprocessing, which ends with `os._exit`."""
+    """Returns whether this process is a forked child of multiprocessing, which ends with `os._exit`."""
     module = sys.modules.get("multiprocessing")
     return module is not None and module.parent_process() is not None and module.get_start_method() != "spawn"
 

@@ -14,7 +14,7 @@ from corral.sync.loop import LoopThread
 
 @final
 class Channel:
-    """Like `corral.client.events.Channel`, with blocking methods."""
+    """A channel like `corral.client.events.Channel`, with blocking methods."""
 
     def __init__(self, loop: LoopThread, channel: AsyncChannel) -> None:
         self._loop = loop

@@ -54,8 +54,8 @@ class _Blocking:
 
 @final
 class File(Closing, Generic[AnyText]):
-    """Like `corral.files.File`. Close it, or use it in a `with`.
-    It works wherever Python expects an open file: `csv`, `json`, `shutil.copyfileobj`, `print(file=...)`."""
+    """A blocking file like `corral.files.File`. Close it, or use it in a `with`. It works wherever Python expects an
+    open file: `csv`, `json`, `shutil.copyfileobj`, `print(file=...)`."""
 
     def __init__(self, loop: LoopThread, file: "asynchronous.File[AnyText]") -> None:
         self._loop = loop
@@ -228,7 +228,8 @@ class _Filesystem:
 
 @final
 class Files(Closing):
-    """Like `corral.files.Files`. Close it, or use it in a `with`: until then this process is part of the cluster."""
+    """A blocking filesystem like `corral.files.Files`. Close it, or use it in a `with`: until then this process is part
+    of the cluster."""
 
     def __init__(self, loop: LoopThread, opening: asynchronous.Opening, files: asynchronous.Files) -> None:
         self._loop = loop
@@ -263,7 +264,7 @@ class Files(Closing):
         self, path: Path, flags: int | str = os.O_RDONLY, mode: int | str = PERMISSIONS, *,
         encoding: str | None = None, errors: str | None = None, newline: str | None = None,
     ) -> File[Any]:  # fmt: skip
-        """Like `open` of `corral.files.Files`."""
+        """Opens a file as `corral.files.Files.open` does."""
 
         async def opened() -> asynchronous.File[Any]:
             return await self._files.open(path, flags, mode, encoding=encoding, errors=errors, newline=newline)  # type: ignore
@@ -336,7 +337,7 @@ class Files(Closing):
 
 
 def open_filesystem(device: str | os.PathLike[str], socket: str | os.PathLike[str] | None = None) -> Files:
-    """Like `corral.open_filesystem`."""
+    """Opens a filesystem as `corral.open_filesystem` does."""
     loop = LoopThread()
     try:
         opening = asynchronous.open_filesystem(device, socket)

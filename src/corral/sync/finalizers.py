@@ -52,7 +52,7 @@ class Deferred:
         self._runner = 0  # that thread
 
     def needed(self) -> bool:
-        """Whether the caller is a finalizer in one of corral's threads."""
+        """Returns whether the caller is a finalizer in one of corral's threads."""
         if not isinstance(threading.current_thread(), OwnThread):
             return False
         frame: FrameType | None = sys._getframe()
@@ -70,7 +70,8 @@ class Deferred:
         self.add(call if collection is None else partial(self._add_after, collection, call))
 
     def _add_after(self, collection: object, call: Call) -> None:
-        """It lets other calls pass, because a finalizer of that collection may wait for them."""
+        """Adds a call when a garbage collection has ended. It lets other calls pass, because a finalizer of that
+        collection may wait for them."""
         if _last_phase.args[1] is collection:
             time.sleep(COLLECTION_SECONDS)
             call = partial(self._add_after, collection, call)

@@ -15,7 +15,8 @@ from corral.sync.loop import LoopThread
 
 @final
 class Group:
-    """Like `corral.client.groups.group.Group`, with blocking methods. Iterate over it for messages and changes."""
+    """A group like `corral.client.groups.group.Group`, with blocking methods. Iterate over it for messages and
+    changes."""
 
     def __init__(self, loop: LoopThread, group: AsyncGroup) -> None:
         self._loop = loop

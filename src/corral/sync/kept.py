@@ -35,7 +35,8 @@ class Kept:
         self.ending = False
 
     def blocked(self, mode: int) -> None:
-        """In the thread of the event loop: another client needs `mode`."""
+        """Ends the keeping of the lock, because another client needs `mode`. It is called in the thread of the event
+        loop."""
         self.ending = True
         self.locks.release_idle(self.key)
         on_block = self.on_block
@@ -96,7 +97,8 @@ class KeptLocks:
             kept.held.unlock_nowait()
 
     def release_all_idle(self) -> None:
-        """Before the lockspace ends, because a lock that ends with it makes its value block invalid."""
+        """Releases all idle locks before the lockspace ends, because a lock that ends with it makes its value block
+        invalid."""
         with suppress(KeyError):
             while True:
                 self._idle.popitem()[1].held.unlock_nowait()

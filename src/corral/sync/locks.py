@@ -199,7 +199,7 @@ class Space:
         return self._space.state
 
     def watch(self) -> Iterator[SpaceEvent]:
-        """Like `api.dlm.Lockspace.watch`. Each step waits for the next event."""
+        """Yields events as `api.dlm.Lockspace.watch` does. Each step waits for the next event."""
         it = self._loop.call(self._watching())
         try:
             while (event := self._loop.call(_next(it))) is not None:
@@ -211,7 +211,7 @@ class Space:
         return self._space.watch()
 
     def release(self, force: int = 0) -> None:
-        """Like `api.dlm.Lockspace.release`."""
+        """Leaves the lockspace as `api.dlm.Lockspace.release` does."""
         self._loop.call(self._release(force))
 
     async def _release(self, force: int) -> None:
@@ -278,8 +278,8 @@ class Cluster(Closing):
     def lockspace(
         self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False, timeout: Seconds | None = None
     ) -> Space:
-        """Like `corral.Cluster.lockspace`. Raises TimedOut when the node has not joined it in `timeout` seconds, for
-        instance because the cluster has no quorum."""
+        """Opens a lockspace as `corral.Cluster.lockspace` does. Raises TimedOut when the node has not joined it in
+        `timeout` seconds, for instance because the cluster has no quorum."""
         if timeout is not None:
             check_seconds(timeout)
 
@@ -298,13 +298,13 @@ class Cluster(Closing):
     def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
     ) -> Group:
-        """Like `corral.Cluster.group`. `snapshot` and `restore` are called from another thread."""
+        """Joins a group as `corral.Cluster.group` does. `snapshot` and `restore` are called from another thread."""
         self._loop.keep()  # other members rely on this one, even if the program drops its object
         joined = self._cluster.group(name, receive=receive, snapshot=snapshot, restore=restore)
         return Group(self._loop, self._loop.call(joined, lambda group: self._loop.begin(group.leave())))
 
     def channel(self, name: str) -> Channel:
-        """Like `corral.Cluster.channel`."""
+        """Opens a channel as `corral.Cluster.channel` does."""
         return Channel(self._loop, self._loop.call(self._cluster.channel(name)))
 
     def close(self) -> None:
@@ -322,12 +322,12 @@ def _open(connecting: Any) -> Cluster:
 
 
 def connect(path: str | os.PathLike[str] | None = None) -> Cluster:
-    """Like `corral.connect`."""
+    """Connects to the cluster as `corral.connect` does."""
     return _open(clusters.connect(path))
 
 
 def local() -> Cluster:
-    """Like `corral.local`."""
+    """Opens a cluster within this process as `corral.local` does."""
     return _open(clusters.local())
 
 

@@ -86,7 +86,8 @@ class Served(Protocol):
 
 @final
 class LoopThread:
-    """When the program has dropped all objects that use it, it closes itself, unless that would end a lock."""
+    """A thread that runs an event loop. When the program has dropped all objects that use it, it closes itself, unless
+    that would end a lock."""
 
     _kept: ClassVar[set["LoopThread"]] = set()  # they stay open until `close`
     _served: Served | None = None
@@ -115,7 +116,7 @@ class LoopThread:
             raise ClusterError(f"corral's thread cannot be started: {error}") from None
 
     def serve(self, served: Served) -> None:
-        """From now on `close` closes it, and so does the end of the program if it has files."""
+        """Makes `close` close `served`. The end of the program closes it too if it has files."""
         self._served = served
         self._alive.append(served)
         self.has_files = served.has_files
@@ -151,12 +152,12 @@ class LoopThread:
 
     @property
     def gone(self) -> bool:
-        """Whether no call can begin any more."""
+        """True if no call can begin any more."""
         return self._closed or self.forked or sys.is_finalizing()
 
     @property
     def forked(self) -> bool:
-        """This is the child of a fork: the thread, and everything that it runs, stayed in the parent."""
+        """True in the child of a fork: the thread, and everything that it runs, stayed in the parent."""
         return os.getpid() != self._pid
 
     def check_caller(self) -> None:
@@ -180,14 +181,14 @@ class LoopThread:
             self.call(coroutine, goes_on=True)
 
     def release(self, coroutine: Work) -> None:
-        """Like `complete`, for a lock, which the end of the process releases too."""
+        """Runs a coroutine as `complete` does, for a lock, which the end of the process releases too."""
         if sys.is_finalizing():
             coroutine.close()
         else:
             self.complete(coroutine)
 
     def close_part(self, coroutine: Work) -> None:
-        """Like `complete`, for a lockspace, group or file, which `close` closes too."""
+        """Runs a coroutine as `complete` does, for a lockspace, group or file, which `close` closes too."""
         if self.gone:
             coroutine.close()
         elif deferred.needed():
@@ -289,7 +290,8 @@ class LoopThread:
         return True
 
     def begin(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """For `undo`, in that thread: runs a coroutine without waiting for it, and ignores its failure."""
+        """Runs a coroutine without waiting for it, and ignores its failure. An `undo` calls this, in the thread of the
+        loop."""
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
 
@@ -324,7 +326,8 @@ class LoopThread:
         self._ending.result()
 
     def close_fully(self) -> None:
-        """Like `close`, but an interrupted call first waits for the end. Only a second interrupt ends the wait."""
+        """Closes as `close` does, but an interrupted call first waits for the end. Only a second interrupt ends the
+        wait."""
         try:
             self.close()
         except BaseException as error:
@@ -356,7 +359,7 @@ class LoopThread:
 
 
 class Closing(ABC):
-    """`with` for objects that are closed at its end."""
+    """The base of objects that are closed at the end of a `with`."""
 
     @abstractmethod
     def close(self) -> None: ...

@@ -291,7 +291,8 @@ class Views:
 
     @property
     def active_nodes(self) -> tuple[int, ...]:
-        """Also checks that the members report one sequence of views, in which a quorum decides."""
+        """The nodes of the active view. Reading them also checks that the members report one sequence of views, in
+        which a quorum decides."""
         view, active = self.seen[-1] if self.seen else (None, False)
         return view.nodes if view is not None and active else ()
 
@@ -318,7 +319,7 @@ def _one_sequence(watchers: list[Views]) -> None:
 
 
 async def a_view_is_active_only_when_its_failed_nodes_are_fenced(maker: Maker) -> None:
-    """And the members see one sequence of views, in which a quorum decides."""
+    """The members also see one sequence of views, in which a quorum decides."""
     async with Members(maker) as members:
         processes = await members.open(1, 2, 3)
         watchers = [Views(process) for process in processes]

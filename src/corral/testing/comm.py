@@ -189,7 +189,7 @@ async def a_session_that_ends_and_begins_has_a_higher_number(maker: Maker) -> No
 
 
 async def nothing_comes_after_the_end_of_a_session(maker: Maker) -> None:
-    """This also holds when the peer is dropped while its messages are delivered."""
+    """The promise also holds when the peer is dropped while its messages are delivered."""
     async with _Members(maker) as members:
         one, other = await members.connected(1, 2)
         other.comm.unlisten(PORT)

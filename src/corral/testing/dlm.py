@@ -251,7 +251,7 @@ async def a_cancelled_request_ends_and_is_not_granted(maker: Maker) -> None:
 
 
 async def a_task_that_is_cancelled_leaves_no_lock(maker: Maker) -> None:
-    """This holds in every state of its request: not sent, in transit, or granted."""
+    """The promise holds in every state of the task's request: not sent, in transit, or granted."""
     async with maker(1) as one, maker(2) as two:
         here, there = await one.lockspace("tasks"), await two.lockspace("tasks")
         for turns in range(12):

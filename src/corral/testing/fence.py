@@ -48,12 +48,12 @@ class Fencer(NamedTuple):
     agent: Agent
     me: NodeIncarnation
     can_write: Callable[[], bool]
-    """Whether any process of this node can still change what the nodes share."""
+    """Returns whether any process of this node can still change what the nodes share."""
     restart: Callable[[], NodeIncarnation] = _not_given
     """The agent that runs this program, configured like a device in `cluster.toml`. `names`: the names of the nodes
     there; otherwise "node1" and so on. Raises ConfigurationError when corral would refuse the program."""
     break_device: Callable[[], None] = _not_given
-    """From now on, the device cannot fence this node."""
+    """Makes the device unable to fence this node from now on."""
     repair_device: Callable[[], None] = _not_given
 
 
@@ -131,7 +131,7 @@ async def a_node_that_is_off_can_be_fenced_again(maker: Maker) -> None:
 
 
 async def two_members_can_fence_one_node_at_once(maker: Maker) -> None:
-    """None is correct at any time."""
+    """Either of the simultaneous attempts may fail."""
     async with _three(maker) as (one, two, three):
         await asyncio.gather(_attempt(one, two), _attempt(three, two))
         await _fence(one, two)
@@ -139,7 +139,7 @@ async def two_members_can_fence_one_node_at_once(maker: Maker) -> None:
 
 
 async def a_node_of_unknown_incarnation_can_be_fenced(maker: Maker) -> None:
-    """When a cluster first forms, it fences the nodes that are missing, whatever they did before."""
+    """A cluster that first forms fences the nodes that are missing, whatever they did before."""
     async with _three(maker) as (one, two, three):
         await _fence(one, two, ANY_INCARNATION)
         assert three.can_write(), "off() for node 2 has also fenced node 3"
@@ -171,7 +171,7 @@ async def a_broken_device_is_no_success(maker: Maker) -> None:
 
 
 async def the_status_is_never_wrong(maker: Maker) -> None:
-    """None is right at any time."""
+    """The status None is right at any time."""
     async with _three(maker) as (one, two, three):
         for by in (one, three):
             assert await by.agent.status(two.me) is not False, "the status of a running node is False"
@@ -223,7 +223,7 @@ CHECKS: Final = (
 
 
 class FencingNode(NamedTuple):
-    """`can_write`: whether this incarnation can still change what the nodes share."""
+    """A node under test. `can_write`: whether this incarnation can still change what the nodes share."""
 
     service: Fence
     me: NodeIncarnation

@@ -24,8 +24,8 @@ def _not_given() -> NoReturn:
 
 
 class Source(NamedTuple):
-    """`change(nodes, quorate)`: from now on, these nodes are present in the other cluster. `fail()`: its daemon on this
-    node stops, until `repair()`."""
+    """A provider under test, with the controls of its cluster. `change(nodes, quorate)`: from now on, these nodes are
+    present in the other cluster. `fail()`: its daemon on this node stops, until `repair()`."""
 
     provider: PresenceProvider
     change: Callable[[frozenset[NodeId], bool], None]

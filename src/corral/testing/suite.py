@@ -23,7 +23,7 @@ class Lacking(unittest.SkipTest):
 
 @final
 class Check:
-    """`needs`: guarantees beyond those that the contract always gives."""
+    """One promise of a contract. `needs`: guarantees beyond those that the contract always gives."""
 
     def __init__(
         self, promise: Callable[[Maker], Coroutine[Any, Any, None]], needs: Collection[str] = frozenset()
@@ -53,8 +53,8 @@ class Check:
 
 @contextmanager
 def _noting_tasks() -> Generator[None, None, None]:
-    """When the check fails, the report also has the errors with which tasks of the implementation have ended. Otherwise
-    a broken task shows only as something that does not happen in time."""
+    """Adds to the report of a failed check the errors with which tasks of the implementation have ended. Otherwise a
+    broken task shows only as something that does not happen in time."""
     loop = asyncio.get_running_loop()
     before = loop.get_task_factory()
     ended: list[asyncio.Task[Any]] = []

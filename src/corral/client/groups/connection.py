@@ -69,7 +69,8 @@ class Batch:
         return sent
 
     def confirm(self, position: int, certain: bool) -> None:
-        """`position`: of the first message. The others have the positions after it."""
+        """Confirms the messages of this batch. `position` is the position of the first message; the others follow
+        it."""
         for place, waiting in self.waiting:
             if not waiting.done():
                 waiting.set_result(Sent(position + place, certain))

@@ -84,7 +84,7 @@ class Groups:
 
 @final
 class Group:
-    """This program as a member of a group. Iterate over it for messages and changes of the membership, in the order in
+    """A program's membership in a group. Iterate over it for messages and changes of the membership, in the order in
     which every member receives them. Created by `Cluster.group()`."""
 
     def __init__(
@@ -119,7 +119,7 @@ class Group:
 
     @property
     def me(self) -> GroupMember:
-        """This member, with the data that other members see."""
+        """The local member, with the data that other members see."""
         assert self._me is not None
         return self._me
 
@@ -130,7 +130,7 @@ class Group:
 
     @property
     def quorate(self) -> bool:
-        """Whether the nodes that this one reaches are a quorum."""
+        """True if the nodes that this node reaches are a quorum."""
         return self._quorate
 
     async def send(
@@ -165,7 +165,8 @@ class Group:
         to: GroupMember | None = None,
         wait: bool = True,
     ) -> None:
-        """Like `send`, but returns as soon as the message is queued. `flush` raises the errors that come later."""
+        """Sends a message as `send` does, but returns as soon as the message is queued. `flush` raises the errors that
+        come later."""
         data = _checked(data)
         if self.window.full(len(data) + BATCH_COST):
             await self._wait_for_room(len(data) + BATCH_COST, wait)

@@ -45,7 +45,7 @@ Entry = ReceivedBatch | GroupChange | StatePlace
 
 @final
 class Inbox:
-    """`bytes`: the memory that its entries use."""
+    """The items that a member has not taken yet. `bytes`: the memory that its entries use."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -58,7 +58,7 @@ class Inbox:
         self.wake()
 
     def add_messages(self, item: wire.Delivered, own: list[bytes] | None) -> None:
-        """`own`: the messages, if this member sent them."""
+        """Adds a delivered batch. `own`: the messages, if this member sent them."""
         if own is not None:
             messages = own
         else:

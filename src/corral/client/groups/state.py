@@ -147,8 +147,8 @@ class Taking:
 
 @final
 class SharedState:
-    """`restoring`: items after this place of the stream wait for the state. `failed(error)` is called when a part of a
-    snapshot could not be made."""
+    """The state that a member shares with its group. `restoring`: items after this place of the stream wait for the
+    state. `failed(error)` is called when a part of a snapshot could not be made."""
 
     failed: Callable[[BaseException], None]
 
@@ -168,7 +168,7 @@ class SharedState:
 
     @property
     def incomplete(self) -> bool:
-        """Whether the program has a part of the state that it is restoring. A `restore` that is not async is called
+        """True if the program has a part of the state that it is restoring. A `restore` that is not async is called
         with the whole state."""
         return self._taking is not None and self._taking.begun and inspect.iscoroutinefunction(self._restore)
 
@@ -208,7 +208,7 @@ class SharedState:
         self._early.clear()
 
     def absent(self) -> None:
-        """There will be no state, so the program continues with its own."""
+        """Stops waiting for a state, because there will be none. The program continues with its own."""
         if self._task is not None:
             self._task.cancel()
         self._taking = self._task = None

@@ -53,7 +53,7 @@ class SharedRoom:
 
 @final
 class Window:
-    """Of one member. Its senders continue in the order in which they came."""
+    """The window of one member. Its senders continue in the order in which they came."""
 
     def __init__(self, room: SharedRoom) -> None:
         self._room = room
@@ -62,7 +62,7 @@ class Window:
         self._closed = False
 
     def full(self, size: int) -> bool:
-        """Whether the sender of that many bytes must wait, for room or for earlier senders."""
+        """Returns whether the sender of that many bytes must wait, for room or for earlier senders."""
         return not self._closed and (bool(self._queue) or not self._fits(size))
 
     def _fits(self, size: int) -> bool:

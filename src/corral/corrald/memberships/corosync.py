@@ -65,7 +65,8 @@ def call(what: str, function: Callable[..., int], *arguments: Any) -> None:
 
 
 class Corosync:
-    """`members`: numbers of the nodes whose program is in the group. `quorate`: as votequorum has reported it."""
+    """A connection to corosync. `members`: numbers of the nodes whose program is in the group. `quorate`: as votequorum
+    has reported it."""
 
     def __init__(self, group: bytes) -> None:
         self.members: set[int] = set()

@@ -48,7 +48,8 @@ Callback = CFUNCTYPE(None, c_uint32, c_void_p, c_size_t, c_void_p)
 
 
 class CcmClient:
-    """`members`: the names of the present nodes. `me`: the name of this one, once it is a member."""
+    """A connection to the membership service of Heartbeat. `members`: the names of the present nodes. `me`: the name of
+    this one, once it is a member."""
 
     def __init__(self) -> None:
         self.members: dict[str, int] = {}

@@ -1,4 +1,5 @@
-"""For the programs that report another cluster's membership to corrald: the lines, the nodes, the end of corrald."""
+"""Shared code of the programs that report another cluster's membership to corrald: it writes the reports, reads the
+list of nodes, and exits with corrald."""
 
 import json
 import os

@@ -31,7 +31,8 @@ def is_quorate(present: int, configured: int) -> bool:
 
 
 class Table:
-    """`present`: the number of sockets that publish each node. A restarted program may overlap with its successor."""
+    """The nodes in the name table of TIPC. `present`: the number of sockets that publish each node. A restarted program
+    may overlap with its successor."""
 
     def __init__(self, kind: int) -> None:
         self.present: dict[int, int] = {}

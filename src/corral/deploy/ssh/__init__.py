@@ -1,4 +1,4 @@
-"""`corral init --ssh`: from machines with nothing but sshd to a mounted filesystem.
+"""Installs a cluster with a mounted filesystem on machines that have nothing but sshd (`corral init --ssh`).
 
 remote.py    commands on other machines, through the system's ssh
 probe.py     runs on each machine before corral is installed: it examines the machine and calls the others

@@ -56,7 +56,7 @@ class Login(msgspec.Struct, frozen=True):
 
     @property
     def apt_has_python(self) -> bool:
-        """Whether apt can install what is missing. Without package lists this is tried, because Debian 12 has it."""
+        """True if apt can install what is missing. Without package lists this is tried, because Debian 12 has it."""
         version = re.match(r"(\d+)\.(\d+)", self.apt)
         return self.apt == "unknown" or (version is not None and (int(version[1]), int(version[2])) >= PYTHON)
 

@@ -108,8 +108,8 @@ def _mounted(mountpoint: str) -> str:
 
 
 def _is_dead(mountpoint: str) -> bool:
-    """Whether the process of that mount has ended. The kernel would answer stat from its cache. A mount that does not
-    answer in time waits for its cluster."""
+    """Returns whether the process of that mount has ended. The kernel would answer stat from its cache. A mount that
+    does not answer in time waits for its cluster."""
     errors: list[int | None] = []
 
     def ask() -> None:
@@ -173,7 +173,7 @@ def _read(file: int, offset: int, size: int) -> bytes:
 
 
 def _is_used(device: str) -> bool:
-    """Whether this machine has mounted it, or a part of it, or uses it for swap, RAID or LVM."""
+    """Returns whether this machine has mounted it, or a part of it, or uses it for swap, RAID or LVM."""
     try:
         with _opened(device, os.O_RDONLY | os.O_EXCL):
             return False
@@ -274,7 +274,7 @@ class Meeting:
         writer.close()
 
     async def _call(self, other: str) -> None:
-        """Until it has reached both ports of the other node."""
+        """Calls another node until it has reached both of its ports."""
         host, port = self._others[other]
         while True:
             try:

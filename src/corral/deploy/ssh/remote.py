@@ -114,7 +114,8 @@ class Remote:
     async def _communicate(
         self, argv: Sequence[str], given: Path | None, seconds: float, first: bytes = b""
     ) -> tuple[int, str, str]:
-        """`first`: input before that of the file."""
+        """Runs a command, and returns its status, output and errors. `first` is input that comes before the file
+        `given`."""
         # Not pipes: ssh passes them to the process that holds the connection, which keeps them open until the command
         # has ended, also after a timeout.
         with (
@@ -170,7 +171,7 @@ class Machines:
     """All machines of a cluster, and the connections with them."""
 
     def __init__(self, destinations: Mapping[NodeId, tuple[str, str]], config: Path | None) -> None:
-        """`destinations`: the name of each node, and its destination for ssh."""
+        """Prepares the connections. `destinations`: the name of each node, and its destination for ssh."""
         if shutil.which("ssh") is None:
             raise ClusterError("there is no ssh on this machine; install the package openssh-client")
         self._directory = Path(tempfile.mkdtemp(prefix="corral-ssh-"))  # only this user may open the connections in it
@@ -220,5 +221,5 @@ class Machines:
 
 
 def _may_help(reason: str) -> bool:
-    """Whether an answer of the user can remove this reason."""
+    """Returns whether an answer of the user can remove this reason."""
     return "Permission denied" in reason or "Host key verification failed" in reason

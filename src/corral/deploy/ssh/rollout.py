@@ -1,4 +1,4 @@
-"""`corral init --ssh` from the first login to the mounted filesystem: it checks all machines, then changes them."""
+"""Checks all machines and then changes them: `corral init --ssh` from the first login to the mounted filesystem."""
 
 import asyncio
 import os
@@ -212,7 +212,7 @@ class Rollout:
     # -- after the start of corrald
 
     async def _wait_for_members(self) -> None:
-        """Until all nodes are members and their services run."""
+        """Waits until all nodes are members and their services run."""
         first = self._machines.remotes[min(self._machines.remotes)]
         deadline = time.monotonic() + CLUSTER_SECONDS
         reported: object = None

@@ -148,7 +148,8 @@ def plan(
     wheels: Mapping[NodeId, Path],
     archives: Mapping[NodeId, Path],
 ) -> Plan:
-    """`wheels`, `archives`: the files for each machine, which need not exist yet."""
+    """Returns the steps that the machines still need. `wheels`, `archives`: the files for each machine, which need not
+    exist yet."""
     prefix = shlex.quote(target.prefix)
 
     def step(

@@ -79,7 +79,8 @@ class Survey:
         refuse(checks.login_problems(names, self.logins, time.time()))
 
     async def _become_root(self) -> None:
-        """Where sudo wants a password, the user is asked once for all machines."""
+        """Decides on which machines commands need sudo. Where sudo wants a password, the user is asked once for all
+        machines."""
         remotes, names = self._machines.remotes, self._asked.names
         for node, login in self.logins.items():
             remotes[node].sudo |= login.sudo and login.user != 0
@@ -92,8 +93,8 @@ class Survey:
             self.logins[node] = msgspec.structs.replace(login, sudo=remotes[node].sudo)
 
     def configuration(self) -> ClusterConfig:
-        """That of the cluster in the directory, or a new one. Raises ConfigurationError if it is not what is asked
-        for."""
+        """Returns the configuration of the cluster in the directory, or a new one. Raises ConfigurationError if it is
+        not what is asked for."""
         asked = self._asked
         found = {node: f"{host}:{asked.port}" for node, host in checks.addresses(self.logins).items()}
         if asked.is_new:

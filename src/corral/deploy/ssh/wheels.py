@@ -34,7 +34,7 @@ class Platform(NamedTuple):
     libc: str  # its version, such as 2.36
 
     def takes_from(self, other: "Platform") -> bool:
-        """Whether compiled packages of the other platform run on this one."""
+        """Returns whether compiled packages of the other platform run on this one."""
         same = (self.python, self.machine) == (other.python, other.machine)
         return same and _numbers(self.libc) >= _numbers(other.libc)
 
@@ -159,6 +159,6 @@ class Wheel:
         return self._pure and name.endswith(".so")
 
     def _is_editable(self) -> bool:
-        """Whether this is corral in a checkout, whose sources are not among the installed files."""
+        """Returns whether this is corral in a checkout, whose sources are not among the installed files."""
         files = map(str, self._distribution.files or ())
         return self._distribution.metadata["Name"] == "corral" and "corral/__init__.py" not in files

@@ -1,2 +1,2 @@
-"""`corral demo`: the main use of corral, from the start of a cluster to its clean shutdown, with a check of every
-promise."""
+"""Shows the main use of corral, from the start of a cluster to its clean shutdown, and checks every promise (`corral
+demo`)."""

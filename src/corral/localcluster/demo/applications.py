@@ -14,7 +14,7 @@ from corral.real.process import boot_id, start_time
 
 
 def start(reach: Sequence[str], job: str, *rest: str) -> "subprocess.Popen[bytes]":
-    """`reach`: the arguments with which worker.py reaches the files of a node."""
+    """Starts an application. `reach`: the arguments with which worker.py reaches the files of a node."""
     return subprocess.Popen(
         [sys.executable, "-m", "corral.localcluster.demo.worker", *reach, job, *rest],
         stdin=subprocess.DEVNULL,

@@ -40,7 +40,7 @@ class Reach(Protocol):
 
 @final
 class Mounted:
-    """Through the kernel: one mount per node, and applications that do not know corral."""
+    """Reaches the files through the kernel: one mount per node, and applications that do not know corral."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -68,7 +68,7 @@ class Mounted:
 
 @final
 class Library:
-    """Through `corral.open_filesystem`: every application is a participant of the cluster."""
+    """Reaches the files through `corral.open_filesystem`: every application is a participant of the cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -88,10 +88,10 @@ class Library:
         )
 
     def join(self, node: NodeId) -> None:
-        """Nothing to do: each application joins by itself."""
+        """Does nothing, because each application joins by itself."""
 
     def leave(self, node: NodeId) -> None:
-        """Nothing to do: each application left when it ended."""
+        """Does nothing, because each application left when it ended."""
 
     def arguments(self, node: NodeId) -> list[str]:
         return ["library", str(self._cluster.layout.node(node).socket), str(self._cluster.layout.disk)]

@@ -203,7 +203,7 @@ class Demo:
         ]
 
         def logged(wanted: Callable[[log.LogEvent], bool]) -> list[int]:
-            """For each survivor with such an event in its log, the time of the first one."""
+            """Returns the time of the first wanted event of each survivor that has one in its log."""
             return [at for history in histories for at in [entry.at for entry in history if wanted(entry.event)][:1]]
 
         def recovered(prefix: str) -> list[int]:

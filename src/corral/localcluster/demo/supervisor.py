@@ -46,7 +46,7 @@ class Outcome(NamedTuple):
 
 @final
 class _Signals:
-    """In its context, signals are recorded and make `fd` readable."""
+    """Records the signals that arrive in its context, and makes `fd` readable."""
 
     def __init__(self) -> None:
         self.noted = False
@@ -73,8 +73,8 @@ class _Signals:
 
 
 def run(options: list[str], tell: Callable[[str], None], keep: Path | None) -> Outcome:
-    """`options` are those of story.py. The logs are copied to `keep` when a check fails. Raises ClusterError when a
-    process or mount remains that cannot be ended."""
+    """Runs the demo. `options` are passed to story.py. The logs are copied to `keep` when a check fails. Raises
+    ClusterError when a process or mount remains that cannot be ended."""
     signals = _Signals()
     with signals.caught():
         if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:

@@ -20,7 +20,7 @@ class Differs(Exception):
 
 
 async def walk(files: AnyFiles, top: str) -> AsyncIterator[tuple[str, list[str], list[str]]]:
-    """Like `os.walk`, in a fixed order: (path, names of directories, other names)."""
+    """Walks a tree as `os.walk` does, in a fixed order: (path, names of directories, other names)."""
     pending = [top]
     while pending:
         path = pending.pop()
