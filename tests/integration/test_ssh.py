@@ -3,6 +3,7 @@ other: first what prevents a cluster, then the cluster, then what a second call 
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -135,7 +136,7 @@ def test_an_interrupted_call_is_continued(cluster: Cluster) -> None:
     done = cluster.init()
     assert done.returncode == 0, done.stderr
     assert "install corral" not in done.stderr
-    assert "on /srv/shared: mounted" in done.stdout
+    assert len(re.findall(r" mounted .* /srv/shared ", done.stdout)) == 3, done.stdout
     assert "corral fence ack" in done.stdout
     assert here.run("beta", "cut -d' ' -f1 /etc/fstab") == f"{LINK}\n", "a name that does not change"
     here.run("alpha", "echo hello > /srv/shared/greeting")
