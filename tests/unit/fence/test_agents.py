@@ -282,6 +282,15 @@ def test_an_agent_whose_nodename_is_the_hypervisor_gets_only_the_plug() -> None:
     assert machine.asked[1] == {"action": "off", "plug": "103"}
 
 
+def test_a_parameter_is_secret_whatever_its_name() -> None:
+    async def talkative(lines: dict[str, str]) -> Completed:
+        return Completed(1, b"", f"{lines.get('ip')} refused {lines.get('cookie')}".encode())
+
+    service = Service([Device("pdu", "fence_apc", {"ip": "10.0.0.9", "cookie": "correct-horse"})])
+    service.program("/usr/sbin/fence_apc", talkative)
+    assert service.run(("pdu",)).text == "fence_apc off: failed with status 1: 10.0.0.9 refused ***"
+
+
 def test_a_password_is_neither_in_argv_nor_in_messages() -> None:
     async def talkative(lines: dict[str, str]) -> Completed:
         return Completed(1, b"", b"first\n" + f"login with {lines.get('password')} refused\x1b[31m\n".encode())

@@ -32,6 +32,7 @@ from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import Completed, World
 from corral.node.agents.metadata import KEY, MISSING_AS_OFF, NAMING_VICTIM, Metadata, parse_metadata
+from corral.node.agents.redaction import Redactor, secrets_in
 
 DIRECTORIES: Final = ("/usr/sbin", "/usr/local/sbin", "/sbin", "/usr/bin", "/usr/local/bin")
 METADATA_TIMEOUT: Final[Nanoseconds] = 10 * SECOND
@@ -39,7 +40,6 @@ STATUS_TRIES: Final = 3  # some devices report a change only after a moment
 REASON_MAX: Final = 200  # characters of a program's output in an error
 LOG_PREFIX: Final = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ [A-Z]+: ")  # of the library of fence-agents
 USAGE_HINT: Final = "Please use '-h' for usage"  # the last line of fence-agents after every refusal
-SECRET_WORDS: Final = ("pass", "secret", "token", "key", "kg", "pin", "community")
 
 # The agents test whether these switches are present, so one that is off must be left out.
 PRESENT_IS_ON: Final = (NETWORK_SWITCH, MISSING_AS_OFF)
@@ -359,10 +359,7 @@ class ProgramAgent:
         """The last line of its output that has a reason: one printable line without secrets and without the time, so
         that the same failure always has the same text."""
         output = completed.stderr.strip() or completed.stdout.strip()
-        text = output.decode("utf-8", "replace")
-        secrets = [v for k, v in self._parameters.items() if v and any(word in k.lower() for word in SECRET_WORDS)]
-        for secret in sorted(secrets, key=len, reverse=True):
-            text = text.replace(secret, "***")
+        text = Redactor(secrets_in(self._parameters)).text(output.decode("utf-8", "replace"))
         lines = [LOG_PREFIX.sub("", line).strip() for line in text.splitlines()]
         last = next((line for line in reversed(lines) if line and USAGE_HINT not in line), "")
         line = printable(last[-REASON_MAX:])[-REASON_MAX:]
