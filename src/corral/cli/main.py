@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "metrics": "corral.cli.metrics",
     "node": "corral.cli.local",
     "renew": "corral.cli.renew",
+    "report": "corral.cli.report",
     "status": "corral.cli.local",
     "top": "corral.cli.top",
     "up": "corral.cli.local",

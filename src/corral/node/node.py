@@ -81,6 +81,7 @@ from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.parts import NodeParts, Paths
 from corral.node.relay import Relay
+from corral.node.report import ReadRecords
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
@@ -119,7 +120,8 @@ class Node:
     the data that programs wrote in the last seconds without fsync is lost. `loop_statistics` returns the delays of the
     event loop that runs this node, which only its world can measure. `presence`: the membership of another cluster,
     which replaces heartbeats. `files` lets fencing watch the programs of its agents and compare disks.
-    Without `mounts`, this node does not report its condition, of which `installation` is a part."""
+    Without `mounts`, this node does not report its condition, of which `installation` is a part. `records` reads
+    its configuration and logs for a bug report."""
 
     def __init__(
         self,
@@ -138,6 +140,7 @@ class Node:
         files: HostFiles | None = None,
         mounts: HostMounts | None = None,
         installation: Installation | None = None,
+        records: ReadRecords | None = None,
     ) -> None:
         self.world: Final = world
         self.config: Final = config
@@ -172,6 +175,7 @@ class Node:
         self._presence = presence
         self._files = files
         self._mounts = mounts
+        self._records = records
         self._installation = installation or Installation()
         self._machine_id = machine_id
         self._uid = uid
@@ -388,6 +392,7 @@ class Node:
             relay=self.relay,
             measuring=self.measuring,
             condition=self.condition,
+            records=self._records,
             loop_statistics=self.loop_statistics,
         )
 

@@ -20,6 +20,7 @@ from corral.node.groups.service import GroupService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.relay import Relay
+from corral.node.report import ReadRecords
 from corral.node.supervisor import Supervisor
 from corral.node.voteclaim import VoteClaim
 from corral.participant.comm import NativeComm
@@ -74,4 +75,5 @@ class NodeParts(NamedTuple):
     relay: Relay
     measuring: Measuring
     condition: ConditionWatch | None
+    records: ReadRecords | None
     loop_statistics: Callable[[], dict[str, int]]

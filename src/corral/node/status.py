@@ -22,6 +22,7 @@ from corral.node.causes import cause_of_node, cause_of_participant
 from corral.node.control import CHANGING
 from corral.node.measuring import ANSWER_NS
 from corral.node.parts import NodeParts
+from corral.node.report import ReportAnswers
 from corral.node.supervisor import Local
 from corral.node.waitanswers import WaitAnswers
 from corral.node.waits import waits_here
@@ -59,10 +60,16 @@ class Answers:
             "timing": self._timing,
             "participants": self._participants,
             "paths": self._paths,
+            "report.ask": lambda arguments: self._report.redacted(arguments),
+            "report.records": lambda _arguments: self._report.records(),
             "statistics": self._statistics,
             "waits": lambda _arguments: self._waits.listed(),
             "waits.details": lambda arguments: self._waits.details(arguments),
         }
+
+    @cached_property
+    def _report(self) -> ReportAnswers:
+        return ReportAnswers(self._node.config, self, self._node.records)
 
     @cached_property
     def _waits(self) -> WaitAnswers:

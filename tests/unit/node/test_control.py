@@ -83,6 +83,13 @@ def test_such_a_user_may_not_examine_the_processes_of_other_nodes_either():
     assert error("waits", 33) == error(["a list"], 33) == error("waits.details", 0) == ""
 
 
+@pytest.mark.parametrize("what", ["report.ask", "report.records"])
+def test_only_an_operator_gets_a_report_also_of_another_node(what):
+    for question, arguments in ((what, {}), ("nodes.ask", {"question": what})):
+        assert "use sudo" in answers(question, uid=33, guests=True, arguments=arguments)[0].error
+        assert answers(question, uid=CORRALD, guests=True, arguments=arguments)[0].error == ""
+
+
 def test_a_flood_of_questions_ends_its_connection():
     """Each answer takes time that heartbeats need."""
     hasty = answers(*["timing"] * (ASKING_MAX + HASTY_MAX))

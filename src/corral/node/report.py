@@ -1,0 +1,71 @@
+"""corrald's answers for `corral report` (ipc/report.py). The secrets of this node are removed before they leave it."""
+
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, final
+
+import msgspec
+from msgspec.structs import replace
+
+from corral.base.errors import ClusterError
+from corral.base.text import quoted
+from corral.ipc.questions import check_question
+from corral.ipc.report import REDACTED, NodeRecords
+from corral.node.agents.redaction import HIDDEN, Redactor, is_public, secrets_in
+from corral.node.config import ClusterConfig
+from corral.node.control import Answerer
+from corral.node.relay import NOT_PASSED
+
+ReadRecords = Callable[[], Awaitable[NodeRecords]]
+
+
+class RedactedRequest(msgspec.Struct, frozen=True):
+    question: str
+    arguments: dict[str, Any] = {}
+
+
+def redactor_of(config: ClusterConfig) -> Redactor:
+    """The arguments of a membership program count as secrets too, because corral does not know their meaning."""
+    secrets = [secret for parameters in _parameters(config) for secret in secrets_in(parameters)]
+    return Redactor([*secrets, *config.cman.program[1:]])
+
+
+def without_secrets(config: ClusterConfig) -> ClusterConfig:
+    copy = msgspec.json.decode(msgspec.json.encode(config), type=ClusterConfig)
+    for parameters in _parameters(copy):
+        parameters.update({name: HIDDEN for name, value in parameters.items() if not is_public(name, value)})
+    program = config.cman.program
+    return replace(copy, cman=replace(config.cman, program=[*program[:1], *(HIDDEN for _ in program[1:])]))
+
+
+def _parameters(config: ClusterConfig) -> Iterator[dict[str, str]]:
+    yield from (device.parameters for device in config.fence.devices)
+    for node in config.fence.nodes.values():
+        yield from (use.parameters for method in node.methods for use in method.uses)
+
+
+@final
+class ReportAnswers:
+    """`answer` makes the other answers of this node. `records` is None for a node without files."""
+
+    def __init__(self, config: ClusterConfig, answer: Answerer, records: ReadRecords | None) -> None:
+        self._redactor: Final = redactor_of(config)
+        self._answer: Final = answer
+        self._records: Final = records
+
+    async def redacted(self, arguments: dict[str, Any]) -> object:
+        try:
+            request = msgspec.convert(arguments, RedactedRequest, builtin_types=(bytes,))
+        except msgspec.ValidationError as error:
+            raise ClusterError(f"{REDACTED.what}: {error}") from None
+        check_question(request.question, request.arguments)
+        if request.question in NOT_PASSED | {REDACTED.what}:
+            raise ClusterError(f"{quoted(request.question)} is not part of a report; ask it directly")
+        try:
+            return self._redactor.data(await self._answer(request.question, request.arguments))
+        except ClusterError as error:
+            raise ClusterError(self._redactor.text(str(error))) from None
+
+    async def records(self) -> NodeRecords:
+        if self._records is None:
+            raise ClusterError("this node has no files; its logs are those of the program that runs it")
+        return await self._records()
