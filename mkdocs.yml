@@ -80,6 +80,7 @@ nav:
       - Health: docs/guide/health.md
       - Status and logs: docs/guide/status-and-logs.md
       - Monitoring: docs/guide/monitoring.md
+      - Metrics: docs/guide/metrics.md
       - Why does a program wait?: docs/guide/explain.md
       - Troubleshooting: docs/guide/troubleshooting.md
   - Reference:

@@ -27,7 +27,7 @@ from corral.real.address import parse
 )
 @click.pass_context
 def metrics(context: click.Context, listen: str, textfile: Path | None) -> None:
-    """Serve Prometheus metrics of this node: corrald, its lock service and its mounts."""
+    """Serve Prometheus metrics of this node, and the verdict, mounts and waits of the whole cluster."""
     if context.invoked_subcommand is not None:
         return
     try:

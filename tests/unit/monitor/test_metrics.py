@@ -13,13 +13,33 @@ from threading import BoundedSemaphore, Thread
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from corral.api.dlm import WaitInfo
+from corral.api.gfs import FileUse
+from corral.base.ids import MemberId
+from corral.base.time import SECOND
 from corral.cli.main import main
+from corral.ipc.answers import (
+    NO_ANSWER,
+    NO_LINK,
+    ConfiguredNode,
+    FenceSetup,
+    FenceTable,
+    LongLockWait,
+    MountUses,
+    ParticipantFigures,
+    PendingVictim,
+)
+from corral.ipc.condition import MountState
+from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.metrics import serving
-from corral.monitor.metrics.asking import Answers
 from corral.monitor.metrics.families import LABELS_MAX, families
+from corral.monitor.metrics.scrape import Scrape
+from corral.monitor.snapshot import NotKnown, Snapshot
+from tests.support.verdicts import MOUNT, snapshot_of, state_of
 
 PACKAGE = Path(serving.__file__).parent
 RULES = (PACKAGE / "rules.yml").read_text()
@@ -43,28 +63,41 @@ def locks(names):
 
 
 def participant(purpose, figures):
-    return {"member": "1.1", "pid": 1, "purpose": purpose, "figures": figures}
+    return ParticipantFigures("1.1", 1, purpose, figures)
 
 
-def answers(names=("orders",), mounts=({"path": "/srv/data", "served": True},)):
-    nodes = [{"id": 1, "name": "alpha", "link": "self"}, {"id": 2, "name": "beta", "link": "down"}]
-    status = {
-        "cluster": "home", "node": 1, "provider": "native", "nodes": nodes, "members": [1], "quorate": True,
-        "active": False, "waits_for": "a fence", "incarnation": 7,
-    }  # fmt: skip
+def answers(names=("orders",), mounts=(("/srv/data", True),)):
+    nodes = [
+        ConfiguredNode(id=1, name="alpha", address="alpha:1", member=True, link="self"),
+        ConfiguredNode(id=2, name="beta", address="beta:1", member=False, link="down"),
+    ]
     statistics = {
         "comm": [1, 100, 2, 200, 3], "lapses": 0, "lease_seconds": 1.5, "views": 4, "fenced": 1, "fence_failures": 2,
         "recovery": {"dlm": {"count": 2, "seconds": 0.5}}, "loop": LOOP, "evictions": 0, "callers_refused": 0,
         "dropped": {"heartbeat": 0, "fence": 6, "recovery": 0, "lift": 0, "undecodable": 0, "group": 0},
     }  # fmt: skip
-    setup = {"checked": True, "problems": ["no agent", "another table"], "tables": [{"node": 3, "table": "unknown"}]}
-    corrald = {
-        "cman.status": status,
-        "statistics": statistics,
-        "fence.status": {"victims": [{"node": 2}], "storage": "", "fence_setup": setup},
-        "figures": [participant("lock service", locks(names)), participant("mount /srv/data", FIGURES)],
-    }
-    return Answers(corrald, list(mounts))
+    setup = FenceSetup(True, ["no agent", "another table"], [FenceTable(3, "unknown")])
+    fencing = {"victims": [PendingVictim(2, 1, 1, "power", True, 0, "", "")], "fence_setup": setup}
+    here = state_of(1, [1], {"nodes": nodes, "active": False, "waits_for": "a fence"}, fencing)
+    figures = [participant("lock service", locks(names)), participant("mount /srv/data", FIGURES)]
+    found = scrape_of(Snapshot(1, {1: here, 2: NotKnown(NO_LINK)}), {1: [uses("/a")]})
+    return found._replace(mounts=list(mounts), statistics=statistics, figures=figures)
+
+
+def scrape_of(snapshot, files=None):
+    return Scrape(verdict_of(snapshot), [], snapshot, files=files)
+
+
+def uses(*paths):
+    return MountUses("data", 70, [FileUse(number, 7, 10, 0, 0, SECOND, 0, path) for number, path in enumerate(paths)])
+
+
+def lock_wait(lockspace, seconds):
+    return LongLockWait(f"dlm:{lockspace}", 1, WaitInfo(MemberId(2, 1, 1), 1, 1, b"a", 5, None, seconds * SECOND))
+
+
+def about(node, found):
+    return {name for name, labels in samples(found) if name.startswith("corral_cluster") and ("node", node) in labels}
 
 
 def samples(found):
@@ -105,30 +138,30 @@ def test_answers_become_metrics():
     assert not [labels for name, labels in samples(found) if "locks" in name and ("lockspace", "home") in labels]
 
 
-@pytest.mark.parametrize("missing", ["cman.status", "statistics", "fence.status", "figures"])
+@pytest.mark.parametrize("missing", ["statistics", "figures", "files"])
 def test_a_missing_answer_leaves_the_other_metrics(missing):
     found = answers()
     all_names = {name for name, _ in samples(found)}
-    del found.corrald[missing]
+    found = found._replace(**{missing: None})
     names = {name for name, _ in samples(found)}
     assert len(all_names) - 30 < len(names) < len(all_names)
-    assert value(found, "corral_up") == (missing != "cman.status")
+    assert value(found, "corral_up") == 1
 
 
 def test_a_node_without_corrald_still_has_metrics():
-    found = samples(Answers({}, [{"path": "/srv/\udcff", "served": False}]))
+    found = samples(Scrape(unreachable("/socket", "no answer"), [("/srv/\udcff", False)]))
+    assert [dict(labels)["code"] for name, labels in found if name == "corral_health_check"] == ["CORRALD_UNREACHABLE"]
     assert found["corral_up", ()] == 0
     assert found["corral_mount_up", (("mountpoint", "/srv/\ufffd"),)] == 0
 
 
 def test_answers_of_another_version_lack_fields_or_have_others():
-    found = answers()
-    found.corrald["statistics"] = {"comm": [], "loop": {}, "recovery": {"dlm": None}, "views": "many"}
-    found.corrald["figures"] = [
+    statistics = {"comm": [], "loop": {}, "recovery": {"dlm": None}, "views": "many"}
+    figures = [
         participant("old", None),
         participant("new", {"dlm:x": {"held": 1}, "gfs:y": {}, "gfs:z": None, "fuse": {"requests": None}, "other": 1}),
     ]
-    read = samples(found)
+    read = samples(answers()._replace(statistics=statistics, figures=figures))
     assert read["corral_participants_silent", ()] == 1
     assert read["corral_locks_held", (("lockspace", "x"),)] == 1
     assert ("corral_view_changes_total", ()) not in read
@@ -136,7 +169,7 @@ def test_answers_of_another_version_lack_fields_or_have_others():
 
 def test_names_of_users_are_labels_up_to_a_limit():
     names = [f"job {number:04}" for number in range(LABELS_MAX + 7)]
-    mounts = [{"path": f"/srv/{number:04}", "served": True} for number in range(LABELS_MAX + 1)]
+    mounts = [(f"/srv/{number:04}", True) for number in range(LABELS_MAX + 1)]
     read = samples(answers(names, mounts))
     spaces = {dict(labels)["lockspace"] for name, labels in read if name.startswith("corral_locks")}
     assert spaces == set(names[:LABELS_MAX])
@@ -147,7 +180,7 @@ def test_names_of_users_are_labels_up_to_a_limit():
 def test_two_programs_with_the_same_labels_are_added():
     found = answers()
     program = {name: figures for name, figures in FIGURES.items() if name != "fuse"}
-    found.corrald["figures"] += [participant("files of /dev/sdb", program)] * 2
+    found.figures.extend([participant("files of /dev/sdb", program)] * 2)
     assert value(found, "corral_journal_commits_total", filesystem="home", mountpoint="") == 18
 
 
@@ -155,9 +188,60 @@ def test_a_state_of_two_programs_with_the_same_labels_stays_0_or_1():
     found = answers()
     well = {"gfs:home": FIGURES["gfs:home"]}
     failed = {"gfs:home": FIGURES["gfs:home"] | {"withdrawn": "a write failed", "gate_closed": True}}
-    found.corrald["figures"] += [participant("files of /dev/sdb", figures) for figures in (failed, failed, well)]
+    found.figures.extend(participant("files of /dev/sdb", figures) for figures in (failed, failed, well))
     for name in ("corral_filesystem_withdrawn", "corral_filesystem_suspended"):
         assert value(found, name, filesystem="home", mountpoint="") == 1
+
+
+# --- the whole cluster -----------------------------------------------------------------------------------------------
+
+
+def test_a_node_shows_the_mounts_waits_and_files_of_the_others():
+    dead = state_of(2, condition={"mounts": (replace(MOUNT, state=MountState.DEAD),)})
+    waiting = state_of(3, lock_waits=[lock_wait("orders", 3), lock_wait("orders", 2)])
+    found = scrape_of(snapshot_of({2: dead, 3: waiting}), {3: [uses("/a", "")]})
+    assert value(found, "corral_cluster_mount_up", node="beta", mountpoint="/srv/data") == 0
+    assert "corral_cluster_mount_free_bytes" not in about("beta", found)
+    place = {"mountpoint": "/srv/data", "filesystem": "data"}
+    assert value(found, "corral_cluster_mount_info", node="beta", state="dead", **place) == 1
+    assert value(found, "corral_cluster_mount_free_bytes", node="gamma", **place) == MOUNT.free_bytes
+    assert value(found, "corral_cluster_longest_wait_seconds", node="gamma", kind="lock") == 3
+    assert value(found, "corral_cluster_lock_wait_seconds", node="gamma", lockspace="orders") == 3
+    assert value(found, "corral_cluster_file_requests_total", node="gamma", filesystem="data", file="inode 1") == 7
+    assert value(found, "corral_health_status") == 2
+    command = "corral gfs mount /dev/sdb /srv/data"
+    assert value(found, "corral_health_step", code="MOUNT_DEAD", node="beta", command=command) == 1
+
+
+def test_the_families_of_one_node_do_not_count_the_others():
+    def of_one_node(found):
+        return {key: each for key, each in samples(found).items() if not re.match("corral_(cluster|health)_", key[0])}
+
+    busy = state_of(2, lock_waits=[lock_wait("orders", 3)], condition={"mounts": ()})
+    assert of_one_node(scrape_of(snapshot_of({2: busy}), {2: [uses("/a")]})) == of_one_node(scrape_of(snapshot_of()))
+
+
+def test_a_fact_that_is_not_known_has_no_series():
+    stalled = state_of(3, silent=[70], condition={"mounts": (replace(MOUNT, state=MountState.NOT_ANSWERING),)})
+    files = {2: NotKnown(NO_ANSWER), 3: [MountUses("data", 70, None)]}
+    found = scrape_of(snapshot_of({2: NotKnown(NO_ANSWER), 3: stalled}), files)
+    assert about("beta", found) == {"corral_cluster_node_known", "corral_cluster_node_member"}
+    assert value(found, "corral_cluster_node_known", node="beta") == 0
+    assert value(found, "corral_cluster_mount_up", node="gamma", mountpoint="/srv/data") == 0
+    waits = [dict(labels) for name, labels in samples(found) if name == "corral_cluster_longest_wait_seconds"]
+    assert [each["kind"] for each in waits if each["node"] == "gamma"] == ["recovery"]
+
+
+def test_the_series_of_32_busy_nodes_are_bounded():
+    nodes = [ConfiguredNode(id=each, name="", address="a:1", member=True, link="up") for each in range(1, 33)]
+    mounts = [replace(MOUNT, mountpoint=f"/srv/{number}") for number in range(50)]
+    mounts.append(replace(MOUNT, mountpoint="/srv/9", state=MountState.DEAD))  # in another mount namespace
+    waits = [lock_wait(number, 2) for number in range(16)]
+    state = state_of(1, range(1, 33), {"nodes": nodes}, condition={"mounts": tuple(mounts)}, lock_waits=waits)
+    files = {node.id: [uses(*(f"/{mount}/{name}" for name in "abc")) for mount in range(50)] for node in nodes}
+    read = samples(scrape_of(Snapshot(1, {node.id: state for node in nodes}), files))
+    assert sum(name.startswith("corral_cluster_") for name, _ in read) <= 32 * 48
+    assert read["corral_cluster_mount_up", (("mountpoint", "/srv/9"), ("node", "node 32"))] == 0
 
 
 # --- rules and dashboard ---------------------------------------------------------------------------------------------
@@ -170,7 +254,7 @@ def expressions():
 
 def test_rules_and_dashboard_use_metrics_that_exist():
     names = {name for name, _ in samples(answers())}
-    used = {name for expression in expressions() for name in re.findall(r"\bcorral_\w+", expression)}
+    used = {name for expression in expressions() for name in re.findall(r"(?<![\w:])corral_\w+", expression)}
     assert len(used) > 20
     assert used <= names
 

@@ -1,24 +1,24 @@
-"""Makes metrics from corrald's answers.
+"""Makes the metrics of a scrape. Those of this file describe only the scraped node, so they may be summed over nodes.
 
-An answer may be missing, or may come from another version without some of its fields. Then the metrics that need it are
-missing too. The names of lockspaces and mount points come from users, so at most LABELS_MAX of each are labels at a
-time, the first by name; `corral_labels_left_out` counts the others.
+Statistics and figures are open maps, which another version may send without some entries. Then the metrics that need
+them are missing too. The names of lockspaces and mount points come from users, so at most LABELS_MAX of each are labels
+at a time, the first by name; `corral_labels_left_out` counts the others.
 """
 
-import operator
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    Metric,
-    SummaryMetricFamily,
-)
+from prometheus_client.core import Metric
 
-from corral.base.text import encodable, printable
+from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
+from corral.base.text import encodable
 from corral.comm.engine import Statistics as Traffic
-from corral.monitor.metrics.asking import Answers
+from corral.ipc.answers import FencingState, ParticipantFigures
+from corral.monitor.metrics.cluster import add_cluster, labels_of
+from corral.monitor.metrics.health import health_families
+from corral.monitor.metrics.samples import Families
+from corral.monitor.metrics.scrape import Scrape
+from corral.monitor.snapshot import Snapshot
 
 LABELS_MAX: Final = 100
 BLOCK: Final = 4096  # bytes of a journal's block
@@ -42,93 +42,43 @@ def flag(value: Any) -> int | None:
     return None if value is None else int(bool(value))
 
 
-@final
-class Families:
-    """Collects samples, and leaves out those without a number. Two participants can have the same labels, such as two
-    programs that use one filesystem. Their values are added, because Prometheus refuses equal samples."""
-
-    def __init__(self) -> None:
-        self._found: dict[str, tuple[type[Metric], str, dict[tuple[tuple[str, str], ...], list[float]]]] = {}
-
-    def gauge(self, name: str, text: str, value: Any, **labels: str) -> None:
-        self._add(GaugeMetricFamily, name, text, (value,), labels)
-
-    def state(self, name: str, text: str, value: int | None, **labels: str) -> None:
-        """A gauge that is 0 or 1: it is 1 if that is so for any participant with these labels."""
-        self._add(GaugeMetricFamily, name, text, (value,), labels, max)
-
-    def counter(self, name: str, text: str, value: Any, **labels: str) -> None:
-        """`name` without `_total`, which the library appends."""
-        self._add(CounterMetricFamily, name, text, (value,), labels)
-
-    def summary(self, name: str, text: str, number: Any, total: Any, **labels: str) -> None:
-        self._add(SummaryMetricFamily, name, text, (number, total), labels)
-
-    def _add(
-        self,
-        kind: type[Metric],
-        name: str,
-        text: str,
-        values: tuple[Any, ...],
-        labels: Mapping[str, str],
-        combine: Callable[[float, float], float] = operator.add,
-    ) -> None:
-        if not all(isinstance(value, int | float) for value in values):
-            return
-        samples = self._found.setdefault(name, (kind, text, {}))[2]
-        shown = tuple((label, printable(value)) for label, value in labels.items())
-        present = samples.setdefault(shown, [0.0] * len(values))
-        present[:] = [combine(before, value) for before, value in zip(present, values, strict=True)]
-
-    def __iter__(self) -> Iterator[Metric]:
-        for name, (kind, text, samples) in self._found.items():
-            family: Any = kind(name, text, labels=[label for label, _ in next(iter(samples))])  # type: ignore[call-arg]
-            for labels, values in samples.items():
-                family.add_metric([value for _, value in labels], *values)
-            yield family
-
-
-def families(answers: Answers, seconds: float) -> Iterable[Metric]:
+def families(scrape: Scrape, seconds: float) -> Iterable[Metric]:
     """`seconds`: the time that the answers took."""
-    found = Families()
-    corrald = answers.corrald
-    found.gauge("corral_up", "1 if corrald answers.", int("cman.status" in corrald))
+    found, snapshot = Families(), scrape.snapshot
+    found.gauge("corral_up", "1 if corrald answers.", int(snapshot is not None))
     found.gauge("corral_scrape_duration_seconds", "The time that corrald took to answer.", seconds)
-    if "cman.status" in corrald:
-        _membership(found, corrald["cman.status"])
-    _statistics(found, corrald.get("statistics"))
-    _fencing(found, corrald.get("fence.status"))
-    left_out = {"lockspace": 0, "mountpoint": 0}
-    if "figures" in corrald:
-        left_out["lockspace"] = _participants(found, corrald["figures"])
-    shown = sorted(answers.mounts, key=lambda mount: str(mount["path"]))
-    for mount in shown[:LABELS_MAX]:
+    if snapshot is not None:
+        _membership(found, snapshot)
+        _fencing(found, snapshot.here.fencing)
+        add_cluster(found, snapshot, scrape.files or {})
+    _statistics(found, scrape.statistics)
+    left_out = {"lockspace": 0 if scrape.figures is None else _participants(found, scrape.figures)}
+    for path, served in sorted(scrape.mounts)[:LABELS_MAX]:
         text = "0 if the process of this mount has ended, so that programs get errors there."
-        found.state("corral_mount_up", text, int(mount["served"]), mountpoint=encodable(mount["path"]))
-    left_out["mountpoint"] = len(shown[LABELS_MAX:])
+        found.state("corral_mount_up", text, int(served), mountpoint=encodable(path))
+    left_out["mountpoint"] = len(scrape.mounts[LABELS_MAX:])
     for label, number in left_out.items():
         text = f"Names without metrics of their own, because there are more than {LABELS_MAX}."
         found.gauge("corral_labels_left_out", text, number, label=label)
-    return found
+    return [*found, *health_families(scrape.verdict, {} if snapshot is None else labels_of(snapshot))]
 
 
-def _membership(found: Families, status: Mapping[str, Any]) -> None:
-    names = {node["id"]: node["name"] for node in status["nodes"]}
-    here = names.get(status["node"], "")
-    labels = {"cluster": status["cluster"], "node": here, "provider": status.get("provider", "native")}
+def _membership(found: Families, snapshot: Snapshot) -> None:
+    view, peers = snapshot.membership, labels_of(snapshot)
+    here = next((node.name for node in view.nodes if node.id == view.node), "")
+    labels = {"cluster": view.cluster, "node": here, "provider": view.provider or "native"}
     found.gauge("corral_node_info", "Always 1; the labels describe this node.", 1, **labels)
-    found.gauge("corral_nodes", "Nodes in the configuration.", len(names))
-    found.gauge("corral_members", "Members of the present view.", len(status["members"]))
-    found.gauge("corral_quorate", "1 if the view has a quorum.", int(status["quorate"]))
-    found.gauge("corral_active", "1 if failed nodes are fenced and services may run.", int(status["active"]))
-    text = "1 if this node waits for something; `corral status` names it."
-    found.gauge("corral_waiting", text, int(bool(status["waits_for"])))
+    found.gauge("corral_nodes", "Nodes in the configuration.", len(view.nodes))
+    found.gauge("corral_members", "Members of the present view.", len(view.members))
+    found.gauge("corral_quorate", "1 if the view has a quorum.", int(view.quorate))
+    found.gauge("corral_active", "1 if failed nodes are fenced and services may run.", int(view.active))
+    found.gauge("corral_waiting", "1 if this node waits for something; `corral status` names it.", flag(view.waits_for))
     text = "A number that rises with each start of this node, also after it was left out of a view."
-    found.gauge("corral_incarnation", text, status["incarnation"])
-    for node in status["nodes"]:
-        if node["link"] != "self":
+    found.gauge("corral_incarnation", text, view.incarnation)
+    for node in view.nodes:
+        if node.link != "self":
             text = "1 if this node receives the heartbeats of the other one."
-            found.gauge("corral_link_up", text, int(node["link"] == "up"), peer=node["name"] or f"node {node['id']}")
+            found.gauge("corral_link_up", text, int(node.link == "up"), peer=peers[node.id])
 
 
 def _statistics(found: Families, answer: Any) -> None:
@@ -168,38 +118,36 @@ def _event_loop(found: Families, loop: Any, process: str) -> None:
     found.counter("corral_event_loop_stalls", text, at(loop, "stalls"), process=process)
 
 
-def _fencing(found: Families, answer: Any) -> None:
-    if answer is not None:
-        found.gauge("corral_fence_victims", "Failed nodes that are not fenced yet.", len(answer["victims"]))
-        text = "1 if the fence devices do not let this node use the shared storage."
-        found.gauge("corral_storage_refused", text, int(bool(answer.get("storage"))))
-    setup = at(answer, "fence_setup")
-    if setup is not None:
+def _fencing(found: Families, fencing: FencingState) -> None:
+    found.gauge("corral_fence_victims", "Failed nodes that are not fenced yet.", len(fencing.victims))
+    text = "1 if the fence devices do not let this node use the shared storage."
+    found.gauge("corral_storage_refused", text, flag(fencing.storage))
+    if (setup := fencing.fence_setup) is not None:
         text = "Causes for which fencing may fail, such as a missing agent; `corral status` names them."
-        is_known = setup["checked"] or setup["problems"]
-        found.gauge("corral_fence_problems", text, len(setup["problems"]) if is_known else None)
+        found.gauge("corral_fence_problems", text, len(setup.problems) if setup.checked or setup.problems else None)
         text = "Members of an earlier version, whose [fence] table cannot be compared with that of this node."
-        found.gauge("corral_fence_tables_unknown", text, sum(each["table"] == "unknown" for each in setup["tables"]))
+        found.gauge("corral_fence_tables_unknown", text, sum(each.table == "unknown" for each in setup.tables))
 
 
-def _participants(found: Families, participants: list[dict[str, Any]]) -> int:
+def _participants(found: Families, participants: list[ParticipantFigures]) -> int:
     """Returns the number of lockspaces that were left out."""
     silent = 0
     lockspaces = []
     for participant in participants:
-        figures = participant["figures"]
+        figures = participant.figures
         if figures is None:
             silent += 1
             continue
         found.gauge("corral_lock_clients", "Connections to the lock service.", at(figures, "clients", "clients"))
-        _event_loop(found, figures.get("loop"), participant["purpose"])
-        filesystems = [name for name in figures if name.startswith("gfs:")]
+        _event_loop(found, figures.get("loop"), participant.purpose)
+        filesystems = [name for name in figures if name.startswith(FILESYSTEM_PREFIX)]
         for name in filesystems:
-            _filesystem(found, name.removeprefix("gfs:"), figures[name], figures.get("fuse"))
+            _filesystem(found, name.removeprefix(FILESYSTEM_PREFIX), figures[name], figures.get("fuse"))
         for name in figures:
             # A filesystem has a lockspace of the same name for itself, with a lock for each file in use.
-            if name.startswith("dlm:") and name.replace("dlm:", "gfs:", 1) not in filesystems:
-                lockspaces.append((name.removeprefix("dlm:"), figures[name]))
+            space = name.removeprefix(LOCKSPACE_PREFIX)
+            if space != name and FILESYSTEM_PREFIX + space not in filesystems:
+                lockspaces.append((space, figures[name]))
     found.gauge("corral_participants", "Processes of this node that have locks or files.", len(participants))
     text = "Participants that did not report their figures in time, or cannot."
     found.gauge("corral_participants_silent", text, silent)

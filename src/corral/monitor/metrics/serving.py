@@ -1,5 +1,6 @@
 """Serves the metrics by HTTP, or writes them to a file for the textfile collector of node_exporter."""
 
+import asyncio
 import socket
 import sys
 import threading
@@ -16,8 +17,8 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from corral.base.errors import ClusterError
-from corral.monitor.metrics.asking import collect
 from corral.monitor.metrics.families import families
+from corral.monitor.metrics.scrape import scrape
 
 REQUESTS_MAX: Final = 8  # at a time; further ones are refused
 READ_MAX: Final = 64 << 10
@@ -36,8 +37,8 @@ class Scraper(Collector):
     def collect(self) -> Iterable[Metric]:
         with self._alone:
             begun = time.monotonic()
-            answers = collect(self._corrald)
-            return families(answers, time.monotonic() - begun)
+            found = asyncio.run(scrape(self._corrald))
+            return families(found, time.monotonic() - begun)
 
     def describe(self) -> Iterable[Metric]:
         """Nothing, so that the registry does not ask corrald."""

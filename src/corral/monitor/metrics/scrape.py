@@ -1,0 +1,74 @@
+"""The facts of one scrape: the snapshot of the cluster, the busiest files of all nodes, and the counters of this node.
+
+All questions are sent at the same time, so a stopped node or mount delays a scrape once.
+"""
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeVar
+
+from corral.asking import Corrald
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.ipc import answers
+from corral.ipc.answers import MountUses, ParticipantFigures
+from corral.ipc.condition import MountState
+from corral.monitor.gathering import mounts_of
+from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.snapshot import LIMIT_S, NotKnown, Snapshot, ask_nodes, take_snapshot
+from corral.monitor.verdict import Verdict
+from corral.real.installation import local_node_of
+
+T = TypeVar("T")
+
+CONNECT_S: Final = 1.5
+FILES_MAX: Final = 3  # of each node
+
+
+class Scrape(NamedTuple):
+    """A part is None without an answer in time. `mounts` has the path of each mount of this node, and whether a process
+    serves it."""
+
+    verdict: Verdict
+    mounts: list[tuple[str, bool]]
+    snapshot: Snapshot | None = None
+    statistics: dict[str, Any] | None = None
+    figures: list[ParticipantFigures] | None = None
+    files: dict[NodeId, list[MountUses] | NotKnown] | None = None
+
+
+async def scrape(socket: str) -> Scrape:
+    corrald = Corrald(socket, limit_s=CONNECT_S)
+    try:
+        client = await corrald.client()
+        counters = asyncio.gather(
+            _optional(answers.STATISTICS.ask(client)),
+            _optional(answers.FIGURES.ask(client)),
+            _optional(ask_nodes(client, answers.FILE_USES, limit=FILES_MAX)),
+        )
+        try:
+            snapshot = await take_snapshot(client)
+        finally:
+            statistics, figures, files = await counters
+        return Scrape(verdict_of(snapshot), _mounts(socket, snapshot), snapshot, statistics, figures, files)
+    except ClusterError as error:
+        local = local_node_of(socket)
+        return Scrape(unreachable(socket, str(error), str(local.cluster) if local else ""), _mounts(socket, None))
+    finally:
+        await corrald.close()
+
+
+async def _optional(answer: Awaitable[T]) -> T | None:
+    with suppress(ClusterError, TimeoutError):
+        return await asyncio.wait_for(answer, 2 * LIMIT_S)
+    return None
+
+
+def _mounts(socket: str, snapshot: Snapshot | None) -> list[tuple[str, bool]]:
+    """The mount table stands in for a corrald that does not answer, or is too old to know its mounts."""
+    if snapshot is None or snapshot.here.condition is None:
+        pids = [] if snapshot is None else [each.pid for each in snapshot.here.participants]
+        return [(mount["path"], mount["served"]) for mount in mounts_of(socket, pids)]
+    absent = MountState.STARTING, MountState.MISSING
+    return [(each.mountpoint, each.served) for each in snapshot.here.condition.mounts if each.state not in absent]
