@@ -104,4 +104,5 @@ def test_alerts_fire_when_a_node_is_killed(local: Local, monitor: Monitor) -> No
             expression = target["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
             if not monitor.query(expression):
                 empty.append(panel["title"])
-    assert empty == ["Operations", "Data of programs", "Data of programs", "Journal in use"]  # nothing is mounted
+    of_mounts = ["Mounts", "Free space", "Busy files", "Operations", *["Data of programs"] * 2, "Journal in use"]
+    assert empty == of_mounts  # nothing is mounted

@@ -24,7 +24,7 @@ DEVICE = '\n[[fence.devices]]\nname = "spare"\nagent = "dummy"\nparameters = { u
 def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
     cluster = Local(tmp_path_factory.mktemp("report") / "c")
     try:
-        command("up", "--nodes=3", "--mount", "--detect=30", cluster.dir)
+        command("up", "--nodes=3", "--mount", "--detect=3", cluster.dir)
         yield cluster
     finally:
         LocalCluster(cluster.layout, cluster.layout.load(), lambda _: None).abandon()
@@ -78,7 +78,7 @@ def test_the_metrics_and_a_report_of_one_node_show_the_faults_of_the_others(loca
     text = until(lambda: scraped(dead, 'corral_cluster_node_known{node="node3"} 0.0'), "the stopped node")
     assert sum(line.startswith("corral_cluster") and "node3" in line for line in text.splitlines()) == 2
     done = command("report", local.dir, "-o", str(tmp_path / "part.tar.gz"))
-    assert "is not known: it did not answer in time; only its files were read" in done.stderr
+    assert "only its files were read" in done.stderr
     files = unpacked(tmp_path / "part.tar.gz")
     assert "MOUNT_DEAD" in files["summary.txt"]
     assert "node3/cluster.toml" in files

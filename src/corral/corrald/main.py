@@ -27,6 +27,7 @@ from corral.base.text import encodable, printable
 from corral.base.world import ProcessId
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.presence import provider_of
+from corral.corrald.records import RecordReader
 from corral.corrald.reporting import keep_alive, report
 from corral.ipc.condition import Installation
 from corral.node.config import ClusterConfig, load
@@ -146,6 +147,7 @@ async def serve(
     world.spawn(keep_alive(), "the watchdog of systemd")
     files = RealHostFiles()
     mounts = RealHostMounts(paths.socket, Path(paths.participants).with_name("notes.json"))
+    records = RecordReader(config, paths.socket, Path(paths.participants).parent)
     while True:
         presence = provider_of(config, node_id, log.info)
         node = Node(
@@ -162,6 +164,7 @@ async def serve(
             presence=presence,
             files=files,
             mounts=mounts,
+            records=records,
             installation=installation,
         )
         try:
