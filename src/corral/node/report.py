@@ -1,5 +1,6 @@
 """corrald's answers for `corral report` (ipc/report.py). The secrets of this node are removed before they leave it."""
 
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, final
 
@@ -15,6 +16,8 @@ from corral.node.config import ClusterConfig
 from corral.node.control import Answerer
 from corral.node.relay import NOT_PASSED
 
+SHORT_NUMBER: Final = re.compile(r"[0-9.]{1,3}")
+
 ReadRecords = Callable[[], Awaitable[NodeRecords]]
 
 
@@ -24,9 +27,10 @@ class RedactedRequest(msgspec.Struct, frozen=True):
 
 
 def redactor_of(config: ClusterConfig) -> Redactor:
-    """The arguments of a membership program count as secrets too, because corral does not know their meaning."""
+    """The arguments of a membership program count as secrets too, because corral does not know their meaning. A
+    short number stays, because it cannot be told from the id of a node; the output of an agent has lost it already."""
     secrets = [secret for parameters in _parameters(config) for secret in secrets_in(parameters)]
-    return Redactor([*secrets, *config.cman.program[1:]])
+    return Redactor(each for each in (*secrets, *config.cman.program[1:]) if not SHORT_NUMBER.fullmatch(each))
 
 
 def without_secrets(config: ClusterConfig) -> ClusterConfig:

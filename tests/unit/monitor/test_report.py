@@ -32,7 +32,7 @@ agent = "fence_apc"
 parameters = { ipport = "623", password = "hunter-one", unusual = "hunter-two", ip = "me:hunter-three@pdu" }
 [[fence.nodes.1.methods]]
 name = "power"
-devices = [{ device = "pdu", parameters = { plug = "17", other = "hunter-four" } }]
+devices = [{ device = "pdu", parameters = { plug = "17", other = "hunter-four", cipher = "3" } }]
 """
 
 
@@ -71,7 +71,7 @@ def test_without_corrald_the_report_has_the_files_of_this_machine_without_secret
     assert "mount-pipe.log: it is not a regular file" in files["summary.txt"]
     assert json.loads(files["verdict.json"])["status"] == "unknown"
     fence = parse(files["this-machine/cluster.toml"], "the report").fence
-    hidden = dict.fromkeys(("password", "unusual", "ip", "other"), "***")
+    hidden = dict.fromkeys(("password", "unusual", "ip", "other", "cipher"), "***")
     assert fence.parameters_of(fence.nodes[1].methods[0].uses[0]) == {"ipport": "623", "plug": "17"} | hidden
 
 
@@ -127,9 +127,9 @@ def test_a_node_removes_its_secrets_from_answers_and_errors():
     async def answer(what, _arguments):
         if what == "timing":
             raise ClusterError("bad hunter-two")
-        return [{"text": "login hunter-one", "lock": b"\xff hunter-four", "number": 1}]
+        return [{"text": "login hunter-one", "lock": b"\xff hunter-four", "member": "3.1"}]
 
-    assert ask(answer, question="history") == [{"text": "login ***", "lock": b"\xff ***", "number": 1}]
+    assert ask(answer, question="history") == [{"text": "login ***", "lock": b"\xff ***", "member": "3.1"}]
     with pytest.raises(ClusterError, match=r"bad \*\*\*"):
         ask(answer, question="timing")
 
