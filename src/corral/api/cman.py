@@ -22,7 +22,8 @@ FENCE_GROUP: Final = "fence"  # the one global group
 
 
 class Peer(NamedTuple):
-    """The address of another member of a service group, and the ticket with which that member identifies this one."""
+    """The address of another member of a service group, and the ticket with which that member identifies the local
+    member."""
 
     member: MemberId
     address: str
@@ -73,7 +74,7 @@ class Membership(Protocol):
 
 
 class Presence(NamedTuple):
-    """A report of a provider: the nodes of the cluster that are present, this one included, and whether they have a
+    """A report of a provider: the nodes of the cluster that are present, this node included, and whether they have a
     quorum.
 
     `states`: the provider's own words for nodes, such as "JOINING", for status only."""

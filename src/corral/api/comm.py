@@ -39,7 +39,7 @@ class Comm(Protocol):
 
     @property
     def address(self) -> str:
-        """The address at which other members can reach this one."""
+        """The address at which other members can reach this member."""
 
     def send(self, peer: MemberId, port: int, round_id: int, payload: bytes) -> None:
         """Sends a message to a peer. `payload` has at most `wire.codec.MESSAGE_MAX` bytes. User ports begin at

@@ -43,7 +43,7 @@ ALTPR: Final = 0x8000
 ALTCW: Final = 0x10000
 FORCEUNLOCK: Final = 0x20000
 TIMEOUT: Final = 0x40000
-BREAKDEADLK: Final = 0x80000  # corral's own: in a deadlock with other requests, this one fails with EDEADLK
+BREAKDEADLK: Final = 0x80000  # corral's own: in a deadlock with other requests, this request fails with EDEADLK
 
 # Bits of a query (`Request.flags` of "query"); numbers of the 2004 API.
 THIS_LOCK: Final = 0x7  # instead of a mode: the mode of the asking lock
@@ -67,7 +67,7 @@ DEMOTED: Final = 0x1
 VALNOTVALID: Final = 0x2
 ALTMODE: Final = 0x4
 
-# Statuses of a completion: 0, a negative errno, or one of these.
+# Statuses of a completion: 0, a negative errno, or one of the following.
 ECANCEL: Final = -0x10001
 EUNLOCK: Final = -0x10002  # a successful unlock
 
@@ -227,12 +227,12 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     conflicts with no lock outside it. None: the whole resource; in a "convert" the range stays. A conversion to another
     range is granted like a conversion to another mode. Until then the lock keeps its mode and range.
 
-    "purge" unlocks orphans: `lock` is the node where their clients died (0: this one), `owner` the dead client (0: all
+    "purge" unlocks orphans: `lock` is the node where their clients died (0: this node), `owner` the dead client (0: all
     dead clients). It completes with 0 when the unlocks have begun.
 
-    "query" asks which clients hold or request a resource: `resource` or, if this is empty, that of the handle `lock`.
-    `flags` are query bits, `owner` the maximum number of locks in the answer (0: 4096). It completes with 0 and a
-    `report`; with -E2BIG (-7) when there were more locks, with -ENOENT when the resource is not in use, with -EINVAL
+    "query" asks which clients hold or request a resource: `resource` or, if this is empty, the resource of the handle
+    `lock`. `flags` are query bits, `owner` the maximum number of locks in the answer (0: 4096). It completes with 0 and
+    a `report`; with -E2BIG (-7) when there were more locks, with -ENOENT when the resource is not in use, with -EINVAL
     for bits that cannot be combined.
     """
 

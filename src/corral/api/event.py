@@ -57,8 +57,8 @@ class Channel(Protocol):
     """A channel of events. `corral.testing.event` checks an implementation."""
 
     async def publish(self, topic: str, data: bytes | str = b"", *, retain: Seconds = 0, priority: int = NORMAL) -> int:
-        """Returns the id of the event when its order is fixed. Later subscribers get the event for `retain` seconds.
-        A subscriber that is behind gets the events of priority 0 first, those of priority 3 last. Raises
+        """Returns the id of the event when its order is fixed. Later subscribers get the event for `retain` seconds. A
+        subscriber that is behind gets the events of priority 0 first, the events of priority 3 last. Raises
         OutcomeUnknown when the event may or may not have been published."""
 
     async def clear(self, id: int) -> None:
@@ -66,5 +66,5 @@ class Channel(Protocol):
 
     def subscribe(self, *patterns: str, after: int | None = None) -> Subscription:
         """The events whose topic matches one of `patterns`, in which `*` stands for any characters, `?` for one, and
-        `[ab]` for one of these; without a pattern, all events. A pattern also matches the topic with the same text.
-        Begins with the retained events, or with those after the id `after`."""
+        `[ab]` for one of the listed characters; without a pattern, all events. A pattern also matches the topic with
+        the same text. Begins with the retained events, or with the events after the id `after`."""

@@ -19,7 +19,8 @@ BUILT_IN_PROOF: Final[Mapping[str, int]] = {
     "dummy": POWERED,
     "pacemaker": POWERED,
 }
-PACEMAKER_PROOFS: Final = (POWERED, KEYED, WAITED)  # those that an operator may declare for the devices of Pacemaker
+# the proofs that an operator may declare for the devices of Pacemaker
+PACEMAKER_PROOFS: Final = (POWERED, KEYED, WAITED)
 # The most that a success of these programs of fence-agents proves. All others switch machines off.
 PROGRAM_PROOF: Final[Mapping[str, int]] = {
     "fence_scsi": KEYED,
@@ -52,8 +53,8 @@ class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """An agent with its parameters, which can cut nodes off: for example one power distribution unit.
 
     `agent`: "process", "pacemaker", "manual", "dummy", or a program of the FenceAgentAPI by name (looked up in the
-    directories of PATH and in the system's own) or absolute path. `proof`: that of a success; "" means the agent's own
-    proof, which is "powered" for programs that PROGRAM_PROOF does not list, and for "pacemaker" the proof of its
+    directories of PATH and in the system's own) or absolute path. `proof`: what a success proves; "" means the agent's
+    own proof, which is "powered" for programs that PROGRAM_PROOF does not list, and for "pacemaker" the proof of its
     devices. `limit`: how many victims the device can work on at once, 0 for any number."""
 
     name: str
@@ -74,7 +75,7 @@ class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
 
 
 class DeviceUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A device as one node's method uses it. `parameters`, such as plug, replace those of the device."""
+    """A device as one node's method uses it. `parameters`, such as plug, replace the device's parameters."""
 
     device: str
     parameters: dict[str, str] = {}

@@ -4,9 +4,9 @@ There is one method for each request of the FUSE protocol that corral supports; 
 raises only OSError, with the errno for the application. Every method is a coroutine that may finish without suspending,
 when all its locks are cached. A server therefore runs it with `send(None)`, and replies at once if it finishes.
 
-A node id is that of FUSE: the block address of the inode. A file keeps its block, also without a name, until each reply
-that has named it is forgotten (`forget`). `generation` is its formal number, so that a file handle finds no later file
-in the same block (ESTALE). Names are bytes. Times are nanoseconds since 1970.
+A node id, as FUSE uses it, is the block address of the inode. A file keeps its block, also without a name, until each
+reply that has named it is forgotten (`forget`). `generation` is its formal number, so that a file handle finds no later
+file in the same block (ESTALE). Names are bytes. Times are nanoseconds since 1970.
 """
 
 import os
@@ -139,8 +139,8 @@ class FileWait(msgspec.Struct, gc=False):
     or 0 if that runs on another node.
 
     `node`: where the process waits. `holders`: all processes that are known to block it; mounts of earlier versions do
-    not report theirs. `behind`: the waits of a holder, of the holder for which that one waits, and so on to the cause.
-    `deadlock`: this path returns to one of its own waits."""
+    not report theirs. `behind`: the waits of a holder, of the holder for which that holder waits, and so on to the
+    cause. `deadlock`: this path returns to one of its own waits."""
 
     file: int
     pid: int

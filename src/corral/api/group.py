@@ -99,10 +99,10 @@ class Group(Protocol):
         to: GroupMember | None = None,
         wait: bool = True,
     ) -> Sent:
-        """Sends a message to every member, this one included, or only to the member `to`. Returns when it is delivered
-        here. `safe`: no member gets it before every node has it. `quorum`: only while the nodes are a quorum, otherwise
-        raises NoQuorum. `wait` False: raises Busy when too many messages are on their way. Raises OutcomeUnknown when
-        the message may or may not have been delivered; after every other error it was not sent."""
+        """Sends a message to every member, the sender included, or only to the member `to`. Returns when it is
+        delivered here. `safe`: no member gets it before every node has it. `quorum`: only while the nodes are a quorum,
+        otherwise raises NoQuorum. `wait` False: raises Busy when too many messages are on their way. Raises
+        OutcomeUnknown when the message may or may not have been delivered; after every other error it was not sent."""
 
     async def post(
         self,

@@ -18,7 +18,7 @@ KINDS: Final = {
     7: "a file's record locks",
     9: "a journal",
 }
-OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks"}  # kinds whose number is that of an inode
+OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks"}  # kinds whose number is an inode's number
 
 _GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9]) *([0-9a-f]+)")
 _RENAME: Final = (1, 3)

@@ -5,7 +5,7 @@ from typing import NamedTuple, Protocol
 
 
 class MountedDisk(NamedTuple):
-    """A disk that is mounted on this host. `number` is the number of the block device, or 0 for an image file."""
+    """The disk that a mount wants to use. `number` is the number of the block device, or 0 for an image file."""
 
     path: str
     number: int

@@ -5,7 +5,7 @@ from typing import NamedTuple, Protocol
 
 
 class Place(NamedTuple):
-    """A mountpoint. `namespace` numbers its mount namespace, and is 0 for that of corrald."""
+    """A mountpoint. `namespace` numbers its mount namespace, and is 0 for corrald's namespace."""
 
     namespace: int
     path: str

@@ -20,7 +20,7 @@ ARGUMENT_MAX: Final = 4096  # a text among the arguments of a question
 ARGUMENTS_MAX: Final = 1 << 16  # all arguments of a question, encoded
 PARAMETER_MAX: Final = 4096  # the value of a parameter of a fence agent, and the path of an agent
 TOOZ_GROUP_MAX: Final = 4096
-PATH_MAX: Final = 1 << 16  # in corral.files; above that of Linux, because a tree may be deeper
+PATH_MAX: Final = 1 << 16  # in corral.files; above the limit of Linux, because a tree may be deeper
 
 # --- free texts, in characters ---------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from corral.base.tomlscan import Excessive, statements
 
 Path: TypeAlias = tuple[str | int, ...]  # keys of tables and positions in arrays, from the top of the file
 
-# The longer marks first: that of UTF-32 begins with that of UTF-16.
+# The longer marks come first, because the mark of UTF-32 begins with the mark of UTF-16.
 MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),

@@ -160,7 +160,8 @@ class Processes(Protocol):
         """The name of its program, for operators; empty when there is no such process."""
 
     async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
-        """The states of processes, by the given pids or ids of their threads. Those that have ended are left out."""
+        """The states of processes, by the given pids or ids of their threads. Processes that have ended are left
+        out."""
 
     def is_gone(self, process: ProcessId) -> bool:
         """Every thread has ended, or the pid is free or belongs to another process. A zombie is gone, because it has no
@@ -243,8 +244,8 @@ class Disk(Protocol):
     async def write_in_order(self, writes: Sequence[Write], may_go_on: Callable[[], bool]) -> int:
         """Several writes, each of which begins when the one before has ended and, if it has `flush`, is durable. This
         is quicker than as many calls. `may_go_on` is called before each write but the first, from any thread; if it
-        returns False, this one and the rest are not carried out. Returns how many were. An error ends them all. If the
-        awaiting task is cancelled, those that have not begun may be left out."""
+        returns False, this write and the rest are not carried out. Returns how many were. An error ends them all. If
+        the awaiting task is cancelled, the writes that have not begun may be left out."""
 
     async def flush(self) -> None: ...
 

@@ -45,7 +45,7 @@ class Channels:
         self._requests: dict[int, asyncio.Future[Any]] = {}
         # A program need not close a subscription that it does not use any more (`break` in a loop does not).
         self._subscriptions: WeakValueDictionary[int, Subscription] = WeakValueDictionary()
-        self._open: set[int] = set()  # the numbers of those that the service has
+        self._open: set[int] = set()  # the numbers of the subscriptions that the service has
         self.awaited: set[Subscription] = set()  # a task waits for an event, and may have the only reference
 
     async def channel(self, name: str) -> "Channel":
@@ -171,9 +171,10 @@ class Channel:
         all topics). It begins with the retained events, or with those after the id `after`. A `Lost` marks a place
         where events are missing.
 
-        `*` stands for any characters, `?` for one, and `[ab]` for one of these; `[*]`, `[?]` and `[[]` stand for the
-        character itself. A pattern also matches the topic with the same text. Once the subscription has met that topic,
-        a pattern without `*` matches no other one. `exact`: the patterns are topics, without any wildcards."""
+        `*` stands for any characters, `?` for one, and `[ab]` for one of the listed characters; `[*]`, `[?]` and `[[]`
+        stand for the character itself. A pattern also matches the topic with the same text. Once the subscription has
+        met that topic, a pattern without `*` matches no other one. `exact`: the patterns are topics, without any
+        wildcards."""
         for pattern in patterns:
             check_text("a pattern", pattern, TOPIC_MAX)
         if len(patterns) > wire.PATTERNS_MAX:

@@ -124,7 +124,7 @@ class RecoveryCoordinator:
         """Finishes a round when the last node has reported Done, and begins the rounds that waited for it."""
         run = self._running.get(message.group)
         if run is None or run.round.id != message.round:
-            return  # a newer round has replaced this one
+            return  # a newer round has replaced this round
         run.waiting.discard(node)
         if run.waiting:
             return
@@ -313,8 +313,8 @@ class RecoveryCoordinator:
         self._unreachable = {k: v for k, v in self._unreachable.items() if not {k[1], k[2]} & self._evicted}
 
     def _unreached(self, group: str, member: MemberId) -> int:
-        """The number of members without a session to this one. The report of one side is enough, because the other may
-        have had no message to send."""
+        """The number of members without a session to this member. The report of one side is enough, because the other
+        may have had no message to send."""
         pairs = {frozenset((one, other)) for name, one, other in self._unreachable if name == group}
         return sum(member in pair for pair in pairs)
 

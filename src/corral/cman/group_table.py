@@ -1,7 +1,7 @@
 """The packed table of service groups in a promise. Each participant is described once, even if it is in many groups.
 
-Each promise carries the whole table, and a proposal carries those of all its members. So the table has a size limit,
-TABLE_MAX, and a join that would exceed it is refused.
+Each promise carries the whole table, and a proposal carries the tables of all its members. So the table has a size
+limit, TABLE_MAX, and a join that would exceed it is refused.
 """
 
 from collections.abc import Iterable

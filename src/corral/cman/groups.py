@@ -33,8 +33,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class ServiceGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One service group. `number` is its port on the wire. `baseline` holds, with their slots, the members of its last
-    finished round and those that have joined and failed since; `failed`, `joined` and `left` of the next round are
-    counted from it. `left` holds the members that have left cleanly since."""
+    finished round and the members that have joined and failed since; `failed`, `joined` and `left` of the next round
+    are counted from it. `left` holds the members that have left cleanly since."""
 
     name: str
     level: int
@@ -119,8 +119,8 @@ class ServiceGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.without(gone, clean=False) if gone else self
 
     def finished(self, round: Round) -> "ServiceGroup":
-        """The group after that round.
-        Members may have changed since the round began, so the baseline is that of the round."""
+        """The group after that round. Members may have changed since the round began, so the baseline is taken from the
+        round."""
         left = tuple(member for member in self.left if member not in round.left)
         done = {entry.member for entry in (*round.members, *round.failed)} | set(round.left)
         # Joined and failed after the round had begun.

@@ -1,7 +1,7 @@
 """The role of a member: this node promises, accepts and installs views, learns that a view excludes it, and leaves.
 
 A promise stops all services, so a member that has promised stays stopped until a view is installed. `proposer.py` is
-the other role, and uses this one for the coordinator's own promise and acceptance. `membership.py` has the states of a
+the other role, and uses this role for the coordinator's own promise and acceptance. `membership.py` has the states of a
 node and the invariants.
 """
 
@@ -157,7 +157,7 @@ class LocalMember:
         return self.would_suspend(member) or self.is_worked_on(member)
 
     def is_worked_on(self, member: NodeIncarnation) -> bool:
-        """The agent on this node was started against an earlier incarnation, and would kill this one too."""
+        """The agent on this node was started against an earlier incarnation, and would kill this incarnation too."""
         if member.node not in self._peers.fencing or (self.view is not None and member in self.view.members):
             return False
         return self.newest is None or member not in self.newest.members

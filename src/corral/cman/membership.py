@@ -257,7 +257,7 @@ class MembershipEngine:
             self._local.send(event.id.coordinator, promise)
 
     def _expel(self, member: NodeIncarnation) -> None:
-        """Every member leaves this one out of its next view, unless the quorum would be lost."""
+        """Every member leaves the expelled member out of its next view, unless the quorum would be lost."""
         if member != self.me and self.can_spare(member):
             self._peers.expelled[member.node] = member.incarnation
 

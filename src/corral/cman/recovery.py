@@ -131,7 +131,7 @@ class RecoveryEngine:
         # Processes that asked to join a group in this view, and when.
         self._asked_to_join: dict[ProcessId, Instant] = {}
         self._now: Instant = 0
-        self._members_since: set[NodeIncarnation] = set()  # of the newest active view and of those accepted since
+        self._members_since: set[NodeIncarnation] = set()  # members of the newest active view and of later ones
         self._coordinator: RecoveryCoordinator | None = None  # if this node coordinates the view
 
     @property
@@ -268,7 +268,7 @@ class RecoveryEngine:
             break
         states = [self._state, *(attachment.state for attachment in attachments)]
         if len(self._configured) == 2 and view.quorate and len(view.members) == 1 and view.id.epoch < ROUND_END:
-            # This node may have missed rounds of the other one alone, but the epoch is higher than their number
+            # This node may have missed rounds that the other node ran alone, but the epoch is higher than their number
             # (`MembershipEngine._other_fenced`).
             states.append(RecoveryState(round=view.id.epoch))
         identities = merge_identities(

@@ -147,7 +147,7 @@ RecoveryEvent = (
 
 @final
 class StopAll:
-    """All groups must stop, those of the highest level first."""
+    """All groups must stop, the highest level first."""
 
     __slots__ = ()
 

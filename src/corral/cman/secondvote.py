@@ -11,7 +11,7 @@ was the one that continued alone: while it was away, an operator may have let th
 not show that. So a node that has just started waits for the other one, or for the confirmation that the other one is
 off. Once the other node has returned, the departure of its earlier incarnation gives no right any more.
 
-The votes of a cluster are those with which it was made. If other nodes than these two have votes, or only one of them
+The votes of a cluster stay as they were when it was made. If other nodes than these two have votes, or only one of them
 has, there is no second vote. A start refuses such a configuration (`quorum.py`); a node that had no memory at its start
 learns it from the first quorate view.
 
@@ -61,7 +61,7 @@ class SecondVote:
         self._free = True
 
     def usable(self, flags: Mapping[NodeId, int], leavers: Iterable[NodeIncarnation]) -> frozenset[NodeId]:
-        """The node whose vote this node may use now. `flags`: those of the present nodes."""
+        """The node whose vote this node may use now. `flags`: the flags of the present nodes."""
         if not self.exists:
             return NONE
         given_up = flags.get(self.other, 0) & FORGOTTEN or self._is_among(leavers)

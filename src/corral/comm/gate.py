@@ -1,7 +1,7 @@
-"""Separates the messages of one round of a service group from those of the next.
+"""Separates the messages of one round of a service group from the messages of the next.
 
-Every frame carries its group's round. Frames of an older round are dropped, those of the current round are delivered,
-and those of a newer round are held, up to a limit, until that round starts here. There is one gate for each port of a
+Every frame carries its group's round. Frames of an older round are dropped, frames of the current round are delivered,
+and frames of a newer round are held, up to a limit, until that round starts here. There is one gate for each port of a
 group. The runner of the group (a participant's service manager) passes it each batch that comm delivers, calls
 `advance` when a round starts and `forget` when a session ends. Why: docs/design/comm.md.
 

@@ -15,7 +15,7 @@ from corral.base.world import ProcessId
 from corral.wire import frame
 from corral.wire.codec import Codec
 
-BODY_MAX: Final = 1024  # bytes of a HELLO, WELCOME, REFUSE or CLOSE; those of corral are far smaller
+BODY_MAX: Final = 1024  # bytes of a HELLO, WELCOME, REFUSE or CLOSE; corral sends far fewer
 TICKET_MAX: Final = 64
 KEY_HALF: Final = 32
 REASON_MAX: Final = 200  # characters of a sentence for an operator
@@ -43,7 +43,7 @@ REFUSE_MEMBER: Final = 3  # the member id is not one the certificate's node may 
 REFUSE_INCARNATION: Final = 4  # a newer incarnation of that node has been seen
 REFUSE_TICKET: Final = 5
 REFUSE_TARGET: Final = 6  # the HELLO names another process as its target
-REFUSE_SIDE: Final = 7  # the member with the lower id connects, not this one
+REFUSE_SIDE: Final = 7  # the member with the lower id connects, not this member
 REFUSE_ATTEMPT: Final = 8  # an older connection attempt than one seen before
 REFUSE_SESSION: Final = 9  # the session to resume is over or was never known here
 REFUSE_VERSION: Final = 10  # no common wire version, or an unknown incompatible feature

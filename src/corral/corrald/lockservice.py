@@ -301,7 +301,7 @@ class Client:
         space, user = found
         name = space.native.name
         if space.releasing:
-            return  # because of another client: this one receives SpaceGone
+            return  # because of another client: this client receives SpaceGone
         if space.native.engine.busy(force):
             what = "locks of clients of this node" if space.native.engine.busy(1) else "locks of other nodes"
             self.send(Released(number, f"lockspace {name} has {what}; end them, or release it by force"))

@@ -1,6 +1,6 @@
 """Reports the state of this node to systemd: READY=1, a line for `systemctl status`, and the watchdog.
 
-READY=1 follows when the node is in a view and the lock service answers, because units that are ordered after this one
+READY=1 follows when the node is in a view and the lock service answers, because units that are ordered after this unit
 rely on both. The view may lack a quorum: otherwise the first node of a cluster could not start before the second, and a
 machine would wait for others while it boots. Without a lock service the node still has a filesystem, so it counts as
 started after READY_NS.
@@ -22,7 +22,7 @@ PER_LIMIT: Final = 4  # signs of life in the time that the watchdog allows
 
 
 async def keep_alive() -> None:
-    """Sends signs of life from the event loop, so they end when the loop stands still."""
+    """Sends signs of life from the event loop, so they end when the loop stalls."""
     limit = systemd.watchdog_seconds()
     while limit:
         systemd.notify("WATCHDOG=1")

@@ -40,7 +40,7 @@ class Departure:
         self._space = space
         # By member: resources whose values it has not received yet; None when it has only to answer the last message.
         self._rest: dict[MemberId, Iterator[Resource] | None] = {}
-        # By member: its locks that are not examined yet; the values of those that may write are sent first.
+        # By member: its locks that are not examined yet; the values of the locks that may write are sent first.
         self._first: dict[MemberId, Iterator[LockEntry]] = {}
         self.begun = False
         self.reported = False  # MayLeave was emitted

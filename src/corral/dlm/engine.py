@@ -10,8 +10,8 @@ by their timeouts. Each lock has at most one operation under way (`pending`), ke
 every unanswered operation is sent again under the same number.
 
 Invariants: DLM-1 and DLM-2 (`resource.py`), DLM-5 (`recovery.py`); DLM-6 while now >= lease_until no grant, completion
-(except that of a timeout) or blocking callback is emitted or sent; DLM-7 every request has exactly one completion,
-unless its client is gone.
+(except for a timeout) or blocking callback is emitted or sent; DLM-7 every request has exactly one completion, unless
+its client is gone.
 
 Files: `operations.py` is the holder's side of every lock; `requests.py`, `queries.py` and `orphans.py` use it;
 `resource.py` has the rules, `space.py` and `tables.py` the tables, `master.py` the operations of peers, `recovery.py`
@@ -373,7 +373,7 @@ class LockspaceEngine:
         if not resource.complete:
             return
         resource.token = max(resource.token, self.space.base_token)
-        # Callbacks on their way were dropped with the old round, also those of requests that did not queue.
+        # Callbacks on their way were dropped with the old round, also the callbacks of requests that did not queue.
         resource.forget_callbacks()
         if resource.converting or resource.waiting:
             self._ungranted.append(resource)

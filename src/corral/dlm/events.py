@@ -52,7 +52,7 @@ UNAWAITED: Final = 0  # the cookie of a request whose completion the client does
 class Submit:
     """Requests of one client, each with its handle and a cookie that comes back with the completion.
 
-    A "lock" has a new handle, the other requests that of an existing lock; `Request.lock` is not used.
+    A "lock" has a new handle, the other requests have the handle of an existing lock; `Request.lock` is not used.
     """
 
     __slots__ = ("client", "operations")

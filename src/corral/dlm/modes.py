@@ -1,8 +1,8 @@
 """The lock manager's tables: compatible modes, conversions that may queue behind others, how values move.
 
-All are data, indexed by mode, and used by every rule that compares two modes. Modes, flags and their numbers are those
-of `corral.api.dlm`, which are those of Linux `dlmconstants.h`. Source: OpenVMS lock manager, Linux `fs/dlm/lock.c`. The
-checks of requests return 0 or a negative errno, because they run on hot paths and on peers' input.
+All are data, indexed by mode, and used by every rule that compares two modes. Modes, flags and their numbers come from
+`corral.api.dlm`, which follows Linux `dlmconstants.h`. Source: OpenVMS lock manager, Linux `fs/dlm/lock.c`. The checks
+of requests return 0 or a negative errno, because they run on hot paths and on peers' input.
 """
 
 from typing import Final

@@ -52,7 +52,7 @@ class Orphans:
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
         self._space = operations.space
-        self._purges: dict[int, PendingPurge] = {}  # by number: those that some member has not answered
+        self._purges: dict[int, PendingPurge] = {}  # by number: purges that some member has not answered
         self._purge_number = 0
         self.ending: list[LockEntry] = []  # locks of dead clients, the next to end last
 

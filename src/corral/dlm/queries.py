@@ -1,4 +1,4 @@
-"""Queries for the locks that are held and those that wait, on a lock's resource or on any name. The master answers.
+"""Queries for the locks that are held or requested, on a lock's resource or on any name. The master answers.
 
 With `warn_ns` set, an operation that has waited that long is reported to its client, once, with the locks that block
 it. The engine finds these with a query of its own.
@@ -10,7 +10,7 @@ A query goes to the presumed master of the name, otherwise to the directory node
 master. There are at most a few such steps. Like every other operation a query is sent again in a new round until it is
 answered.
 
-Source: cman `dlm-kernel/src/query.c`. Deviations: a query may use any name, not only that of a lock of the client;
+Source: cman `dlm-kernel/src/query.c`. Deviations: a query may use any name, not only a name that the client has locked;
 modes are compared as the holder knows them.
 """
 
@@ -58,7 +58,7 @@ STEPS_MAX: Final = 4  # members that receive one query, in one round
 LOOKED_AT: Final = 256  # locks of a resource among which the engine looks for blockers
 BLOCKERS_MAX: Final = 16  # blockers in one report
 SLOW_MAX: Final = 4096  # operations found to wait too long in one step
-REPORTED_MAX: Final = 64  # of these, operations reported in one step
+REPORTED_MAX: Final = 64  # slow operations reported in one step
 FEW: Final = 16  # operations of one client for one resource that are reported one by one
 
 _BITS: Final = QUERY_MODE | QUERY_QUEUES | QUERY_LOCAL | QUERY_KIND | QUERY_REQUESTED
@@ -134,8 +134,8 @@ def describe(lock: LockEntry, queue: int, me: MemberId) -> LockInfo:
 def find_blockers(
     info: ResourceInfo, member: MemberId, lock_id: int, mode: int, extent: Extent = None
 ) -> list[LockInfo]:
-    """The locks for which a lock that requests `mode` waits:
-    those whose granted modes exclude it, or else earlier ones."""
+    """Returns the locks for which a request for `mode` waits: the locks whose granted modes exclude it, or else the
+    earlier requests."""
     blockers: list[LockInfo] = []
     before: list[LockInfo] = []
     found = False
@@ -153,8 +153,8 @@ def find_blockers(
 class PendingQuery:
     """A query by a local client. `asked`: the member that must answer; None before the query is sent in a round.
 
-    `waiting`: the query is the engine's own, for the locks that block this one.
-    Its `operation` has waited since `since`.
+    `waiting`: the query is the engine's own, for the locks that block a waiting lock. Its `operation` has waited since
+    `since`.
     """
 
     __slots__ = (

@@ -450,8 +450,8 @@ class Recovery:
                 self._space.send.append((member, Reached(stage, self._space.value_size, True, True, True)))
 
     def misfit(self, peer: MemberId, message: Reached) -> bool:
-        """True if this member must leave because its value blocks differ in length from those of `peer`, which was in
-        the lockspace before. Of two that joined together the higher id leaves."""
+        """True if this member must leave because its value blocks differ in length from the value blocks of `peer`,
+        which was in the lockspace before. Of two that joined together the higher id leaves."""
         ours = (self._space.me in self._joined, self._space.me)
         return self._differs(message) and (peer in self._joined, peer) < ours
 

@@ -8,8 +8,8 @@ therefore modelled here, in `_Run` and `_Held`, and not in the engine:
   block only after one that it did not refuse; before that VALBLK at unlock has no effect.
 - A conversion without VALBLK passes a block of zeros to the kernel, an unlock without it an uninitialized block. The
   kernel copies the block before it checks the call, so a refused call changes the block as well.
-- An unlock also has the value flags of the lock's last request, because the kernel ORs them, and those of a cancel. An
-  unlock with CANCEL is a cancel.
+- An unlock also has the value flags of the lock's last request, because the kernel ORs them, and the flags of a cancel.
+  An unlock with CANCEL is a cancel.
 - A plain unlock ends a lock that still waits, if the kernel itself masters the resource.
 - The program's block changes with a grant, unless the grant writes the resource's value.
 

@@ -1,4 +1,4 @@
-"""One resource on its master: the locks that are held, those that wait, and the value.
+"""One resource on its master: the locks that are held, the requests that wait, and the value.
 
 There are three queues. *granted*: held locks. *converting*: held locks whose holders requested another mode; until then
 they keep the old one. *waiting*: new requests. Conversions go before new requests, and each queue is first come, first
@@ -144,7 +144,7 @@ class LockEntry:
         self.highbast = NL
         self.value: bytes | None = None  # the lock's own block; None until an operation used one
         self.value_sequence = 0
-        self.current = False  # `value` is that of the resource, by a grant since which no other lock could write it
+        self.current = False  # `value` is the resource's value, from a grant since which no other lock could write it
         self.informed = True  # False from a first grant beside a value that was not valid until it reads a valid one
         self.token = 0
         self.operation = 0
@@ -427,8 +427,8 @@ class Resource:
     # --- grant pass ------------------------------------------------------------------------------------------------
 
     def grant_pending(self, effects: Effects) -> None:
-        """Grant conversions, then new requests;
-        then send a callback to each holder that blocks those that still wait."""
+        """Grant conversions, then new requests; then send a callback to each holder that blocks a request that still
+        waits."""
         self._grant_converting(effects)
         if self.ranged or self.overtaking:
             for lock in tuple(self.waiting):
@@ -672,7 +672,7 @@ class Resource:
         for holder in queue:
             if holder is asking or compatible[holder.granted] or not overlap(asking.wanted, holder.extent):
                 continue
-            # PR and CW block each other, though neither is higher: only an EX callback makes this one superfluous.
+            # PR and CW block each other, though neither is higher: only an EX callback makes this callback superfluous.
             inverse = (holder.granted == PR and mode == CW) or (holder.granted == CW and mode == PR)
             if holder.highbast < (EX if inverse else mode):
                 effects.append((holder, mode))

@@ -7,7 +7,7 @@ notifies the directory, which keeps only the highest token of all removed names 
 above it (DLM-2).
 
 The directory node of a name is a pure function of the name and the sorted members, so it is the same on every member.
-It lists the names with another master; those that it masters itself are in the table of resources.
+It lists the names with another master; the names that it masters itself are in the table of resources.
 """
 
 from collections import deque
@@ -197,7 +197,7 @@ class Space:
             self.gone.discard(client)
 
     def readdress(self, lock: LockEntry, address: int) -> None:
-        """A dead client's lock becomes that of another client. The address is free."""
+        """Gives a dead client's lock to another client. The address is free."""
         self.locks.remove(lock.address)
         self._moved_or_last(lock)
         lock.address = address

@@ -1,4 +1,4 @@
-"""Reports the most used resources: those that this member masters, and those of another member, which it asks.
+"""Reports the most used resources that this member masters, or that another member masters, which it then asks.
 
 Each resource has one master, which receives the requests of all members. So the reports of all members together show
 each resource once, with all its uses.

@@ -48,9 +48,9 @@ class LongWait:
 class LongWaits:
     """The long waits of this process: by lock, by owner, and by what they wait for. Each table is in order of time.
 
-    `breakable`: locks whose operation fails if it is in a deadlock. `circles`: known deadlocks. `count`: the sum of
-    these and the long waits; 0 if there is nothing to look after. `closing`: waits
-    of owners for whom another wait has ended. Its grant can close a circle."""
+    `breakable`: locks whose operation fails if it is in a deadlock. `circles`: known deadlocks. `count`: the number of
+    breakable locks, known deadlocks and long waits; 0 if there is nothing to look after. `closing`: waits of owners for
+    whom another wait has ended. Its grant can close a cycle."""
 
     __slots__ = ("_kinds", "_owners", "_waits", "breakable", "circles", "closing", "count")
 
@@ -124,13 +124,11 @@ class LongWaits:
 
 
 def find_blockers(resource: Resource, lock: LockEntry, me: MemberId) -> list[Blocker]:
-    """Returns the locks that must end or be lowered before `lock` can have what it requests. Only the master calls
-    this. The locks whose modes exclude `lock` come first. Then, because the queue keeps its order, come the locks for
-    which an earlier operation waits. Locks with NODLCKBLK are left out, because their holders give way when they are
-    asked.
+    """Returns the locks that must end or be lowered before `lock` can have what it requests. This runs on the master.
 
-    Those whose modes exclude it are the first. Then, because the queue keeps its order, those for which an earlier
-    operation waits. Locks with NODLCKBLK are left out, because their holders give way when they are asked."""
+    The locks whose modes exclude `lock` come first. Then, because the queue keeps its order, come the locks for which
+    an earlier operation waits. Locks with NODLCKBLK are left out, because their holders give way when they are
+    asked."""
     if lock.status not in (CONVERTING, WAITING):
         return []
     held = [

@@ -240,8 +240,8 @@ class Blockers(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
 
 
 class FindWaits(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """Ask the holder of these locks: for what do their owners wait? Without locks: which operations of the receiver's
-    clients wait, at most `limit`, from those with a lock above `after`?"""
+    """Asks the holder of these locks for what their owners wait. Without locks, it asks which operations of the
+    receiver's clients wait: at most `limit`, beginning with the locks above `after`."""
 
     number: int
     locks: list[int]

@@ -19,7 +19,7 @@ class Backlog:
         self._before = row.ended(read, until)
 
     def __len__(self) -> int:
-        """The number of places, including those of events that have ended."""
+        """The number of places, including the places of events that have ended."""
         return self._until - self._read
 
     @property

@@ -80,7 +80,7 @@ class RetainedRow:
         return sum(place not in self.entries for place in range(max(read + 1, self.oldest), until + 1))
 
     def forget_after(self, id: int) -> None:
-        """Other events will receive the ids above this one, because the events that had them have ended."""
+        """Other events will receive the ids above the given id, because the events that had them have ended."""
         self.ids = deque(min(other, id) for other in self.ids)
 
 

@@ -1,13 +1,13 @@
 """The topics that the patterns of one subscription select.
 
-`*` stands for any characters, `?` for one, `[ab]` for one of these, and `[!ab]` for another one. In brackets, each of
-`*`, `?` and `[` stands for itself. Every pattern also matches the topic with the same text.
+`*` stands for any characters, `?` for one, `[ab]` for one of the listed characters, and `[!ab]` for any other. In
+brackets, each of `*`, `?` and `[` stands for itself. Every pattern also matches the topic with the same text.
 
 A pattern such as `disk[0].full` can be meant as a topic. So a pattern without `*` loses its wildcards as soon as the
 subscription meets the topic with the same text.
 
-A match costs at most the length of the pattern times that of the topic, because `fnmatch` never returns to an earlier
-`*`.
+A match costs at most the length of the pattern times the length of the topic, because `fnmatch` never returns to an
+earlier `*`.
 """
 
 import re

@@ -84,7 +84,7 @@ from corral.fence.wire import (
     waits_for_operator,
 )
 
-REQUESTS_MAX: Final = 64  # victims by request, beside those of the round
+REQUESTS_MAX: Final = 64  # victims by request, beside the victims of the round
 HELD_MAX: Final = 4096  # messages kept for rounds that have begun on other members, but not here
 
 Event = Start | Stop | AttemptDone | ManualAck | External | FenceRequest | Received[Message] | Tick
@@ -92,7 +92,7 @@ Event = Start | Stop | AttemptDone | ManualAck | External | FenceRequest | Recei
 
 @final
 class FenceEngine:
-    """Step it with `Event`s. It emits the events under *out* in `fence/events.py` and those of `api/fence.py`."""
+    """Step it with `Event`s. It emits the events under *out* in `fence/events.py` and the events of `api/fence.py`."""
 
     __slots__ = (
         "_attempts",

@@ -16,13 +16,13 @@ HISTORY_MAX: Final = 256
 
 @final
 class Ledger:
-    """The number of facts is limited. The oldest are removed first, except those that the caller still needs."""
+    """The number of facts is limited. The oldest are removed first, except the facts that the caller still needs."""
 
     __slots__ = ("_facts", "_history")
 
     def __init__(self) -> None:
         self._facts: dict[NodeIncarnation, VictimDone] = {}
-        self._history: dict[NodeIncarnation, VictimDone] = {}  # from other members, about the time before this one
+        self._history: dict[NodeIncarnation, VictimDone] = {}  # from other members, about the time before this member
 
     def __contains__(self, victim: NodeIncarnation) -> bool:
         return victim in self._facts

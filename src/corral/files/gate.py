@@ -40,8 +40,8 @@ class Gate:
 
     @asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
-        """The context of one request of an application.
-        Raises EIO when the guarantee is lost. A request within another one of the same task belongs to that one."""
+        """The context of one request of an application. Raises EIO when the guarantee is lost. A request within another
+        request of the same task belongs to the outer request."""
         task = asyncio.current_task()
         assert task is not None
         if task in self._inside:

@@ -1,9 +1,9 @@
 """Makes this process a participant of the cluster and opens the filesystem for it.
 
 The process uses one journal of the filesystem for as long as the filesystem is open. corrald treats it like a mount.
-The whole process is killed when its event loop stands still for `recover`, when it closes its connection without
-`close` or after the filesystem was withdrawn, and when the node is fenced, because only a process that is gone
-certainly writes nothing more.
+The whole process is killed when its event loop is stalled for `recover`, when it closes its connection without `close`
+or after the filesystem was withdrawn, and when the node is fenced, because only a process that is gone certainly writes
+nothing more.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ class Opening:
             paths = await SETTINGS.ask(cluster)
         credentials = load_certificate(paths.certificates, paths.node)
         self._loop = asyncio.get_running_loop()
-        # It keeps no state. Its tasks outlast those of the program, so that it can be closed after them.
+        # It keeps no state. Its tasks outlast the program's tasks, so that it can be closed after them.
         self._world = RealWorld("/nonexistent", credentials, fatal=self._bug, guest=True, loop_ends=self._loop_ends)
         self._participant = Participant(
             self._world, self._socket, paths.participants, native_endpoint, purpose=f"files of {self._device}"
@@ -113,7 +113,7 @@ class Opening:
 
     def _loop_ends(self) -> None:
         """Begins to close the filesystem when the event loop ends. `asyncio.run` has cancelled the tasks of the
-        program, and waits for them and for those of the filesystem."""
+        program, and waits for them and for the tasks of the filesystem."""
         if self._ending is None and not self._forked:
             self._ending = self._loop.create_task(self._close_after_tasks())
 

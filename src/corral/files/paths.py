@@ -1,7 +1,7 @@
 """Files by path: the functions of `os` over one filesystem (`api.gfs.Filesystem`).
 
-Names, flags and errors are those of `os`, and only OSError is raised. Paths start at the filesystem's root, with or
-without a leading slash, and so do absolute symbolic links. Modes are used as they are given (no umask). There are no
+Names, flags and errors are the same as in `os`, and only OSError is raised. Paths start at the filesystem's root, with
+or without a leading slash, and so do absolute symbolic links. Modes are used as they are given (no umask). There are no
 permission checks, because a process that can open the device can read all of it anyway.
 
 An answer is returned only while this node may act, because its lease is running.
@@ -166,7 +166,7 @@ class Files:
             await self._filesystem.rmdir(parent, name, self._caller)
 
     async def rename(self, path: Path, new: Path, flags: int = 0) -> None:
-        """Replaces a file with the new name. `flags`: those of renameat2."""
+        """Replaces a file with the new name. `flags` are as for renameat2."""
         async with self._parent(path) as (parent, name), self._parent(new) as (new_parent, new_name):
             with naming(path, new):
                 await self._filesystem.rename(parent, name, new_parent, new_name, index(flags), self._caller)

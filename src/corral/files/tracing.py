@@ -17,7 +17,7 @@ def traced(handle: Handle, path: str) -> Handle:
 
 @final
 class TracedHandle:
-    """A handle with spans. Everything else of it is that of the inner one."""
+    """A handle with spans. Everything else comes from the inner handle."""
 
     def __init__(self, handle: Handle, tracer: "Tracer", path: str) -> None:
         self._inner = handle

@@ -149,7 +149,7 @@ class ViewChange:
 
     def unnumbered(self, order: Order) -> list[Entry]:
         """Entries that companions have submitted and that no companion has seen numbered. If another member of the old
-        view may have ended it already, those of all its members."""
+        view may have ended it already, the entries of all its members."""
         entries = order.unnumbered
         if entries is None or not all(self._reports[node].complete for node in self.companions):
             entries = [
@@ -187,10 +187,10 @@ class ViewChange:
         return max(report.heritage for report in self._reports.values())
 
     def rank(self, node: NodeId) -> tuple[int, ...]:
-        """Orders the members by the view from which they come: first the view that was quorate, then those whose states
-        come from the newest quorate view, then the one with most members here. After a partition, the members of the
-        other views take over the state of the first. So the new state of a node that has started alone does not replace
-        that of nodes which have lost their quorum."""
+        """Orders the members by the view from which they come: first the view that was quorate, then the views whose
+        states come from the newest quorate view, then the one with most members here. After a partition, the members of
+        the other views take over the state of the first. So the new state of a node that has started alone does not
+        replace the state of nodes which have lost their quorum."""
         report = self._reports[node]
         together = [other for other in self.nodes if self._origins[other] == self._origins[node]]
         return not report.quorate, -report.heritage, -len(together), together[0]

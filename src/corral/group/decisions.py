@@ -26,7 +26,7 @@ class Decisions:
 
     def __init__(self) -> None:
         self._waiting: list[Confirm] = []
-        self._covered = 0  # so many of these are before the mark in transit
+        self._covered = 0  # the number of waiting decisions before the mark in transit
         self._sequence = 0  # of that mark
         self._number = 0  # of that mark, when it has one
 

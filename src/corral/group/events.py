@@ -96,9 +96,9 @@ class Change(NamedTuple):
 
 
 class Confirm(NamedTuple):
-    """A batch of the local member `number` has been ordered at `position`; `certain` as in api.group.Sent.
-    Position 0: it was not sent, because the nodes of the view are not a quorum. `unknown`: it needs a quorum, and this
-    node has lost its quorum before it knew that one has delivered the batch."""
+    """A batch of the local member `number` has been ordered at `position`; `certain` as in api.group.Sent. Position 0:
+    it was not sent, because the nodes of the view are not a quorum. `unknown`: it needs a quorum, and this node has
+    lost its quorum before it knew that a quorum has delivered the batch."""
 
     number: int
     batch: int

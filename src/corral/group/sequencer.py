@@ -1,7 +1,7 @@
 """The entries that wait at the sequencer for their numbers.
 
 Nodes that lose the sequencer deliver their entries without a number by the id of the origin (`change.py`). The
-sequencer may have numbered and delivered the same entries, so its order must never contradict that one (GROUP-1). It
+sequencer may have numbered and delivered the same entries, so its order must never contradict that order (GROUP-1). It
 numbers an entry after one of a higher node only when one of the two nodes has acknowledged the earlier number. Any side
 that includes both nodes then has this number.
 """

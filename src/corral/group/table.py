@@ -69,7 +69,7 @@ class GroupMembers:
 
     def donor(self) -> Seat | None:
         """The member from which a new one gets the state: the oldest that has it. If none has, but some wait for it,
-        the donor of those: it was lost with the old view, and the next view assigns a new one to all of them."""
+        their donor is returned: it was lost with the old view, and the next view assigns a new one to all of them."""
         taking = [row for row in self.rows.values() if row.flags & STATE]
         having = [row.member for row in taking if row.donor is None]
         return seat(min(having)) if having else taking[0].donor if taking else None
@@ -99,7 +99,7 @@ class GroupMembers:
     def assign_donors(self, rank: Rank, position: int, *, quorate: bool, again: bool = False) -> list[Row]:
         """Assigns a donor with the state, from `position` on, to each member that needs the state. Returns the rows
         whose donor or position has changed. The first one is a member without a donor, which begins with its own state
-        because no member has that of the group; others may need the state from it.
+        because no member has the state of the group; others may need the state from it.
 
         `rank`: members on nodes with a higher number than the best donor's have diverged in a partition, and need the
         state again. `again`: each member that gets the state from another node begins again at `position`, because

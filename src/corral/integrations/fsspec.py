@@ -36,7 +36,7 @@ class CorralFileSystem(AbstractFileSystem):
     """The files of one device.
 
     `device`: a block device or an image. Without it fsspec's own configuration decides, for example the environment
-    variable FSSPEC_CORRAL_DEVICE. `socket`: that of corrald; the default is $CORRAL_SOCKET, or
+    variable FSSPEC_CORRAL_DEVICE. `socket`: the socket of corrald; the default is $CORRAL_SOCKET, or
     /run/corral/corrald.sock. `auto_mkdir`: writing a file makes its directories.
 
     The filesystem is opened at its first use, which takes a second. All objects of a process share it."""

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 OPTIONS: Final = {"timeout": "30", "namespace": "tooz"}
 VALUE_SIZE: Final = HEADER + IDENTITY_MAX  # a value block with the member that leads
-AT_ONCE_SECONDS: Final = 1.0  # for `acquire` without waiting: the end of a short recovery, but not that of a long one
+AT_ONCE_SECONDS: Final = 1.0  # for `acquire` without waiting: enough for a short recovery, but not for a long one
 LEASE_LOOK_SECONDS: Final = 0.1  # between two checks of the lease while a release waits
 READABLE: Final = re.compile(rb"[\w.:-]{1,36}", re.ASCII)
 
@@ -61,7 +61,7 @@ def resource(kind: str, name: bytes) -> str:
 
 @contextmanager
 def _translated() -> Iterator[None]:
-    """Raises corral's errors as those of tooz."""
+    """Raises corral's errors as errors of tooz."""
     try:
         yield
     except ValueError as error:

@@ -139,7 +139,8 @@ class RawFile(io.RawIOBase):
             self._file.close()
 
     def __del__(self) -> None:
-        """Leaves the closing to the buffered file. In a cycle, Python may finalize this object before that one."""
+        """Leaves the closing to the buffered file. In a cycle, Python may finalize this object before the buffered
+        file."""
 
 
 @final

@@ -213,7 +213,7 @@ class LocalCluster:
                 from corral.mount import images
 
                 nodes = len(self.config.nodes)
-                # Programs that use `corral.open_filesystem` need journals in addition to those of the mounts.
+                # Programs that use `corral.open_filesystem` need journals in addition to the journals of the mounts.
                 journals = nodes + max(0, min(SPARE_JOURNALS, size // SIZE_EACH_JOURNAL - nodes))
                 self.progress(f"creating a filesystem for {count(nodes, 'node')} on {self.layout.disk}")
                 images.mkfs(

@@ -113,8 +113,8 @@ def _name(user: int) -> str:
 
 
 def free_port(taken: set[int]) -> int:
-    """A loopback port that is free for TCP and UDP now. No other process gets the same port from here until this one
-    ends, when the nodes that it starts listen: it cannot bind the name that stands for the port."""
+    """A loopback port that is free for TCP and UDP now. No other process gets the same port from here until this
+    process ends, when the nodes that it starts listen: it cannot bind the name that stands for the port."""
     for _ in range(200):
         port = random.SystemRandom().choice(PORTS)
         if port in taken:

@@ -1,5 +1,5 @@
 """The status of a local cluster. Every node is asked at its own socket, so it is shown also without a link to the
-others. The processes and mounts are those that this machine has."""
+others. The processes and mounts are found on this machine."""
 
 import asyncio
 import shlex

@@ -34,7 +34,7 @@ class Kind(NamedTuple):
     nodes have the same files. `private`: directories that are replaced by an empty one on each node. `before`: commands
     that prepare them. `ready`: a command that exits with 0 once the daemon answers."""
 
-    program: str  # its name, and that of corral's reporting program
+    program: str  # its name, which corral's reporting program also has
     package: str
     etc: str
     files: Callable[[Sequence[NodeId], str], dict[str, str]]

@@ -75,7 +75,7 @@ class Watching:
                 self._watchers.remove(queue)
 
     async def wait_lease(self, until: Instant, what: str) -> None:
-        """Waits until the lease runs, for a request that is granted. This process may have stood still since the grant
+        """Waits until the lease runs, for a request that is granted. This process may have been stalled since the grant
         was sent to it, and another client may have got the lock in the meantime. Raises LockLost when that is so, and
         TimedOut at `until`."""
         backend = self._backend

@@ -128,7 +128,7 @@ class DiskProof:
         """GFS-21. Returns with the lock MEMBERS; False if no admitted mount is there, or none any more.
 
         The members may have ended a moment after their proof. That does no harm, because no mount of another disk can
-        be admitted while this one holds ENTRY."""
+        be admitted while this mount holds ENTRY."""
         number, misses, pause = 0, 0, POLL_FIRST
         vouched = False
         while not vouched and await self._holders(MEMBERS):
@@ -174,7 +174,8 @@ class DiskProof:
                 if not await self._older():  # otherwise it has begun in the meantime, and has written
                     raise
         elif not vouched and signs.journals and older <= await self._holders(identity_lock.NAME):
-            # Every version that holds that lock writes to its journal while it is idle, and replays those of others.
+            # Every version that holds that lock writes to its journal while it is idle, and replays the journals of
+            # others.
             log_watching()
             if not await watch(ownership.device, superblock, signs) and older <= await self._older():
                 raise _a_copy(superblock, f"no mount has written to its open journal {min(signs.journals)}")

@@ -18,6 +18,7 @@ class OtherValueSize(ClusterError):
         self.value_size: Final = misfit.value_size
         found = f"lockspace {name} has value blocks of {self.value_size} bytes on node {self.node}, not {wanted}"
         same = f"open it with value_size={self.value_size}, or `corral dlm` with --value-size {self.value_size}"
-        if self.value_size == VALUE_SIZE_MAX:  # as that of a filesystem, which a program must not join by mistake
+        # as in the lockspace of a filesystem, which a program must not join by mistake
+        if self.value_size == VALUE_SIZE_MAX:
             same = f"choose another name if a filesystem is called {name}, because it belongs to that; otherwise {same}"
         super().__init__(f"{found}; {same}")

@@ -175,7 +175,7 @@ class Participant:
         self.lost: asyncio.Future[str] = world.future()
         """Resolves with the reason when this participant may never act again."""
         self.figures: Final[dict[str, Callable[[], dict[str, Any]]]] = {}
-        """Figures of this process for `corral metrics`, beside those of its services."""
+        """Returns the metrics of this process for `corral metrics`, beside the metrics of its services."""
         self.answers[""] = self._measured
 
     # -- opening and closing
@@ -311,7 +311,7 @@ class Participant:
         self.comm.send(peer, membership.number, membership.round.id, payload)
 
     def queued_bytes(self, peer: MemberId) -> int:
-        """Bytes that this member has not acknowledged yet, those of other groups included."""
+        """Bytes that this member has not acknowledged yet, in all groups together."""
         return self.comm.queued_bytes(peer)
 
     def end_session(self, peer: MemberId, reason: str) -> None:
@@ -457,8 +457,8 @@ class Participant:
         self._send(StartDone(group.name, round.id))
 
     async def _wait_sessions(self, group: _Membership) -> None:
-        """Waits until every peer of the group can be reached. After `detect` the missing ones are reported, also those
-        that were reported in an earlier round, because the coordinator may have changed."""
+        """Waits until every peer of the group can be reached. After `detect` the missing ones are reported, also the
+        peers that were reported in an earlier round, because the coordinator may have changed."""
         report_at = self._world.now() + self.identity.detect_ns
         reported: set[MemberId] = set()
         while missing := sorted(set(group.peers) - self._sessions):
@@ -526,7 +526,7 @@ class Participant:
         self._send(Reach(group.name, peer, True))
 
     def _drop_unused_peers(self) -> None:
-        """Ends sessions to processes that no longer share a group with this one."""
+        """Ends sessions to processes that no longer share a group with this process."""
         wanted = {member for group in self._groups.values() for member in group.peers}
         for member in sorted(self._known - wanted):
             self.comm.drop_peer(member)

@@ -58,7 +58,7 @@ def ends_of(certificate: NodeCertificate) -> tuple[int, int]:
 
 
 def _greet(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
-    """The certificate that the client receives, after both sides have checked that of the other."""
+    """The certificate that the client receives, after both sides have checked each other's certificates."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = client.wrap_bio(back, there, server_side=False), server.wrap_bio(there, back, server_side=True)
     waiting = set(sides)

@@ -54,7 +54,7 @@ class RealDatagrams:
         self._on_close = closed
         self._address = addresses.unparse(socks[0].getsockname())
         self._names: dict[str, Way | None] = {}  # by the address as text; None until it is resolved
-        self._due: set[str] = set()  # of these, the ones to be looked up again when they are used
+        self._due: set[str] = set()  # the addresses to be looked up again when they are used
         self._texts: dict[Any, str] = {}  # socket address → text
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False

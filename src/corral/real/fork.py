@@ -1,4 +1,4 @@
-"""Closes certain descriptors in the child of a fork: those whose closing shows others that this process has ended.
+"""Closes the descriptors in the child of a fork whose closing shows others that this process has ended.
 
 A forked child has copies of all descriptors. With them, the connections of a dead parent would stay open, so its locks
 would stay held, and it would still count as a running participant. The child could also send data to a peer in the

@@ -46,8 +46,8 @@ def names_of(certificate: dict[str, Any]) -> tuple[str, NodeId] | None:
 
 @final
 class NodeCertificate:
-    """The certificate of this node and the checks for those of its peers.
-    Made by `load_certificate`; all connections share them."""
+    """The certificate of this node and the checks for the certificates of its peers. Made by `load_certificate`; all
+    connections share them."""
 
     __slots__ = ("client_context", "cluster", "node", "server_context")
 

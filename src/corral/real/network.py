@@ -158,8 +158,8 @@ class RealNetwork:
 
     async def _look_up(self, address: str, kind: socket.SocketKind) -> list[Any]:
         """Resolves an address. Addresses come from the configuration and from other members, so every mistake is an
-        OSError. If no name server answers in time, the result is that of the last lookup of this host. The present one
-        continues, and its result serves the next call."""
+        OSError. If no name server answers in time, the result of the last lookup of this host is used. The present
+        lookup continues, and its result serves the next call."""
         last: list[Any] | None = None
         try:
             host, port = addresses.parse(address)

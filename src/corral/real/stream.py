@@ -284,7 +284,8 @@ class MessageStream(asyncio.BufferedProtocol):
             self._fatal(error, "a connection's received()")
 
     def _hold(self, messages: list[bytes]) -> None:
-        """Keeps messages until there is a handler: those of one read, then reading pauses and the peer has to wait."""
+        """Keeps messages until there is a handler. It keeps the messages of one read; then reading pauses and the peer
+        has to wait."""
         if self._greeted is not None and not self._greeted.done() and not self._held:
             self._greeted.set_result(messages.pop(0))
         self._held.extend(messages)

@@ -92,7 +92,7 @@ class RealTimer:
 
 @final
 class _LastingTask(asyncio.Task[Any]):
-    """A task that the end of `asyncio.run` waits for. That function cancels all tasks while the loop stands still."""
+    """A task that the end of `asyncio.run` waits for. That function cancels all tasks while the loop is stopped."""
 
     def __init__(
         self, loop_ends: Callable[[], None], coroutine: Coroutine[Any, Any, Any], *, name: str | None = None

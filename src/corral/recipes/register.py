@@ -162,8 +162,8 @@ class Register(Openable):
         try:
             await self._join(deadline)
             if not (self._a.valid or self._b.valid or self._a.value == self._b.value == BLANK):
-                # A member has died during this wait.
-                # When this one releases its locks, the blocks become blank unless others hold them.
+                # A member has died during this wait. When this member releases its locks, the blocks become blank
+                # unless others hold them.
                 await self.close()
                 await self._join(deadline)
         except BaseException:
@@ -364,7 +364,7 @@ class Register(Openable):
         return after
 
     def _best(self, *, opening: bool) -> Value:
-        """The valid value: that of the newest valid copy."""
+        """Returns the value of the newest valid copy."""
         valid = [copy.value for copy in (self._a, self._b) if copy.valid]
         if valid:
             return max(valid)

@@ -109,8 +109,8 @@ async def first_of(
     mode: int = EX,
     unless: Coroutine[Any, Any, None] | None = None,
 ) -> tuple[str, Lock] | None:
-    """Requests all of these, keeps the first one that is granted, and gives up the others. None if `unless` ended
-    first. Raises TimedOut, and the exceptions of the requests and of `unless`."""
+    """Requests all the given locks, keeps the first one that is granted, and gives up the others. None if `unless`
+    ended first. Raises TimedOut, and the exceptions of the requests and of `unless`."""
     asked = {asyncio.ensure_future(_acquire(space, name, mode)): name for name in names}
     other = None if unless is None else asyncio.ensure_future(unless)
     everything: set[asyncio.Future[Lock] | asyncio.Future[None]] = {*asked}
@@ -139,7 +139,7 @@ async def try_turn(
     space: Lockspace, name: str, deadline: Deadline, what: str, holder_waits: Callable[[], Awaitable[bool]]
 ) -> Lock | None:
     """A lock in EX that others hold for a moment, or for as long as they wait for something else. None if
-    `holder_waits`, or if the holder stands still."""
+    `holder_waits`, or if the holder is stalled."""
     try:
         return await deadline.lock(space, name, what, wait=False)
     except WouldBlock:

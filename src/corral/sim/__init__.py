@@ -1,7 +1,7 @@
 """The simulated World: whole clusters in virtual time, with every choice drawn from one seed (docs/design/engines.md).
 
 Start with `simulation.Simulation`: machines, processes on them, disks, a network, and the run of a test's body.
-`harness` runs seeds, repeats them and keeps those that failed; `faults` draws plans of faults; `power` is a fence
+`harness` runs seeds, repeats them and keeps the seeds that failed; `faults` draws plans of faults; `power` is a fence
 agent.
 
     simulation -- scheduler (loop)      virtual time; one asyncio loop per process, one total order of steps

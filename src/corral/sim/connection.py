@@ -35,8 +35,8 @@ class Segment:
 
 
 class SimConnection:
-    """One end. `peer` is the other end; `node` and `credentials` identify the peer's process. `orphaned` is
-    called with the other end when this one vanishes."""
+    """One end. `peer` is the other end; `node` and `credentials` identify the peer's process. `orphaned` is called with
+    the other end when this end vanishes."""
 
     def __init__(
         self,

@@ -159,7 +159,7 @@ def _messages(payload: bytes) -> Iterator[str]:
         yield _FRAMES[sent.kind]
     elif sent.port < frame.GROUP_PORT_MIN:
         yield _decoded(sent.body, _PORTS.get(sent.port)) or f"a message for port {sent.port}"
-    else:  # a service group: of these only lockspaces send messages
+    else:  # a service group: among them only lockspaces send messages
         found = _decode(sent.body, dlm_wire.BATCHES.decode)
         yield from [written(message) for message in found or ()] or [f"a message for port {sent.port}"]
 

@@ -557,7 +557,7 @@ class Syscalls:
         return written
 
     async def _seek_end(self, file: OpenFile) -> int:
-        """The server cannot tell this GETATTR from that of a read, which locks nothing."""
+        """The server cannot tell this GETATTR from the GETATTR of a read, which locks nothing."""
         async with file.inode.writing.held(exclusive=True):
             await self._kernel.getattr(file.inode, file.handle)
             return file.inode.size

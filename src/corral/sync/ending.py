@@ -91,8 +91,8 @@ class Ending:
 
 @final
 class _WhenReleased:
-    """An argument for a handler of `atexit`. That module releases the arguments after its last handler, also those of
-    a handler that was registered too late to run. Threads still run at that time."""
+    """An argument for a handler of `atexit`. That module releases the arguments after its last handler, also the
+    arguments of a handler that was registered too late to run. Threads still run at that time."""
 
     def __init__(self, step: Callable[[], None]) -> None:
         self._step = step

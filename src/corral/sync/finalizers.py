@@ -28,7 +28,7 @@ COLLECTION_SECONDS: Final = 0.002  # between two looks whether a collection has 
 
 # The collector calls each of `gc.callbacks` with its phase and a new dictionary. These two are written in C, because a
 # function in Python would receive the KeyboardInterrupt of a signal during the collection, and Python would ignore it.
-_last_phase: Final = Exception("stop", None)  # `args` are those of the last call
+_last_phase: Final = Exception("stop", None)  # `args` come from the last call
 _in_thread: Final = threading.local()  # `start` is the dictionary of the last collection in this thread
 gc.callbacks.extend((_last_phase.__init__, _in_thread.__setattr__))  # type: ignore[misc]  # `__init__` sets `args`
 

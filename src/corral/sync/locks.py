@@ -299,7 +299,7 @@ class Cluster(Closing):
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
     ) -> Group:
         """Joins a group as `corral.Cluster.group` does. `snapshot` and `restore` are called from another thread."""
-        self._loop.keep()  # other members rely on this one, even if the program drops its object
+        self._loop.keep()  # other members rely on this member, even if the program drops its object
         joined = self._cluster.group(name, receive=receive, snapshot=snapshot, restore=restore)
         return Group(self._loop, self._loop.call(joined, lambda group: self._loop.begin(group.leave())))
 

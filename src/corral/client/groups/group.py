@@ -142,7 +142,7 @@ class Group:
         to: GroupMember | None = None,
         wait: bool = True,
     ) -> Sent:
-        """Sends one message of up to 1 MiB to every member, including this one. Returns when it is delivered here.
+        """Sends one message of up to 1 MiB to every member, including the sender. Returns when it is delivered here.
 
         `safe`: deliver it only when every node has it. `quorum`: send it only while the nodes are a quorum; otherwise
         NoQuorum is raised and no member receives it. `to`: only to that member, in order with all others. While the
@@ -183,7 +183,7 @@ class Group:
             raise error
 
     async def leave(self) -> None:
-        """Leaves after all sent messages have been delivered, and after new members have the state that this one is
+        """Leaves after all sent messages have been delivered, and after new members have the state that this member is
         sending to them, unless they take nothing for 5 seconds. Items that have arrived can still be taken.
 
         After it has left, it raises OutcomeUnknown if a posted message may or may not have been delivered and no call
@@ -374,7 +374,8 @@ class Group:
             self._connection.transmit(wire.LeaveGroup(self.number))
 
     def _give_up(self, reason: str) -> None:
-        """Leaves because the state of this program is not that of the group: other members must not get it."""
+        """Leaves because the state of this program differs from the state of the group: other members must not get
+        it."""
         self._connection.remove(self)
         self.end(reason)
 

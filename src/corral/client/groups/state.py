@@ -1,4 +1,4 @@
-"""The state that the members of a group share, at one member: sends it to new members, and restores it when this one
+"""The state that the members of a group share, at one member: sends it to new members, and restores it when this member
 joins.
 
 snapshot()       returns the state at this place of the stream: bytes, or parts that are read one by one
@@ -192,7 +192,7 @@ class SharedState:
             self._giving.pop(key).cancel()
 
     async def wait_given(self) -> None:
-        """Waits until the members that are getting the state from this one have it."""
+        """Waits until the members that are getting the state from this member have it."""
         for giving in list(self._giving.values()):
             await giving.wait_ended()
 

@@ -1,7 +1,8 @@
 """Reports the membership of a corosync 3 cluster to corrald: `[cman] provider = "corosync"`.
 
 A node is present while its corrald's process of this program is in the closed process group `corral:CLUSTER`. So the
-death of a corrald shows at once, and that of a machine when corosync has noticed it. The quorum is that of votequorum.
+death of a corrald shows at once, and the death of a machine when corosync has noticed it. The quorum comes from
+votequorum.
 
 It calls corosync's own libraries through ctypes, in a process of its own, because their functions may block.
 """

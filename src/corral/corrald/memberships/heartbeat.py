@@ -49,7 +49,7 @@ Callback = CFUNCTYPE(None, c_uint32, c_void_p, c_size_t, c_void_p)
 
 class CcmClient:
     """A connection to the membership service of Heartbeat. `members`: the names of the present nodes. `me`: the name of
-    this one, once it is a member."""
+    this node, once it is a member."""
 
     def __init__(self) -> None:
         self.members: dict[str, int] = {}

@@ -1,8 +1,8 @@
 """Reports the membership of a TIPC cluster to corrald: `[cman] provider = "tipc"`.
 
 TIPC is a protocol of the Linux kernel that monitors its links and keeps a table of services. This program publishes one
-service instance for its node and subscribes to those of all others. The kernel withdraws an instance when its program
-ends or its node is lost. TIPC has no quorum, so this program counts the configured nodes (`is_quorate`).
+service instance for its node and subscribes to the instances of all others. The kernel withdraws an instance when its
+program ends or its node is lost. TIPC has no quorum, so this program counts the configured nodes (`is_quorate`).
 """
 
 import socket

@@ -46,7 +46,7 @@ class Login(msgspec.Struct, frozen=True):
     """The answer to LOGIN."""
 
     user: int
-    connection: tuple[str, str]  # the address of this machine, and that of the other one, as the other one sees them
+    connection: tuple[str, str]  # the addresses of this and the other machine, as the other one sees them
     time: int
     sudo: bool = False
     version: str = ""  # of the newest Python that was found
@@ -99,9 +99,9 @@ def login_problems(names: Mapping[NodeId, str], logins: Mapping[NodeId, Login], 
 
 
 def addresses(logins: Mapping[NodeId, Login]) -> dict[NodeId, str]:
-    """The address of each machine for the others: that at which ssh reached it. If the command runs on one of the
-    machines, ssh may have reached that one by a loopback address. The others then know its address, as that of their
-    client."""
+    """The address of each machine for the others: the address at which ssh reached it. If the command runs on one of
+    the machines, ssh may have reached that machine by a loopback address. The others then know its address, because it
+    is the address of their ssh client."""
     seen = [login.connection[0] for login in logins.values() if not _is_local(login.connection[0])]
     chosen = {}
     for node, login in logins.items():

@@ -57,7 +57,7 @@ class DiskReport(msgspec.Struct, frozen=True):
 
 
 def mark(cluster: str, chance: bytes) -> bytes:
-    """The block that claims a disk for a cluster. `chance` makes it different from that of an earlier attempt."""
+    """The block that claims a disk for a cluster. `chance` makes it different from the block of an earlier attempt."""
     return (_MARK + cluster.encode() + b" " + chance.hex().encode()).ljust(BLOCK, b"\0")
 
 

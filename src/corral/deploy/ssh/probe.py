@@ -246,7 +246,7 @@ class Meeting:
         self._second = second.sockets[0].getsockname()[1]
         calls = [asyncio.ensure_future(self._call(other)) for other in self._others]
         deadline = loop.time() + seconds
-        last_turn = 5  # datagrams for nodes that have not heard this one yet
+        last_turn = 5  # datagrams for nodes that have not heard this node yet
         while loop.time() < deadline and last_turn:
             for address in self._others.values():
                 with contextlib.suppress(OSError):

@@ -38,7 +38,7 @@ class Console(NamedTuple):
 
 
 def roll_out(asked: Asked, configure: Configure, ssh_config: Path | None, console: Console, *, dry_run: bool) -> None:
-    """Raises ClusterError. The same call then continues where this one stopped."""
+    """Raises ClusterError. A repeated call then continues where the failed call stopped."""
 
     async def run() -> None:
         async with Machines(asked.destinations, ssh_config) as machines:

@@ -34,7 +34,7 @@ class Platform(NamedTuple):
     libc: str  # its version, such as 2.36
 
     def takes_from(self, other: "Platform") -> bool:
-        """Returns whether compiled packages of the other platform run on this one."""
+        """Returns whether compiled packages of the other platform run on this platform."""
         same = (self.python, self.machine) == (other.python, other.machine)
         return same and _numbers(self.libc) >= _numbers(other.libc)
 
@@ -84,7 +84,7 @@ def _installed() -> list[metadata.Distribution] | None:
 
 
 def _required(distribution: metadata.Distribution) -> list[str]:
-    """The names of the packages that it needs, without those of its extras."""
+    """The names of the packages that it needs, without the packages of its extras."""
     required = [text for text in distribution.requires or () if not re.search(r";.*\bextra\b", text)]
     return [name[0] for text in required if (name := re.match(r"[\w.-]+", text))]
 
@@ -144,7 +144,7 @@ class Wheel:
     def _files(self) -> Iterable[tuple[str, bytes]]:
         for file in self._distribution.files or ():
             name = str(file)
-            # pip makes the programs in bin and the compiled files again. A .pth file is that of an editable install.
+            # pip makes the programs in bin and the compiled files again. A .pth file belongs to an editable install.
             written = file.name in WRITTEN and file.parent.name.endswith(".dist-info")
             if name.startswith("..") or file.suffix in (".pyc", ".pth") or written or self._is_left_out(name):
                 continue

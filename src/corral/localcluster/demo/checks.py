@@ -100,9 +100,9 @@ class Acknowledged:
         return worst
 
     def check_counters(self, directory: Path, in_flight: int) -> str:
-        """Each counter has at least the number of acknowledged increments, and at most that number plus those that
-        could be in flight. A lost or doubled increment shows as a value below the acknowledgements; two simultaneous
-        lock holders show as an increment seen twice."""
+        """Each counter has at least the number of acknowledged increments, and at most that number plus the increments
+        that could be in flight. A lost or doubled increment shows as a value below the acknowledgements; two
+        simultaneous lock holders show as an increment seen twice."""
         for number, count in sorted(self.increments.items()):
             (value,) = struct.unpack("<Q", (directory / f"counter{number}").read_bytes()[:8])
             if value < count or value < self.counters[number]:
