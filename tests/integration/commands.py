@@ -55,10 +55,11 @@ class Local:
 
 
 @pytest.fixture
-def local(tmp_path: Path) -> Iterator[Local]:
+def local(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local]:
+    """An indirect parameter replaces the options of `corral up`."""
     cluster = Local(tmp_path / "c")
     try:
-        command("up", "--nodes=3", cluster.dir)
+        command("up", *getattr(request, "param", ["--nodes=3"]), cluster.dir)
         yield cluster
     finally:
         config = cluster.layout.load()

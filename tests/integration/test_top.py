@@ -12,14 +12,14 @@ import sys
 import termios
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from corral.localcluster.cluster import LocalCluster
-from tests.integration.commands import CORRAL, Local, command
+from tests.integration.commands import CORRAL, Local, command, local
 from tests.support.real.stories import until
+
+__all__ = ["local"]  # a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -62,13 +62,13 @@ def _control_terminal() -> None:
 class Session:
     """A program in a terminal of 80 columns. `seen`: everything that it has written."""
 
-    def __init__(self, *argv: str) -> None:
+    def __init__(self, *argv: str, socket: str = "/nonexistent/socket") -> None:
         self.ours, theirs = pty.openpty()
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
         self.before = termios.tcgetattr(self.ours)
         environment = {**os.environ, "TERM": "xterm-256color"}
         self.program = subprocess.Popen(
-            [sys.executable, *argv, "--socket", "/nonexistent/socket", "top"],
+            [sys.executable, *argv, "--socket", socket, "top"],
             stdin=theirs, stdout=theirs, stderr=theirs, env=environment,
             start_new_session=True, preexec_fn=_control_terminal,
         )  # fmt: skip
@@ -151,16 +151,6 @@ def test_the_terminal_is_as_before_after_a_bug(sessions: list[Session]) -> None:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def local(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local]:
-    cluster = Local(tmp_path / "c")
-    try:
-        command("up", *getattr(request, "param", ["--nodes=3"]), cluster.dir)
-        yield cluster
-    finally:
-        LocalCluster(cluster.layout, cluster.layout.load(), lambda _: None).abandon()
-
-
 def once(local: Local, node: int, *arguments: str) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(
         command("--socket", local.socket(node), "top", "--once", "--json", *arguments).stdout
@@ -229,6 +219,32 @@ def test_files_have_their_paths_and_rates(local: Local) -> None:
     files = {file["name"]: file for file in json.loads(following.communicate()[0])["files"]}
     assert files["/logs/shop.log"]["space"] == "home"
     assert 1000 < files["/logs/shop.log"]["written"] < 1_000_000  # up to 100,000 on an idle machine
+
+
+@pytest.mark.fuse
+@pytest.mark.parametrize("local", [["--nodes=3", "--mount"]], indirect=True)
+def test_a_dead_mount_elsewhere_shows_whatever_the_interval(local: Local, sessions: list[Session]) -> None:
+    session = Session("-m", "corral.cli.main", socket=local.socket(1))
+    sessions.append(session)
+    argv = [*CORRAL, "--socket", local.socket(1), "top", "--json", "--interval=3600"]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as following:
+        try:
+            assert following.stdout is not None
+            documents = map(json.loads, following.stdout)
+            healthy = next(each for each in documents if each["health"]["status"] == "ok")
+            assert [(mount["node"], mount["free"] > 0) for mount in healthy["mounts"]] == [
+                ("node1", True), ("node2", True), ("node3", True),
+            ]  # fmt: skip
+            session.until(b"HEALTH_OK")
+            os.kill(int(local.layout.node(2).mount_pid.read_text().split()[0]), signal.SIGKILL)
+            session.until(b"MOUNT_DEAD")
+            session.until(b"what to do: mount it again")
+            shown = next(each for each in documents if each["mounts"][0]["state"] == "dead")
+        finally:
+            following.kill()
+    assert (shown["mounts"][0]["node"], shown["health"]["checks"][0]["code"]) == ("node2", "MOUNT_DEAD")
+    table = command("--socket", local.socket(1), "top", "--once").stdout
+    assert f"corral node start 2 --dir {local.directory} --mount\n" in table
 
 
 def test_wrong_columns_are_refused_with_the_right_ones() -> None:

@@ -1,5 +1,7 @@
-"""The page of `corral web` in Chromium: it shows a killed node within a second, and names as plain text."""
+"""The page of `corral web` in Chromium: it shows a killed node and a dead mount elsewhere, and names as plain text."""
 
+import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -50,20 +52,40 @@ def page(local: Local) -> Iterator[Browser]:
 
 
 def test_a_killed_node_shows_with_its_recovery(local: Local, page: Browser) -> None:
-    assert page.text("#nodes").count("✓ member") == 3
+    until(lambda: page.text("#nodes").count("✓ member") == 3, "three healthy nodes")
     command("node", "kill", "3", local.dir)
     until(lambda: "not a member" in page.text("#nodes"), "the killed node on the page")
-    until(lambda: "Everything works again" in page.text("#recoveries"), "the recovery")
+    until(lambda: "members resumed" in page.text("#recoveries"), "the recovery")
+    until(lambda: "NODE_FAILED" in page.text("#state"), "the verdict")
     assert page.text("#recoveries").startswith("node3 failed")
     assert "fenced" in page.text(".steps")
     page.run("document.querySelector('#earlier').click()")
     until(lambda: "ago" in page.text("#mode"), "the past")
+    moment = "return document.querySelector('#moment').dataset.at"
     while "not a member" in page.text("#nodes"):
-        before = page.text("#mode")
+        before = page.run(moment)
         page.run("document.querySelector('#earlier').click()")
-        until(lambda before=before: page.text("#mode") != before, "an earlier change")
+        until(lambda before=before: page.run(moment) != before, "an earlier change")
     page.run("document.querySelector('#now').click()")
     assert "not a member" in page.text("#nodes")
+
+
+@pytest.mark.fuse
+@pytest.mark.parametrize("local", [["--nodes=3", "--mount"]], indirect=True)
+def test_a_dead_mount_elsewhere_shows_with_its_next_step(local: Local, page: Browser) -> None:
+    second = local.layout.node(2)
+    with (second.mount / MARKUP).open("wb", buffering=0) as file:
+        until(lambda: file.write(b"x") and MARKUP in page.text("#files"), "the busy file of node 2")
+    assert page.run("return document.images.length") == 0
+    os.kill(int(second.mount_pid.read_text().split()[0]), signal.SIGKILL)
+    shown = until(lambda: "MOUNT_DEAD" in (text := page.text("main")) and text, "the dead mount")
+    assert f"corral node start 2 --dir {local.directory} --mount" in shown
+    assert f"{second.mount} home\n✕ dead" in shown
+    until(lambda: "members resumed" in page.text("#recoveries"), "the recovery")
+    assert "work together" not in page.text("main")
+    assert page.run("return document.title").startswith("✕")
+    command("node", "start", "2", "--mount", local.dir)
+    until(lambda: "All 3 nodes work together" in page.text("#state"), "the new mount")
 
 
 def test_names_are_text_and_a_deadlock_is_marked(
@@ -85,10 +107,11 @@ def test_names_are_text_and_a_deadlock_is_marked(
     two = programs.start(HOLDER, local.socket(2), "b", "a", 0, go)
     assert (line(one), line(two)) == ("has a", "has b")
     go.touch()
-    until(lambda: "a deadlock" in page.text("#state"), "the deadlock")
-    assert page.run("return document.querySelectorAll('#graph .box.circle').length") == 4  # two programs, two locks
+    until(lambda: "DEADLOCK" in page.text("#state"), "the deadlock")
+    in_cycle = "return document.querySelectorAll('#graph .box.circle').length"
+    until(lambda: page.run(in_cycle) == 4, "two programs and two locks in the cycle")
     two.kill()
-    until(lambda: "a deadlock" not in page.text("#state"), "the end of the deadlock")
+    until(lambda: "DEADLOCK" not in page.text("#state"), "the end of the deadlock")
 
 
 def test_corrald_of_the_page_is_killed(local: Local, page: Browser) -> None:

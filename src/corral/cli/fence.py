@@ -13,8 +13,7 @@ from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
-from corral.ipc.answers import FENCE_CHECK, FENCING, plain
-from corral.monitor.fencesetup import warnings_of
+from corral.ipc.answers import FENCE_CHECK, FENCING, FenceSetup, plain
 from corral.real.clock import timestamp
 
 
@@ -33,7 +32,7 @@ def status(socket: str, as_json: bool) -> None:
         history = [{**plain(fact), "time": timestamp(fact.at)} for fact in answer.history]
         print_json({**plain(answer), "history": history})
         return
-    print_lines(*filter(None, (answer.waits_for, answer.storage)), *warnings_of(plain(answer)))
+    print_lines(*filter(None, (answer.waits_for, answer.storage)), *warnings_of(answer.fence_setup))
     names = nodes.names_at(socket)
     victims = [
         (names.label(v.node), v.incarnation, v.method, yes(v.running), v.failures, v.waits_for) for v in answer.victims
@@ -102,3 +101,15 @@ def _fitted(reason: str) -> str:
     if len(reason) > REASON_MAX:
         tell(f"the reason is cut after {REASON_MAX} characters")
     return encodable(reason[:REASON_MAX])
+
+
+def warnings_of(setup: FenceSetup | None) -> list[str]:
+    """The lines that show whether fencing would work. An earlier corrald does not report its setup."""
+    if setup is None:
+        return []
+    lines = [f"fencing may fail: {problem}" for problem in setup.problems]
+    if not setup.checked:
+        lines.append("the first check of the fence agents has not ended yet")
+    if unknown := [f"node {each.node}" for each in setup.tables if each.table == "unknown"]:
+        lines.append(f"the [fence] table of {', '.join(unknown)} is not known: an earlier version does not report it")
+    return lines

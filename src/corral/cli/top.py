@@ -1,8 +1,7 @@
 """`corral top`: a screen that is drawn again and again, one plain table, or a JSON document a line."""
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Any, Final, final
 
 import click
@@ -11,13 +10,13 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.cli.output import has_screen, print_json_line, print_styled, tell, terminal_width
 from corral.cli.terminal import Terminal
-from corral.monitor.activity import Activity, compare
-from corral.monitor.sampling import Reader, Sample
+from corral.monitor.activity import Activity
+from corral.monitor.observing import Observation
 from corral.monitor.top import screen
-from corral.monitor.top.tables import LOCKS, TABLES, Table, chosen
+from corral.monitor.top.following import Follower
+from corral.monitor.top.tables import LOCKS, MOUNTS, TABLES, Table, chosen
 from corral.real.clock import timestamp
 
-FIRST_S: Final = 1.0  # between the first two samples
 ROWS: Final = 20  # of --once and --json
 
 
@@ -26,51 +25,31 @@ class Top:
     """The interactive screen. Keys and signals only leave a note for `run`, so that each error ends it in order."""
 
     def __init__(self, socket: str, view: screen.Choices, interval: float) -> None:
-        self._reader = Reader(socket)
+        self._follower = Follower(socket, interval, lambda _: self._changed.set())
         self._view = view
-        self._interval = interval
-        self._activity: Activity | None = None
-        self._trouble = ""
         self._keys: list[str] = []
         self._status: int | None = None
         self._changed = asyncio.Event()  # there is something to draw
-        self._wanted = asyncio.Event()  # a new sample, before its time
 
     async def run(self) -> int:
         """Returns the exit status."""
-        refreshing = asyncio.ensure_future(self._refresh())
-        refreshing.add_done_callback(lambda _: self._changed.set())  # it has failed
+        follower = self._follower
+        following = asyncio.ensure_future(follower.run())
+        following.add_done_callback(lambda _: self._changed.set())  # it has failed
         try:
             with Terminal(self._pressed, self._changed.set, self._end) as terminal:
-                while self._status is None and not refreshing.done():
-                    terminal.draw(screen.draw(self._activity, self._trouble, self._view, *terminal.size))
+                while self._status is None:
+                    shown = follower.activity or (follower.observation and follower.observation.verdict)
+                    terminal.draw(screen.draw(shown, self._view, *terminal.size))
                     await self._changed.wait()
                     self._changed.clear()
                     self._handle_keys()
-            return self._status if self._status is not None else refreshing.result()
+                    if following.done():
+                        following.result()
+            return self._status
         finally:
-            refreshing.cancel()
-            await asyncio.wait((refreshing,))
-            await self._reader.close()
-
-    async def _refresh(self) -> int:
-        before: Sample | None = None
-        while True:
-            pause = FIRST_S
-            try:
-                sample = await self._reader.read()
-            except ClusterError as error:
-                before, self._trouble = None, f"waits for corrald: {error}"
-            else:
-                self._activity, self._trouble = compare(before, sample), ""
-                if before is not None:
-                    pause = self._interval
-                before = sample
-            self._changed.set()
-            self._wanted.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._wanted.wait()
+            following.cancel()
+            await asyncio.wait((following,))
 
     def _pressed(self, key: str) -> None:
         self._keys.append(key)
@@ -82,7 +61,7 @@ class Top:
             if key == "q" and not self._view.typing:
                 self._status = 0
             elif key == " " and not (self._view.typing or self._view.help):
-                self._wanted.set()
+                self._follower.hurried.set()
             else:
                 self._view.press(key)
 
@@ -91,50 +70,46 @@ class Top:
         self._changed.set()
 
 
-async def _activities(socket: str, interval: float, *, once: bool) -> AsyncGenerator[Activity, None]:
-    """Raises ClusterError with `once`; otherwise waits until corrald is back."""
-    reader = Reader(socket)
-    before: Sample | None = None
-    reported = ""
-    try:
-        while True:
-            try:
-                sample = await reader.read()
-            except ClusterError as error:
-                if once:
-                    raise
-                if str(error) != reported:
-                    tell(f"waits for corrald: {error}")
-                before, reported = None, str(error)
-                await asyncio.sleep(FIRST_S)
-                continue
-            reported = ""
-            if before is not None:
-                yield compare(before, sample)
-                if once:
-                    return
-            pause = FIRST_S if before is None else interval
-            before = sample
-            await asyncio.sleep(pause)
-    finally:
-        await reader.close()
+class _PrintedOnce(Exception):
+    """Ends the follower after the only table."""
 
 
 async def _print(socket: str, view: screen.Choices, interval: float, *, once: bool, as_json: bool) -> None:
-    async with aclosing(_activities(socket, interval, once=once)) as activities:
-        async for activity in activities:
-            if as_json:
-                print_json_line(_document(activity, view))
-            else:
-                _print_table(activity, view)
+    """Raises ClusterError with `once` if corrald does not answer. Otherwise it waits until corrald is back."""
+    reported = ""
+
+    def changed(seen: Observation) -> None:
+        nonlocal reported
+        if seen.error and once:
+            raise ClusterError(seen.error)
+        if seen.error not in ("", reported):
+            tell(f"waits for corrald: {seen.error}")
+        reported = seen.error
+
+    def measured(activity: Activity) -> None:
+        if as_json:
+            print_json_line(_document(activity, view))
+        else:
+            limit = _limit(view.table, activity, view)
+            print_styled(screen.plain(activity, view, terminal_width(screen.USUAL), limit))
+        if once:
+            raise _PrintedOnce
+
+    with suppress(_PrintedOnce):
+        await Follower(socket, interval, changed, measured).run()
+
+
+def _limit(table: Table, activity: Activity, view: screen.Choices) -> int:
+    """The other tables are rankings, but a reader expects every mount."""
+    return view.limit or (len(activity.mounts) if table is MOUNTS else ROWS)
 
 
 def _document(activity: Activity, view: screen.Choices) -> dict[str, Any]:
-    """All three tables, each in its order."""
+    """All tables, each in its order."""
     found: dict[str, Any] = msgspec.to_builtins(activity)
     for table in TABLES.values():
         sort = view.sorts.get(table.name, table.sort)
-        rows = chosen(table, activity, sort, view.filter)[: view.limit or ROWS]
+        rows = chosen(table, activity, sort, view.filter)[: _limit(table, activity, view)]
         found[table.name] = [{k: _rounded(v) for k, v in msgspec.to_builtins(row).items()} for row in rows]
     return {**found, "at": activity.time, "time": timestamp(activity.time), "seconds": round(activity.seconds, 3)}
 
@@ -143,14 +118,10 @@ def _rounded(value: Any) -> Any:
     return round(value, 6) if isinstance(value, float) else value
 
 
-def _print_table(activity: Activity, view: screen.Choices) -> None:
-    print_styled(screen.plain(activity, view, terminal_width(screen.USUAL), view.limit or ROWS))
-
-
 @click.command()
 @click.argument("table", type=click.Choice(list(TABLES)), default=LOCKS.name)
 @click.option("--once", is_flag=True, help="Print one plain table after a second, and end. Usual without a terminal.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line, with all three tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line, with all tables.")
 @click.option("--sort", metavar="COLUMN", help="Sort by this column, such as wait/s.")
 @click.option("--filter", "wanted", default="", metavar="TEXT", help="Show only rows that contain TEXT.")
 @click.option(
@@ -159,7 +130,7 @@ def _print_table(activity: Activity, view: screen.Choices) -> None:
     default=2,
     show_default=True,
     metavar="SECONDS",
-    help="Time between refreshes.",
+    help="Time between refreshes of the tables. A change of the health shows at once.",
 )
 @click.option(
     "--limit",
@@ -178,8 +149,8 @@ def top(
     interval: float,
     limit: int | None,
 ) -> None:
-    """Show what the cluster does right now. TABLE is locks (the most used ones), files (of the mounts of this node), or
-    waits (requests that wait).
+    """Show what the cluster does right now. TABLE is locks (the most used ones), files (the most used ones of
+    each mount), waits (requests that wait), or mounts (of all nodes, with their free space).
 
     The key ? shows the other keys."""
     view = screen.Choices(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)

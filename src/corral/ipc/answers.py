@@ -178,7 +178,7 @@ class ServiceMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServiceGroupState(msgspec.Struct, frozen=True):
-    """A lockspace, a filesystem or another service. `round` is 0 unless it recovers."""
+    """A lockspace, a filesystem or another service. `round` is the id of its last round of recovery, or 0."""
 
     name: str
     level: str

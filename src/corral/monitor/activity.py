@@ -1,25 +1,31 @@
-"""The present activity of the cluster, as `corral top` shows it: the most used locks and files, and requests that wait.
+"""The present activity of the cluster: the most used locks and files, the requests that wait, and the mounts.
 
-Participants count uses from their start (`api.dlm.ResourceUse`, `api.gfs.FileUse`). `sampling.Reader` collects one
-`Sample` of these numbers; `compare` makes the rates between two of them.
+Participants count uses from their start (`api.dlm.ResourceUse`, `api.gfs.FileUse`). A `Sample` has these numbers at one
+moment, and `compare` makes the rates between two samples. Names are foreign text.
 """
 
 import time
-from collections.abc import Iterable
-from typing import Any, final
+from collections.abc import Iterator
+from typing import Final, final
 
 import msgspec
 
-from corral.api.dlm import EX, IV, MODE_NAMES, PR
+from corral.api.dlm import IV, MODE_NAMES, ResourceUse
 from corral.api.gfs import FileUse
 from corral.api.locknames import KINDS, OF_FILES, parse
+from corral.base.ids import NodeId
 from corral.ipc.waits import process_of
-from corral.monitor.sampling import Sample, names_of
+from corral.monitor.explain.facts import LOCK, RECORD, REQUEST, Wait
+from corral.monitor.sampling import Sample
+from corral.monitor.snapshot import NotKnown, Snapshot
+from corral.monitor.verdict import Verdict
+
+NOT_KNOWN: Final = "not known"  # the state in the row that stands for the mounts of a node without an answer
 
 
 class BusyLock(msgspec.Struct):
-    """Rates are numbers per second. `waited`: seconds for which requests have waited, in one second; so it is also the
-    average number of waiting requests. `holders`: names of nodes."""
+    """Rates are numbers per second. `waited` is the time for which requests have waited in one second, so it is also
+    the average number of waiting requests. `holders` are names of nodes."""
 
     space: str
     name: str
@@ -31,10 +37,11 @@ class BusyLock(msgspec.Struct):
 
 
 class BusyFile(msgspec.Struct):
-    """A file or directory of a mount of this node. `read` and `written`: bytes per second."""
+    """A file or directory of one mount. `read` and `written` are bytes per second."""
 
     space: str
     name: str
+    node: str
     file: int
     requests: float
     read: float
@@ -44,7 +51,7 @@ class BusyFile(msgspec.Struct):
 
 
 class ShownWait(msgspec.Struct):
-    """A request that has waited for `waited` seconds, so far. `holders`: the nodes that hold the lock."""
+    """A request that has waited for `waited` seconds so far. `holders` are the nodes that hold the lock."""
 
     space: str
     name: str
@@ -56,12 +63,35 @@ class ShownWait(msgspec.Struct):
     holders: list[str]
 
 
-class Activity(msgspec.Struct):
-    """`seconds`: the time between the two samples. `links`: the state of the link to each other node. `round_trips`:
-    seconds to other nodes and back, where this is known."""
+class ShownMount(msgspec.Struct):
+    """A mountpoint, or all those of a node whose state is NOT_KNOWN. `state` is otherwise a `MountState`. `size` and
+    `free` are bytes, and None if they are not known."""
+
+    node: str
+    name: str
+    space: str
+    state: str
+    reason: str = ""
+    pid: int = 0
+    size: int | None = None
+    free: int | None = None
+
+
+class Work(msgspec.Struct, kw_only=True):
+    """The rates between two samples that are `seconds` apart. `notes` name the parts that are missing."""
+
+    seconds: float = 0.0
+    locks: list[BusyLock] = []
+    files: list[BusyFile] = []
+    waits: list[ShownWait] = []
+    notes: list[str] = []
+
+
+class Activity(Work, kw_only=True):
+    """The work and the state of the cluster, with the keys of `corral top --json`. `links` has the state of the link to
+    each other node, `round_trips` the seconds there and back, and `not_known` the nodes without an answer."""
 
     time: float
-    seconds: float
     cluster: str
     node: str
     nodes: int
@@ -71,76 +101,125 @@ class Activity(msgspec.Struct):
     waits_for: str
     links: dict[str, str]
     round_trips: dict[str, float]
-    locks: list[BusyLock]
-    files: list[BusyFile]
-    waits: list[ShownWait]
-    notes: list[str]
+    health: Verdict
+    not_known: dict[str, str]
+    mounts: list[ShownMount]
+
+
+def activity_of(snapshot: Snapshot, verdict: Verdict, work: Work) -> Activity:
+    view, name_of = snapshot.membership, snapshot.name_of
+    return Activity(
+        time=time.time(),
+        cluster=view.cluster,
+        node=name_of(view.node),
+        nodes=len(view.nodes),
+        members=list(map(name_of, view.members)),
+        quorate=view.quorate,
+        active=view.active,
+        waits_for=view.waits_for,
+        links={name_of(node.id): node.link for node in view.nodes if node.id != view.node},
+        round_trips={name_of(node.id): node.round_trip for node in view.nodes if node.round_trip},
+        health=verdict,
+        not_known={name_of(node): str(cause) for node, cause in snapshot.not_known.items()},
+        mounts=[mount for node in snapshot.nodes for mount in mounts_on(snapshot, node)],
+        **msgspec.structs.asdict(work),
+    )
+
+
+def mounts_on(snapshot: Snapshot, node: NodeId) -> list[ShownMount]:
+    state, name = snapshot.nodes[node], snapshot.name_of(node)
+    if isinstance(state, NotKnown):
+        return [ShownMount(name, "", "", NOT_KNOWN, state.cause)]
+    if state.condition is None:
+        return [ShownMount(name, "", "", NOT_KNOWN, "its corrald has an earlier version")]
+    return [
+        ShownMount(
+            name, each.mountpoint, each.filesystem, each.state, each.reason, each.pid, each.size_bytes, each.free_bytes
+        )
+        for each in state.condition.mounts
+    ]
+
+
+# --- names -----------------------------------------------------------------------------------------------------------
+
+
+@final
+class SampleNames:
+    """The names of the files, locks and programs in a sample."""
+
+    def __init__(self, sample: Sample) -> None:
+        self._facts = sample.waits
+        self._paths = {(space, number): use.path for (space, _, _, number), use in sample.files.items() if use.path}
+
+    def file(self, space: str, number: int) -> str:
+        return self._facts.path_of(space, number) or self._paths.get((space, number), f"file {number}")
+
+    def lock(self, space: str, resource: bytes) -> str:
+        kind, number = parse(resource) if self._facts.is_filesystem(space) else (0, 0)
+        if kind in OF_FILES:
+            return f"{self.file(space, number)} ({OF_FILES[kind]})"
+        return f"{KINDS[kind]} {number}" if kind in KINDS else resource.decode(errors="backslashreplace")
+
+    def awaited(self, wait: Wait) -> str:
+        if wait.resource or wait.kind == LOCK:
+            return self.lock(wait.space, wait.resource)
+        return f"{self.file(wait.space, wait.inode)} ({wait.operation.lower() or 'record lock'})"
+
+    def waiter(self, wait: Wait) -> str:
+        listed = self._facts.locks.get(wait.key)
+        return self.program(wait.node, wait.pid, listed.program if listed else "")
+
+    def program(self, node: NodeId, pid: int, reported: str = "") -> str:
+        """`reported` is the process that the lock manager knows, which may be a mount that acts for this one."""
+        reported_pid, name = process_of(reported)
+        if name and reported_pid == pid:
+            return name
+        state = self._facts.processes.get((node, pid))
+        return state.name if state else ""
+
+
+def mode_of(wait: Wait) -> str:
+    return "" if wait.kind == REQUEST else name_mode(wait.mode)
+
+
+def name_mode(mode: int) -> str:
+    return MODE_NAMES[mode] if IV < mode < len(MODE_NAMES) else ""
 
 
 # --- comparing -------------------------------------------------------------------------------------------------------
 
 
-@final
-class _Names:
-    """The names of nodes, of files, and of the locks that filesystems take for themselves."""
-
-    def __init__(self, sample: Sample) -> None:
-        self._nodes = names_of(sample.status)
-        self._paths = {(space, number): use.path for (space, _, number), use in sample.files.items() if use.path}
-
-    def node(self, node: int) -> str:
-        return self._nodes.get(node, str(node))
-
-    def nodes(self, nodes: Iterable[int]) -> list[str]:
-        return [self.node(node) for node in nodes]
-
-    def file(self, space: str, number: int) -> str:
-        return self._paths.get((space, number), f"file {number}")
-
-    def lock(self, space: str, resource: bytes) -> str:
-        kind, number = parse(resource)
-        if kind in OF_FILES:
-            return f"{self.file(space, number)} ({OF_FILES[kind]})"
-        return f"{KINDS[kind]} {number}" if kind in KINDS else resource.decode(errors="backslashreplace")
-
-
-def compare(before: Sample | None, after: Sample) -> Activity:
-    """The activity between two samples; without `before`, the averages since the counting began. Names are as they are,
-    so print them to a terminal only without their control characters."""
-    status, names = after.status, _Names(after)
+def compare(before: Sample | None, after: Sample) -> Work:
+    """The work between two samples. Without `before`, the rates are the averages since the counting began."""
+    names = SampleNames(after)
     seconds = 0.0 if before is None else max(after.at - before.at, 1e-3)
-    before = before or Sample(after.at, status)
+    before = before or Sample.of(after.snapshot)
     locks = _locks(before, after, seconds, names)
-    return Activity(
-        time=time.time(),
+    return Work(
         seconds=seconds,
-        cluster=status["cluster"],
-        node=names.node(status["node"]),
-        nodes=len(status["nodes"]),
-        members=names.nodes(status["members"]),
-        quorate=status["quorate"],
-        active=status["active"],
-        waits_for=status["waits_for"],
-        links={names.node(node["id"]): node["link"] for node in status["nodes"] if node["link"] != "self"},
-        round_trips={names.node(node["id"]): trip for node in status["nodes"] if (trip := node.get("round_trip"))},
         locks=list(locks.values()),
-        files=[_file(place, use, before, seconds, names) for place, use in after.files.items()],
-        waits=[*_waits(after, locks, names)],
+        files=list(_files(before, after, seconds, names)),
+        waits=list(_waits(after, locks, names)),
         notes=after.notes,
     )
 
 
-def _rates(before: Any, after: Any, seconds: float, *fields: str) -> list[float]:
-    """How much these counters have grown in a second. An entry that is new, or has begun again because its participant
-    has restarted, has counted from 0 in that time."""
+def _counters(use: ResourceUse | FileUse) -> tuple[float, ...]:
+    transferred = (use.read_bytes, use.write_bytes) if isinstance(use, FileUse) else ()
+    return use.count, use.waited_ns / 1e9, *transferred
+
+
+def _rates(before: ResourceUse | FileUse | None, after: ResourceUse | FileUse, seconds: float) -> list[float]:
+    """The growth of each counter in a second. An entry without an earlier value is new, or belongs to a participant
+    that has restarted or did not answer before, so its count is spread over the time in which it may have grown."""
     if before is not None and after.counted_ns > before.counted_ns and after.count >= before.count:
         span = (after.counted_ns - before.counted_ns) / 1e9
-        return [max(0, getattr(after, field) - getattr(before, field)) / span for field in fields]
-    span = seconds or max(after.counted_ns / 1e9, 1.0)
-    return [getattr(after, field) / span for field in fields]
+        return [max(0, new - old) / span for new, old in zip(_counters(after), _counters(before), strict=True)]
+    span = max(after.counted_ns / 1e9, seconds or 1.0)
+    return [counter / span for counter in _counters(after)]
 
 
-def _locks(before: Sample, after: Sample, seconds: float, names: _Names) -> dict[tuple[str, bytes], BusyLock]:
+def _locks(before: Sample, after: Sample, seconds: float, names: SampleNames) -> dict[tuple[str, bytes], BusyLock]:
     """One entry for each name: the sum of all its masters. Only the present one has holders and waiting requests."""
     locks: dict[tuple[str, bytes], BusyLock] = {}
     for place, use in after.locks.items():
@@ -148,57 +227,36 @@ def _locks(before: Sample, after: Sample, seconds: float, names: _Names) -> dict
         lock = locks.get((space, name))
         if lock is None:
             lock = locks[space, name] = BusyLock(space, names.lock(space, name), 0.0, 0, 0.0, "", [])
-        requests, waited_ns = _rates(before.locks.get(place), use, seconds, "count", "waited_ns")
+        requests, waited = _rates(before.locks.get(place), use, seconds)
         lock.requests += requests
-        lock.waited += waited_ns / 1e9
+        lock.waited += waited
         lock.waiting += use.waiting
         if use.holders:
-            lock.mode = _mode(use.mode)
-            lock.holders = names.nodes(use.holders)
+            lock.mode = name_mode(use.mode)
+            lock.holders = list(map(after.snapshot.name_of, use.holders))
     return locks
 
 
-def _file(place: tuple[str, int, int], use: FileUse, before: Sample, seconds: float, names: _Names) -> BusyFile:
-    fields = ("count", "read_bytes", "write_bytes", "waited_ns")
-    requests, read, written, waited_ns = _rates(before.files.get(place), use, seconds, *fields)
-    return BusyFile(
-        space=place[0],
-        name=names.file(place[0], use.file),
-        file=use.file,
-        requests=requests,
-        read=read,
-        written=written,
-        waiting=use.waiting,
-        waited=waited_ns / 1e9,
-    )
+def _files(before: Sample, after: Sample, seconds: float, names: SampleNames) -> Iterator[BusyFile]:
+    for place, use in after.files.items():
+        space, node, _, number = place
+        requests, waited, read, written = _rates(before.files.get(place), use, seconds)
+        name = use.path or names.file(space, number)
+        yield BusyFile(space, name, after.snapshot.name_of(node), number, requests, read, written, use.waiting, waited)
 
 
-def _waits(sample: Sample, locks: dict[tuple[str, bytes], BusyLock], names: _Names) -> Iterable[ShownWait]:
-    for space, wait in sample.waits:
-        pid, program = process_of(wait.program)
-        lock = locks.get((space, wait.resource))
+def _waits(sample: Sample, locks: dict[tuple[str, bytes], BusyLock], names: SampleNames) -> Iterator[ShownWait]:
+    name_of = sample.snapshot.name_of
+    for wait in sample.waits.waits():
+        lock = locks.get((wait.space, wait.resource))
+        holders = lock.holders if lock is not None else []
         yield ShownWait(
-            space=space,
-            name=names.lock(space, wait.resource),
-            node=names.node(wait.member.node),
-            pid=pid,
-            program=program,
-            mode=_mode(wait.mode),
+            space=wait.space,
+            name=names.awaited(wait),
+            node=name_of(wait.node),
+            pid=wait.pid,
+            program=names.waiter(wait),
+            mode=mode_of(wait),
             waited=wait.waited_ns / 1e9,
-            holders=lock.holders if lock is not None else [],
+            holders=list(map(name_of, sample.waits.record_of(wait).nodes)) if wait.kind == RECORD else holders,
         )
-    for space, held in sample.file_waits:
-        yield ShownWait(
-            space=space,
-            name=f"{names.file(space, held.file)} (record lock)",
-            node=names.node(sample.status["node"]),
-            pid=held.pid,
-            program="",
-            mode=_mode(EX if held.exclusive else PR),
-            waited=held.waited_ns / 1e9,
-            holders=names.nodes(held.nodes),
-        )
-
-
-def _mode(mode: int) -> str:
-    return MODE_NAMES[mode] if IV < mode < len(MODE_NAMES) else ""

@@ -1,154 +1,160 @@
-"""Reads the counters of the cluster for `corral top`: the uses of locks and files, and the requests that wait.
+"""Adds to a snapshot what the nodes do at present: the uses of locks and files, and the requests that wait.
 
-Each question has a limit of time, and a part of the answers may be missing, for example because a node runs an earlier
-version. `Sample.notes` then gives the reason.
+Only nodes that have answered for the snapshot are asked, so a stalled node delays no sample. Each answer that is
+missing leaves a note, because an empty table would otherwise look like an idle cluster.
 """
 
 import asyncio
 import time
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, final
+from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from corral.api.dlm import ResourceUse, WaitInfo
-from corral.api.gfs import FileUse, FileWait
-from corral.asking import Corrald
+from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
+from corral.api.dlm import ResourceUse
+from corral.api.gfs import FileUse
 from corral.base.errors import ClusterError
-from corral.client.corrald import CorraldClient
-from corral.monitor.lockwaits import BYTES, FILESYSTEM, LOCKSPACE, groups_here, member_of
+from corral.base.ids import MemberId, NodeId
+from corral.base.words import count
+from corral.ipc.answers import FILE_USES, LOCK_USES, OLDER_VERSION, Askable, Question
+from corral.ipc.waits import WAITS
+from corral.monitor.explain.facts import WaitFacts
+from corral.monitor.explain.gathering import Gathering
+from corral.monitor.snapshot import NotKnown, Snapshot, ask_nodes
 
-ANSWER_S: Final = 1.0  # for one question
-OPEN_S: Final = 3.0  # for connecting and the state of the cluster
-ASKING_MAX: Final = 32  # questions at the same time; corrald accepts 64
-USES_MAX: Final = 256
-WAITS_MAX: Final = 200  # of one member
+T = TypeVar("T")
+
+ANSWER_S: Final = 1.25  # for one answer; corrald waits for its participants for up to a second
+USES_MAX: Final = 256  # of one participant
+USES_MIN: Final = 16
+USES_TOGETHER: Final = 4096  # of all participants, in one table
 SPACES_MAX: Final = 32  # lockspaces that are looked at, the first by name
-EARLIER: Final = "it is busy, or runs an earlier version"
+NAMED_MAX: Final = 4  # nodes in one note
+SILENT: Final = "not known: a process is stalled, recovers, or has an earlier version"
 
 
 class Sample(msgspec.Struct):
-    """The numbers at one moment. Uses of locks are by lockspace, name and master, because the master can change; those
-    of files are by filesystem, pid of the mount, and number."""
+    """The numbers at one moment. Uses of locks are by lockspace, name and master, because the master can change. Uses
+    of files are by filesystem, node, pid of the mount, and number. `missing` has the nodes without an answer, by the
+    subject of the question and the cause."""
 
-    at: float  # seconds of a clock that only rises
-    status: dict[str, Any]
-    locks: dict[tuple[str, bytes, str], ResourceUse] = {}
-    files: dict[tuple[str, int, int], FileUse] = {}
-    waits: list[tuple[str, WaitInfo]] = []
-    file_waits: list[tuple[str, FileWait]] = []
-    notes: list[str] = []
+    snapshot: Snapshot
+    waits: WaitFacts
+    at: float = msgspec.field(default_factory=time.monotonic)
+    locks: dict[tuple[str, bytes, MemberId], ResourceUse] = {}
+    files: dict[tuple[str, NodeId, int, int], FileUse] = {}
+    missing: dict[tuple[str, str], set[NodeId]] = {}
+    omitted: list[str] = []
 
-
-@final
-class Reader:
-    """Reads samples from corrald, and reconnects when the connection has ended. Use it in one event loop, and close it
-    there."""
-
-    def __init__(self, socket: str) -> None:
-        self._socket = socket
-        self._corrald = Corrald(socket, limit_s=OPEN_S)
-
-    async def close(self) -> None:
-        await self._corrald.close()
-
-    async def read(self) -> Sample:
-        """Raises ClusterError with the reason when corrald does not answer."""
-        try:
-            async with asyncio.timeout(OPEN_S):
-                client = await self._corrald.client()
-                status = await client.ask("cman.status")
-                groups = await client.ask("groups")
-                here = groups_here(await client.ask("participants"))
-        except ClusterError:
-            self._corrald.disconnect()
-            raise
-        except TimeoutError:
-            self._corrald.disconnect()
-            raise ClusterError(f"it does not answer at {self._socket}; it hangs or is stopped") from None
-        sample = Sample(time.monotonic(), status)
-        await _Collector(client, sample).collect(groups, here)
-        if client.gone.done():
-            raise ClusterError(client.gone.result())
+    @classmethod
+    def of(cls, snapshot: Snapshot) -> "Sample":
+        """A sample without numbers."""
+        sample = cls(snapshot, WaitFacts(snapshot.membership, snapshot.groups, snapshot.here.participants))
+        for node, cause in snapshot.not_known.items():
+            subject = "the files" if cause.code == OLDER_VERSION else "the locks, files and waits"
+            sample.lacks(subject, node, str(cause))
         return sample
 
+    def lacks(self, subject: str, node: NodeId, cause: str) -> None:
+        self.missing.setdefault((subject, cause), set()).add(node)
+
+    @property
+    def notes(self) -> list[str]:
+        """One sentence for each gap in the numbers."""
+        gaps = [
+            f"{subject} of {self._named(sorted(nodes))} are {cause}" for (subject, cause), nodes in self.missing.items()
+        ]
+        return gaps + self.omitted
+
+    def _named(self, nodes: list[NodeId]) -> str:
+        others = f" and {count(len(nodes) - NAMED_MAX, 'more node')}" if nodes[NAMED_MAX:] else ""
+        return ", ".join(map(self.snapshot.name_of, nodes[:NAMED_MAX])) + others
+
 
 @final
-class _Collector:
-    """Adds the counters to one sample. All questions are sent at the same time, so a node that does not answer delays
-    no other."""
+class Sampler:
+    """Fills one sample. The methods raise ClusterError when the asked corrald cannot be reached."""
 
-    def __init__(self, client: CorraldClient, sample: Sample) -> None:
-        self._client = client
-        self._sample = sample
-        self._names = names_of(sample.status)
-        self._asking = asyncio.Semaphore(ASKING_MAX)
+    def __init__(self, corrald: Askable, snapshot: Snapshot) -> None:
+        self.sample: Final = Sample.of(snapshot)
+        self.gathering: Final = Gathering(corrald, self.sample.waits, ANSWER_S)
+        self._corrald: Final = corrald
+        self._snapshot: Final = snapshot
+        self._older: Final = {node: why for node, why in snapshot.not_known.items() if why.code == OLDER_VERSION}
 
-    async def collect(self, groups: list[dict[str, Any]], here: set[str]) -> None:
-        """`groups`: all service groups; `here`: the names of those in which this node takes part."""
-        spaces = [group for group in groups if group["name"].startswith(LOCKSPACE)]
-        used = [group for group in spaces if group["name"] in here]
-        asked = [self._files()]
-        for group in used[:SPACES_MAX]:
-            asked += [self._locks(group["name"], member) for member in group["members"]]
-        asked += [self._file_waits(name) for name in sorted(here) if name.startswith(FILESYSTEM)]
-        await asyncio.gather(*asked)
-        notes = self._sample.notes
-        if self._sample.status["waits_for"]:
-            notes.clear()  # the same cause delays answers
-        if len(used) > SPACES_MAX:
-            notes.append(f"only the first {SPACES_MAX} of {len(used)} lockspaces are shown")
-        elsewhere = [group["name"].removeprefix(LOCKSPACE) for group in spaces if group not in used]
-        if elsewhere:
-            notes.append(f"lockspaces that only other nodes use are not shown: {', '.join(elsewhere)}")
-        self._sample.notes = sorted(set(notes))
+    async def everything(self) -> Sample:
+        await asyncio.gather(self.add_waits(), self.add_files(), self.add_locks())
+        return self.sample
 
-    async def _ask(self, what: str, **arguments: Any) -> Any:
-        """Returns None without an answer in time. Raises ClusterError with corrald's error message."""
-        async with self._asking:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ANSWER_S):
-                    return await self._client.ask(what, **arguments)
-        return None
+    async def add_waits(self) -> None:
+        facts = self.sample.waits
+        await self.gathering.add_waits({**await self._ask_known(WAITS), **self._older})
+        for node in facts.not_known.keys() - self._older.keys():
+            self.sample.lacks("some waits", node, str(facts.not_known[node]))
+        facts.not_known.update(self._snapshot.not_known)
+        facts.no_details.update(self._snapshot.not_known)
+        for member, participant in facts.participants.items():
+            joined = {group for group in self._groups(LOCKSPACE_PREFIX) if member in facts.members_of(group)}
+            if participant.silent or joined - participant.locks.keys():
+                self.sample.lacks("some waits", member.node, SILENT)
+        if omitted := sum(participant.omitted for participant in facts.participants.values()):
+            self.sample.omitted.append(f"{count(omitted, 'more request')} for locks are not listed")
 
-    async def _locks(self, group: str, member: dict[str, Any]) -> None:
-        sample = self._sample
-        asked = member_of(member)
-        place = self._names.get(asked[0], str(asked[0]))
-        question = {"group": group, "member": asked}
-        space = group.removeprefix(LOCKSPACE)
-        uses = waits = None
-        with suppress(ClusterError):  # an earlier version
-            uses = await self._ask("lock.uses", **question, limit=USES_MAX)
-        if uses is None:
-            sample.notes.append(f"{place} does not count the uses of locks: {EARLIER}")
-        for use in msgspec.convert(uses or [], list[ResourceUse], builtin_types=BYTES):
-            sample.locks[space, use.name, member["member"]] = use
-        with suppress(ClusterError):
-            waits = await self._ask("lock.waits", **question, limit=WAITS_MAX)
-        if waits is None:
-            sample.notes.append(f"{place} does not report its waits: {EARLIER}")
-        sample.waits += [(space, wait) for wait in msgspec.convert(waits or [], list[WaitInfo], builtin_types=BYTES)]
-
-    async def _files(self) -> None:
-        sample = self._sample
-        try:
-            mounts = await self._ask("file.uses", limit=USES_MAX)
-        except ClusterError:
-            sample.notes.append("corrald runs an earlier version, which does not count the uses of files")
+    async def add_files(self) -> None:
+        mounts = sum(len(self.sample.waits.members_of(group)) for group in self._groups(FILESYSTEM_PREFIX))
+        if not mounts:
             return
-        for mount in mounts or ():
-            if mount["files"] is None:
-                sample.notes.append(f"the mount of {mount['filesystem']} does not count uses: {EARLIER}")
-            for use in msgspec.convert(mount["files"] or [], list[FileUse]):
-                sample.files[mount["filesystem"], mount["pid"], use.file] = use
+        for node, answer in (await self._ask_known(FILE_USES, limit=_share(mounts))).items():
+            if isinstance(answer, NotKnown):
+                self.sample.lacks("the files", node, str(answer))
+                continue
+            for mount in answer:
+                if mount.files is None:
+                    self.sample.lacks("some files", node, SILENT)
+                for use in mount.files or ():
+                    self.sample.files[mount.filesystem, node, mount.pid, use.file] = use
 
-    async def _file_waits(self, group: str) -> None:
-        with suppress(ClusterError):
-            waits = msgspec.convert(await self._ask("file.waits", group=group) or [], list[FileWait])
-            self._sample.file_waits += [(group.removeprefix(FILESYSTEM), wait) for wait in waits]
+    async def add_locks(self) -> None:
+        spaces = self._groups(LOCKSPACE_PREFIX)
+        if spaces[SPACES_MAX:]:
+            self.sample.omitted.append(f"the locks of only {SPACES_MAX} of {len(spaces)} lockspaces are shown")
+        left = dict.fromkeys(self._masters(spaces[:SPACES_MAX]))
+        limit = _share(len(left))
+
+        async def ask(group: str, master: MemberId) -> None:
+            asked = self._snapshot.asked if master.node in self._older else master.node
+            uses = await self.gathering.ask(asked, LOCK_USES, group=group, member=master, limit=limit)
+            if isinstance(uses, list):
+                del left[group, master]
+                self.sample.locks.update(
+                    ((group.removeprefix(LOCKSPACE_PREFIX), use.name, master), use) for use in uses
+                )
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                await asyncio.gather(*(ask(*each) for each in left))
+        for _, master in left:
+            self.sample.lacks("some locks", master.node, SILENT)
+
+    def _masters(self, groups: list[str]) -> Iterator[tuple[str, MemberId]]:
+        """An older corrald passes no question on, but the lock manager of the asked node reaches its participants."""
+        reached = {*self._snapshot.known, *self._older}
+        for group in groups:
+            yield from ((group, member) for member in self.sample.waits.members_of(group) if member.node in reached)
+
+    def _groups(self, prefix: str) -> list[str]:
+        return sorted(group for group in self.sample.waits.groups if group.startswith(prefix))
+
+    async def _ask_known(self, question: Question[T], **arguments: Any) -> dict[NodeId, T | NotKnown]:
+        try:
+            async with asyncio.timeout(2 * ANSWER_S):
+                return await ask_nodes(self._corrald, question, self._snapshot.known, limit_s=ANSWER_S, **arguments)
+        except TimeoutError:
+            raise ClusterError(f"corrald has not answered for {2 * ANSWER_S:g} s") from None
 
 
-def names_of(status: dict[str, Any]) -> dict[int, str]:
-    """The names of nodes by number, from the answer to `cman.status`."""
-    return {node["id"]: node["name"] or f"node {node['id']}" for node in status["nodes"]}
+def _share(participants: int) -> int:
+    """The number of uses that each participant reports, so that a large cluster does not send megabytes."""
+    return max(USES_MIN, min(USES_MAX, USES_TOGETHER // max(1, participants)))

@@ -40,9 +40,13 @@ class NotKnown(msgspec.Struct, frozen=True):
     code: str
     detail: str = ""
 
-    def __str__(self) -> str:
+    @property
+    def cause(self) -> str:
         cause = CAUSES.get(self.code, self.code)
-        return f"not known: {cause} ({self.detail})" if self.detail else f"not known: {cause}"
+        return f"{cause} ({self.detail})" if self.detail else cause
+
+    def __str__(self) -> str:
+        return f"not known: {self.cause}"
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -68,6 +72,10 @@ class Snapshot(msgspec.Struct, frozen=True):
     @property
     def names(self) -> NodeNames:
         return names_in(self.membership)
+
+    def name_of(self, node: NodeId) -> str:
+        """The name of a node in a table: the configured one, or `node 3`."""
+        return next((each.name for each in self.membership.nodes if each.id == node and each.name), f"node {node}")
 
     @property
     def known(self) -> dict[NodeId, NodeState]:

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from corral.api.fence import Device, FenceConfig
-from corral.monitor.fencesetup import warnings_of
+from corral.cli.fence import warnings_of
+from corral.ipc.answers import FenceSetup
 from corral.node.fencewatch import CHECK_SECONDS, FenceWatch, digest_of
 from tests.support.fence.pacemaker import Pacemaker, device
 from tests.support.plants.beside import caught_by
@@ -120,8 +121,8 @@ def test_the_digest_is_the_same_in_every_version():
 )
 def test_status_shows_what_is_wrong_or_not_known(setup, line):
     fine = {"checked": True, "problems": [], "tables": [{"node": 1, "table": "same"}]}
-    assert warnings_of({"fence_setup": fine}) == warnings_of({}) == []
-    (shown,) = warnings_of({"fence_setup": {**fine, **setup}})
+    assert warnings_of(msgspec.convert(fine, FenceSetup)) == warnings_of(None) == []
+    (shown,) = warnings_of(msgspec.convert(fine | setup, FenceSetup))
     assert line in shown
 
 

@@ -1,107 +1,161 @@
-"""`Reader` with corralds that know less, answer late or go away: the rest of the activity is still there."""
+"""Samples from nodes that know less, answer late or go away, and the pace at which `corral top` takes them."""
 
 import asyncio
-from typing import Any
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
-from corral import asking
+from corral.api.dlm import EX, ResourceUse, WaitInfo
+from corral.api.gfs import FileUse
 from corral.base.errors import ClusterError
-from corral.monitor import sampling
-from corral.monitor.activity import Activity, compare
-from corral.monitor.sampling import Reader
+from corral.base.ids import MemberId
+from corral.ipc import answers
+from corral.ipc.answers import MountUses, NodeAnswer, ServiceGroupState, ServiceMember, plain
+from corral.ipc.condition import MountState
+from corral.ipc.waits import NodeWaits, ParticipantWaits
+from corral.monitor import observing, sampling
+from corral.monitor.activity import compare
+from corral.monitor.health import verdict_of
+from corral.monitor.observing import Observation
+from corral.monitor.sampling import Sample, Sampler
+from corral.monitor.snapshot import NotKnown, Snapshot
+from corral.monitor.top import following
+from tests.support.verdicts import MOUNT, snapshot_of, state_of
 
-MEMBERS = [{"member": "1.1", "incarnation": 5}, {"member": "2.1", "incarnation": 7}]
-WAIT = [[2, 7, 1], 5, 1, b"x", 5, None, 10**9, False, "42 python"]
-USE = [b"x", 100, 10**10, 0, 1, 5, [1]]
-ANSWERS: dict[str, Any] = {
-    "cman.status": {
-        "cluster": "shop",
-        "node": 1,
-        "members": [1, 2],
-        "quorate": True,
-        "active": True,
-        "waits_for": "",
-        "nodes": [{"id": 1, "name": "alpha", "link": "self"}, {"id": 2, "name": "beta", "link": "up"}],
-    },
-    "groups": [{"name": name, "members": MEMBERS} for name in ("dlm:orders", "dlm:elsewhere", "gfs:home")],
-    "participants": [{"dying": False, "groups": ["dlm:orders", "gfs:home"]}],
-    "lock.uses": [USE],
-    "lock.waits": [WAIT],
-    "file.uses": [{"filesystem": "home", "pid": 7, "files": None}],
-    "file.waits": [],
-}
+NEVER = object()  # in place of an answer
 
 
-class Corrald:
-    """Stands in for `CorraldClient`. An answer may be an error, or None of a coroutine that never ends."""
-
-    def __init__(self, answers: dict[str, Any]) -> None:
-        self.answers = answers
-        self.gone: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-    async def open(self) -> None: ...
-
-    def close(self) -> None: ...
-
-    async def ask(self, what: str, **arguments: Any) -> Any:
-        answer = self.answers[what]
-        if callable(answer):
-            answer = answer(self, **arguments)
-        if isinstance(answer, Exception):
-            raise answer
-        return await asyncio.get_running_loop().create_future() if answer is Ellipsis else answer
+def group(name, *nodes):
+    members = [ServiceMember(member=f"{node}.1", incarnation=1, slot=node, pid=70) for node in nodes]
+    return ServiceGroupState(name, "", 1, 0, members, [])
 
 
-def read(monkeypatch: pytest.MonkeyPatch, **changed: Any) -> Activity:
-    answers = ANSWERS | {what.replace("_", "."): answer for what, answer in changed.items()}
-    monkeypatch.setattr(asking, "CorraldClient", lambda _world, _socket: Corrald(answers))
-    monkeypatch.setattr(sampling, "ANSWER_S", 0.05)
-
-    async def body() -> Activity:
-        reader = Reader("socket")
-        try:
-            return compare(None, await reader.read())
-        finally:
-            await reader.close()
-
-    return asyncio.run(body())
+def wait_on(node):
+    return WaitInfo(MemberId(node, 1, 1), 5, 1, b"x", EX, None, 10**9, False, "42 python")
 
 
-def test_everything_is_there_and_missing_parts_have_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = read(monkeypatch)
+class Nodes:
+    """Stands in for corrald of node 1, which is not in the lockspace. `changed` has answers by node and question."""
+
+    def __init__(self, changed=None) -> None:
+        self.changed = changed or {}
+        self.asked = []
+
+    async def answer(self, node, what, arguments):
+        self.asked.append((node, what))
+        locks = {"dlm:orders": [wait_on(node)]} if node > 1 else {}
+        usual = {
+            "waits": NodeWaits([ParticipantWaits(MemberId(node, 1, 1), 70, "", locks=locks)]),
+            "file.uses": [MountUses("home", 70, [FileUse(9, 10, 10**9, 0, 0, 0, 0, "/log")])],
+            "lock.uses": [ResourceUse(b"x", 100, 10**10, 0, 1, EX, [1])],
+            "lock.waits": [wait_on(arguments.get("member", [0])[0])],
+        }
+        found = self.changed.get((node, what), usual[what])
+        return await asyncio.Event().wait() if found is NEVER else plain(found)
+
+    async def ask(self, what, **arguments):
+        if what != "nodes.ask":
+            return await self.answer(1, what, arguments)
+        found = {
+            node: await self.answer(node, arguments["question"], arguments["arguments"]) for node in arguments["nodes"]
+        }
+        return plain([NodeAnswer(node, body=msgspec.msgpack.encode(body)) for node, body in found.items()])
+
+
+def work_of(nodes, changed=None):
+    snapshot = replace(snapshot_of(changed), groups=[group("dlm:orders", 2, 3), group("gfs:home", 1, 2, 3)])
+    return compare(None, asyncio.run(Sampler(nodes, snapshot).everything()))
+
+
+def test_a_node_shows_the_locks_files_and_waits_of_the_others() -> None:
+    found = work_of(Nodes())
     (lock,) = found.locks
     assert (lock.name, lock.requests, lock.waiting, lock.holders) == ("x", 20, 2, ["alpha"])
-    assert {(wait.name, wait.node, wait.pid, wait.program, *wait.holders) for wait in found.waits} == {
-        ("x", "beta", 42, "python", "alpha")
-    }
-    assert found.notes == [
-        "lockspaces that only other nodes use are not shown: elsewhere",
-        "the mount of home does not count uses: it is busy, or runs an earlier version",
-    ]
+    assert [(wait.name, wait.node, wait.pid, wait.program) for wait in found.waits] == [
+        ("x", "beta", 42, "python"), ("x", "gamma", 42, "python"),
+    ]  # fmt: skip
+    assert [(file.name, file.node) for file in found.files] == [("/log", "alpha"), ("/log", "beta"), ("/log", "gamma")]
+    assert found.notes == []
 
 
-def test_an_earlier_corrald_does_not_know_the_new_questions(monkeypatch: pytest.MonkeyPatch) -> None:
-    unknown = ClusterError("corrald does not know 'lock.uses'; use the same version of both")
-    found = read(monkeypatch, lock_uses=unknown, file_uses=unknown)
-    assert (found.locks, found.files, len(found.waits)) == ([], [], 2)
-    assert found.notes[0] == "alpha does not count the uses of locks: it is busy, or runs an earlier version"
+def test_a_node_without_a_state_is_not_asked_and_has_a_note() -> None:
+    nodes = Nodes()
+    found = work_of(nodes, {3: NotKnown(answers.NO_ANSWER)})
+    assert {node for node, _ in nodes.asked} == {1, 2}
+    assert found.notes == ["the locks, files and waits of gamma are not known: it did not answer in time"]
 
 
-def test_one_node_that_does_not_answer_delays_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    def uses(_corrald: Corrald, group: str, member: tuple[int, int, int], limit: int) -> Any:
-        return Ellipsis if member[0] == 2 else [USE]
+def test_the_lock_manager_reaches_a_node_of_an_earlier_version() -> None:
+    nodes = Nodes()
+    found = work_of(nodes, {3: NotKnown(answers.OLDER_VERSION)})
+    assert {node for node, _ in nodes.asked} == {1, 2}
+    assert (found.locks[0].requests, [wait.node for wait in found.waits]) == (20, ["beta", "gamma"])
+    assert [note.partition(":")[0] for note in found.notes] == ["the files of gamma are not known"]
 
-    found = read(monkeypatch, lock_uses=uses)
+
+def test_each_missing_answer_has_a_note(monkeypatch) -> None:
+    monkeypatch.setattr(sampling, "ANSWER_S", 0.5)
+    stalled = NodeWaits([ParticipantWaits(MemberId(2, 1, 1), 70, "", silent=True)])
+    changed = {(2, "lock.uses"): NEVER, (2, "waits"): stalled, (1, "file.uses"): [MountUses("home", 70, None)]}
+    found = work_of(Nodes(changed | {(3, "file.uses"): "nonsense"}))
     assert found.locks[0].requests == 10
-    assert "beta does not count the uses of locks: it is busy, or runs an earlier version" in found.notes
+    assert sorted(note.partition(" are not known: ")[0] for note in found.notes) == [
+        "some files of alpha", "some locks of beta", "some waits of beta", "the files of gamma",
+    ]  # fmt: skip
 
 
-def test_a_corrald_that_ends_meanwhile_is_no_earlier_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    def ends(corrald: Corrald, **_arguments: Any) -> Any:
-        if not corrald.gone.done():
-            corrald.gone.set_result("it has ended")
-        return ClusterError("it has ended")
+def test_many_silent_nodes_share_one_note() -> None:
+    snapshot = Snapshot(1, {1: state_of(1)} | dict.fromkeys(range(2, 33), NotKnown(answers.NO_LINK)))
+    (note,) = Sample.of(snapshot).notes
+    assert "of beta, gamma, node 4, node 5 and 27 more nodes are not known" in note
 
-    with pytest.raises(ClusterError, match="it has ended"):
-        read(monkeypatch, file_uses=ends)
+
+def test_a_stalled_corrald_gives_a_verdict_that_is_not_ok(monkeypatch) -> None:
+    class Stalled:
+        def ask(self, what, **arguments):
+            return asyncio.Event().wait()
+
+        def disconnect(self) -> None: ...
+
+    monkeypatch.setattr(observing, "LIMIT_S", 0.01)
+    seen = asyncio.run(observing.observe(Stalled(), "/nonexistent/socket"))
+    assert (seen.snapshot, seen.failed) == (None, [("CORRALD_UNREACHABLE", None)])
+    assert "it is stopped" in seen.error
+
+
+@pytest.mark.parametrize("stalls", [False, True], ids=["long interval", "stalled sample"])
+def test_a_dead_mount_shows_before_the_next_sample_is_due(monkeypatch, stalls) -> None:
+    snapshots, shown = [snapshot_of()], []
+
+    async def observe(_corrald, _socket):
+        return Observation(verdict_of(snapshots[-1]), snapshots[-1])
+
+    async def everything(sampler):
+        if stalls:
+            kill()
+            await asyncio.Event().wait()
+        return sampler.sample
+
+    def kill():
+        snapshots.append(snapshot_of({2: state_of(2, condition={"mounts": (replace(MOUNT, state=MountState.DEAD),)})}))
+
+    def show(verdict):
+        shown.append(verdict.status)
+        if verdict.checks:
+            raise ClusterError(verdict.checks[0].code)
+
+    def measured(activity):
+        show(activity.health)
+        kill()
+
+    async def follow():
+        changed = (lambda seen: show(seen.verdict)) if stalls else (lambda _: None)
+        await asyncio.wait_for(following.Follower("socket", 3600, changed, measured).run(), 60)
+
+    for name, value in (("observe", observe), ("PERIOD_S", 0.01), ("FIRST_S", 0.01), ("FRESH_S", 0.001)):
+        monkeypatch.setattr(following, name, value)
+    monkeypatch.setattr(Sampler, "everything", everything)
+    with pytest.raises(ClusterError, match="MOUNT_DEAD"):
+        asyncio.run(follow())
+    assert shown == ["ok", "error"]

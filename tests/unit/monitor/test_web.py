@@ -2,21 +2,40 @@
 
 import asyncio
 import json
+import random
 import tracemalloc
+import zlib
 
 import msgspec
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from corral.api.dlm import EX, PR, BlockerInfo, Cause, WaitInfo
 from corral.base.causes import FenceAgent, packed
 from corral.base.errors import Busy, ClusterError
 from corral.base.ids import MemberId
 from corral.cli.main import main
-from corral.monitor.web import access, parts, serving
+from corral.ipc.answers import NO_ANSWER, NodeAnswer, ParticipantFigures, ServiceGroupState, ServiceMember, plain
+from corral.ipc.condition import MountState
+from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.observing import Observation
+from corral.monitor.sampling import Sampler
+from corral.monitor.snapshot import NotKnown, Snapshot
+from corral.monitor.web import access, board, parts, serving
 from corral.monitor.web.board import BROWSERS_MAX, Board
 from corral.monitor.web.lockgraph import EACH_MAX, LockGraph
-from corral.monitor.web.ring import PAUSE_S, VALUE_BYTES, Ring
+from corral.monitor.web.ring import DAY_S, PAUSE_S, VALUE_BYTES, Ring
+from tests.support.verdicts import MOUNT, snapshot_of, state_of
+
+
+def stored(*values):
+    return sum(len(zlib.compress(value)) + VALUE_BYTES for value in values)
+
+
+def observed(snapshot):
+    return Observation(verdict_of(snapshot), snapshot)
+
 
 # --- the last day ----------------------------------------------------------------------------------------------------
 
@@ -25,7 +44,7 @@ def test_only_changes_are_stored() -> None:
     ring = Ring()
     for second in range(1000):
         ring.add(second, {"cluster": b"1" if second < 500 else b"2", "locks": b"[]"})
-    assert ring.size == 4 + 3 * VALUE_BYTES
+    assert ring.size == stored(b"1", b"2", b"[]")
     assert ring.at(499.9) == {"cluster": b"1", "locks": b"[]"}
     assert ring.at(500) == {"cluster": b"2", "locks": b"[]"}
     assert ring.change(999, ("cluster",), later=False) == 500
@@ -37,7 +56,8 @@ def test_only_changes_are_stored() -> None:
 def test_a_wait_that_lasts_is_no_change() -> None:
     ring = Ring()
     for second in range(100, 110):
-        key = parts.timeless("a fence", packed(FenceAgent(3, "power", "fence_apc", second + 0.5)))
+        view = {"waits_for": f"a fence, {second} s", "cause": packed(FenceAgent(3, "power", "fence_apc", second + 0.5))}
+        key = parts.cluster_key(observed(snapshot_of({1: state_of(1, view=view)})))
         ring.add(second, {"cluster": b'{"waits_for":"a fence, %d.5 s so far"}' % second}, {"cluster": key})
     assert ring.at(109) == {"cluster": b'{"waits_for":"a fence, 100.5 s so far"}'}
     ring.add(110, {"cluster": b'{"waits_for":""}'})
@@ -61,7 +81,7 @@ def test_a_day_is_kept_and_no_more() -> None:
     assert ring.spans == [(895, 995)]
     assert ring.at(894) is None
     assert ring.at(895) == {"cluster": b"17"}
-    assert ring.size == 3 * (2 + VALUE_BYTES)
+    assert ring.size == stored(b"17", b"18", b"19")
 
 
 def test_the_limit_holds_for_the_memory_that_python_needs() -> None:
@@ -77,6 +97,20 @@ def test_the_limit_holds_for_the_memory_that_python_needs() -> None:
     (span,) = ring.spans
     assert ring.at(span[0] - 1) is None
     assert set(ring.at(span[0]) or ()) == {"cluster", "mounts"}
+
+
+def test_busy_mounts_of_32_nodes_leave_room_for_a_day() -> None:
+    """A hundredth of the day and of the memory stand for the whole."""
+    ring, numbers = Ring((16 << 20) // 100, DAY_S / 100, thinned=("mounts",)), random.Random(1)
+    four = tuple(replace(MOUNT, mountpoint=f"/srv/{number}") for number in range(4))
+    rows = parts.Mounts().part(Snapshot(1, dict.fromkeys(range(1, 33), state_of(1, condition={"mounts": four}))))
+    for second in range(0, 860, 4):
+        rows[0]["state"] = "dead" if second == 500 else "mounted"
+        busy = [row | {key: numbers.randrange(10**9) for key in ("free", "read", "written")} for row in rows]
+        ring.add(second, {"mounts": msgspec.json.encode(busy)}, {"mounts": rows[0]["state"]})
+    assert ring.spans == [(0, 856)]
+    assert ring.at(400) != ring.at(0), "the numbers are stored now and then"
+    assert [b"dead" in ring.at(second)["mounts"] for second in (499, 500, 504)] == [False, True, False]
 
 
 def test_a_clock_that_is_set_back() -> None:
@@ -153,43 +187,72 @@ def test_a_browser_that_does_not_read_is_dropped(monkeypatch) -> None:
     ]
 
 
+def test_a_browser_that_arrives_gets_no_old_verdict(monkeypatch) -> None:
+    sent = []
+
+    async def story() -> None:
+        shown, read = Board(), asyncio.Event()
+
+        async def send(message):
+            sent.append(message.get("body"))
+            if len(sent) > 1:
+                read.set()
+
+        monkeypatch.setattr(board, "FRESH_S", 0)
+        shown.put(1, {"cluster": b'"ok"'})
+        reading = asyncio.create_task(serving.Events(shown, read.is_set)({}, asyncio.Event().wait, send))
+        await asyncio.sleep(0.01)
+        monkeypatch.setattr(board, "FRESH_S", 60)
+        shown.put(2, {"cluster": b'"error"'})
+        await asyncio.wait_for(reading, 60)
+
+    asyncio.run(story())
+    assert sent[1] == b'data: {"at":2.000,"parts":{"cluster":"error"}}\n\n'
+
+
 # --- mounts and nodes ------------------------------------------------------------------------------------------------
 
 
-def figures(read, operations, pid=7):
+def figures(read, operations, pid=MOUNT.pid):
     fuse = {"mountpoint": "/srv", "read_bytes": read, "write_bytes": 0, "requests": {"READ": operations}, "waiting": 2}
-    return [{"pid": pid, "purpose": "mount /srv", "figures": {"gfs:home": {}, "fuse": fuse}}]
+    return [ParticipantFigures("2.2", pid, "", {"gfs:data": {"gate_closed": True}, "fuse": fuse})]
 
 
 def test_rates_come_from_two_answers_of_the_same_process() -> None:
     mounts = parts.Mounts()
-    (first,) = mounts.part(figures(1000, 10), 50.0)
-    assert (first["read"], first["waiting"]) == (None, 2)
-    (second,) = mounts.part(figures(5000, 30), 54.0)
-    assert (second["read"], second["written"], second["operations"]) == (1000, 0, 5.0)
-    (third,) = mounts.part(figures(10, 1, pid=8), 55.0)
-    assert third["read"] is None
+
+    def count(answer, now):
+        mounts.count({2: answer}, now)
+        row = mounts.part(snapshot_of())[1]
+        return [row[key] for key in ("node", "recovers", "waiting", "read", "written", "operations")]
+
+    assert count(figures(1000, 10), 50.0) == [2, True, 2, None, None, None]
+    assert count(figures(5000, 30), 54.0) == [2, True, 2, 1000, 0, 5.0]
+    assert count(NotKnown(NO_ANSWER), 55.0) == [2, False, None, None, None, None]
+    assert count(figures(10, 1, pid=8), 56.0) == count(figures("many", 1), 57.0) == [2, False, None, None, None, None]
 
 
-def test_mounts_that_do_not_answer_or_have_ended() -> None:
-    silent = [{"pid": 1, "purpose": "mount /srv", "figures": None}]
-    found = [*parts.Mounts().part(silent, 1.0), parts.dead("/old\udcff")]
-    assert [mount["path"] for mount in found] == ["/srv", "/old\ufffd"]
-    assert [mount["state"].partition(";")[0] for mount in found] == ["does not answer", "dead"]
-    msgspec.json.encode(found)
+def test_a_dead_mount_and_a_silent_node_come_first() -> None:
+    dead = replace(MOUNT, state=MountState.DEAD, free_bytes=None)
+    snapshot = snapshot_of({2: state_of(2, condition={"mounts": (dead,)}), 3: NotKnown(NO_ANSWER)})
+    assert [(row["node"], row["state"], row["free"]) for row in parts.Mounts().part(snapshot)] == [
+        (2, "dead", None), (3, "not known", None), (1, "mounted", MOUNT.free_bytes),
+    ]  # fmt: skip
+    found = json.loads(msgspec.json.encode(parts.cluster(observed(snapshot))))
+    assert [(check["code"], check["node"]) for check in found["health"]["checks"]] == [
+        ("MOUNT_DEAD", 2), ("NODE_NOT_KNOWN", 3),
+    ]  # fmt: skip
+    assert [node["not_known"] for node in found["nodes"]] == ["", "", "it did not answer in time"]
+    assert parts.cluster_key(observed(snapshot)) != parts.cluster_key(observed(snapshot_of()))
+    assert parts.mounts_key(snapshot) != parts.mounts_key(snapshot_of())
 
 
-def test_a_cluster_of_an_earlier_version() -> None:
-    status = {
-        "cluster": "home", "node": 1, "epoch": 2, "coordinator": 1, "quorate": True, "active": False, "lease": True,
-        "waits_for": "quorum: 1 of 3 nodes are here", "nodes": [
-            {"id": 1, "name": "", "address": "a:1", "member": True, "link": "self"},
-        ],
-    }  # fmt: skip
-    found = parts.cluster({"cman.status": status})
-    assert (found["waits_for"], found["remedy"]) == ("quorum: 1 of 3 nodes are here", "")
-    assert found["nodes"][0]["name"] == "node 1"
-    assert parts.lease({}) == {"left": None, "length": None}
+def test_without_corrald_or_with_an_earlier_one_nothing_is_ok() -> None:
+    found = parts.cluster(Observation(unreachable("socket", "it has ended"), error="it has ended"))
+    assert (found["health"]["status"], found["nodes"]) == ("unknown", [])
+    snapshot = snapshot_of({1: replace(state_of(1), condition=None)})
+    assert parts.cluster(observed(snapshot))["health"]["status"] == "warning"
+    assert parts.Mounts().part(snapshot)[0]["state"] == "not known"
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
@@ -209,16 +272,22 @@ def graph(waits, causes, now=1000.0, made=None):
     """`waits`: by node. `causes`: by lock."""
     asked = []
 
-    async def ask(what, group, **arguments):
-        if what == "lock.waits":
-            found = waits.get(arguments["member"][0])
-        else:
-            asked.append(arguments["wait"][1])
-            found = causes[arguments["wait"][1]]
-        return msgspec.to_builtins(found, builtin_types=(bytes,))
+    class Corrald:
+        async def ask(self, what, **arguments):
+            passed = what == "nodes.ask"
+            lock = (arguments["arguments"] if passed else arguments)["wait"]
+            asked.append(plain(lock)[1])
+            body = plain(causes[asked[-1]])
+            return plain([NodeAnswer(2, body=msgspec.msgpack.encode(body))]) if passed else body
 
-    members = {"dlm:orders": [(1, 1, 1), (2, 1, 1)], "user:x": [(1, 1, 1)]}
-    found = asyncio.run((made or LockGraph()).part(ask, 1, members, now))
+    members = [ServiceMember(member=f"{node}.1", incarnation=1, slot=node, pid=7) for node in (1, 2)]
+    snapshot = snapshot_of({3: NotKnown(NO_ANSWER)})
+    sampler = Sampler(Corrald(), replace(snapshot, groups=[ServiceGroupState("dlm:orders", "", 1, 0, members, [])]))
+    for listed in waits.values():
+        sampler.sample.waits.add_locks("orders", listed)
+    made = made or LockGraph()
+    asyncio.run(sampler.gathering.complete(lambda: made.look_up(sampler.sample), made.ROUNDS))
+    found = made.part(sampler.sample, now)
     msgspec.json.encode(found)
     return found, asked
 
@@ -227,13 +296,13 @@ def test_a_deadlock_is_a_circle_and_its_waiters_are_outside() -> None:
     a, b, late = wait(ONE, 11, b"b", 3 * 10**9), wait(TWO, 12, b"a"), wait(TWO, 13, b"a", 10**8)
     first = [Cause(a, [blocker(TWO, 22, 12)]), Cause(b, [blocker(ONE, 21, 11)])]
     last = [Cause(late, [blocker(ONE, 21, 11)]), *first]
-    found, asked = graph({1: [a], 2: [b, late]}, {11: first, 13: last})
-    assert asked == [11, 13]  # the second request is known from the first
+    found, asked = graph({1: [a], 2: [b, late]}, {11: first, 12: first[::-1], 13: last})
+    assert asked == [11, 12, 13]
     assert [(each["name"], each["pid"], each["circle"]) for each in found["waits"]] == [
         ("b", 11, 1), ("a", 12, 1), ("a", 13, 0),
     ]  # fmt: skip
     assert [each["blockers"][0]["circle"] for each in found["waits"]] == [1, 1, 0]
-    assert (found["hidden"], found["silent"]) == (0, 0)
+    assert found["hidden"] == 0
 
 
 def test_many_waits_for_one_lock_are_counted() -> None:
@@ -242,8 +311,8 @@ def test_many_waits_for_one_lock_are_counted() -> None:
     found, asked = graph({1: waits}, causes)
     assert asked == [30, 29, 28, 27]  # the longest
     assert len(found["waits"]) == EACH_MAX
-    assert found["more"] == [{"space": "orders", "kind": "", "name": "\\xff<b>", "count": 30 - EACH_MAX}]
-    assert found["silent"] == 1  # node 2 did not answer
+    assert found["more"] == [{"space": "orders", "name": "\\xff<b>", "count": 30 - EACH_MAX}]
+    assert found["notes"] == ["the locks, files and waits of gamma are not known: it did not answer in time"]
 
 
 def test_the_beginning_of_a_wait_does_not_vary() -> None:

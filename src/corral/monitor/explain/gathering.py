@@ -7,7 +7,7 @@ but its lock manager answers those of the participants of this node, so its wait
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, TypeVar, final
@@ -18,7 +18,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.dlm.deadlocks import LISTED_MAX as PAGE_MAX
 from corral.ipc import answers
 from corral.ipc.answers import Askable, Question
-from corral.ipc.waits import LISTED_MAX, WAIT_DETAILS, WAITS
+from corral.ipc.waits import LISTED_MAX, WAIT_DETAILS, WAITS, NodeWaits
 from corral.monitor.explain.choice import Explanation, Target, explain
 from corral.monitor.explain.facts import WaitFacts, Wanted
 from corral.monitor.snapshot import NotKnown, ask_nodes
@@ -48,8 +48,9 @@ async def ask_cluster(corrald: Askable) -> WaitFacts:
 class Gathering:
     """Adds the answers of the nodes to `facts`."""
 
-    def __init__(self, corrald: Askable, facts: WaitFacts) -> None:
+    def __init__(self, corrald: Askable, facts: WaitFacts, limit_s: float = LIMIT_S) -> None:
         self._corrald: Final = corrald
+        self._limit_s: Final = limit_s
         self._facts: Final = facts
         self._turns: Final = asyncio.Semaphore(AT_ONCE)
 
@@ -61,6 +62,11 @@ class Gathering:
             ask_nodes(self._corrald, answers.MEMBERSHIP, limit_s=LIMIT_S),
         )
         facts.memberships.update((node, each) for node, each in memberships.items() if not isinstance(each, NotKnown))
+        await self.add_waits(listed, complete=complete)
+
+    async def add_waits(self, listed: Mapping[NodeId, NodeWaits | NotKnown], *, complete: bool = False) -> None:
+        """Adds these answers, and asks the lock managers for the waits of the nodes without one."""
+        facts = self._facts
         for node, answer in listed.items():
             if isinstance(answer, NotKnown):
                 facts.not_known[node] = facts.no_details[node] = answer
@@ -71,19 +77,23 @@ class Gathering:
     async def explain(self, target: Target) -> Explanation:
         facts = self._facts
         await self.list_waits(complete=target.text is not None)
-        left = QUESTIONS_MAX
+        await self.complete(lambda: explain(facts, target))
+        found = explain(facts, target)
+        await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
+        return found
+
+    async def complete(self, look_up: Callable[[], object], rounds: int = ROUNDS_MAX) -> None:
+        """Asks for the facts that `look_up` misses, until it misses none."""
+        facts, left = self._facts, QUESTIONS_MAX
         end = asyncio.get_running_loop().time() + PHASE_S
-        for _ in range(ROUNDS_MAX):
+        for _ in range(rounds):
             facts.wanted = Wanted({}, {}, {}, {})
-            explain(facts, target)
+            look_up()
             asking = list(islice(self._questions(facts.wanted), left))
             left -= len(asking)
             await self._all(iter(asking))
             if not asking or asyncio.get_running_loop().time() > end:
                 break
-        found = explain(facts, target)
-        await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
-        return found
 
     async def find_paths(self, files: list[tuple[str, int]]) -> None:
         """Asks every mount for those files, given by filesystem and inode, that have no whole path yet."""
@@ -104,13 +114,14 @@ class Gathering:
             async with asyncio.timeout(PHASE_S):
                 await asyncio.gather(*asking)
 
-    async def _ask(self, node: NodeId, question: Question[T], **arguments: Any) -> T | NotKnown:
+    async def ask(self, node: NodeId, question: Question[T], **arguments: Any) -> T | NotKnown:
+        """Puts one question to one node. At most AT_ONCE questions are open."""
         async with self._turns:
             try:
-                async with asyncio.timeout(2 * LIMIT_S):
+                async with asyncio.timeout(2 * self._limit_s):
                     if node == self._facts.asked:
                         return await question.ask(self._corrald, **arguments)
-                    return (await ask_nodes(self._corrald, question, [node], limit_s=LIMIT_S, **arguments))[node]
+                    return (await ask_nodes(self._corrald, question, [node], limit_s=self._limit_s, **arguments))[node]
             except ClusterError as error:
                 return NotKnown(answers.FAILED, str(error))
             except TimeoutError:
@@ -152,7 +163,7 @@ class Gathering:
     async def _locks(self, group: str, member: MemberId) -> None:
         if (asker := self._asker(group, member)) is not None:
             arguments = {"group": group, "participant": asker.serial, "member": member, "limit": PAGE_MAX}
-            if isinstance(waits := await self._ask(asker.node, answers.LOCK_WAITS, **arguments), list):
+            if isinstance(waits := await self.ask(asker.node, answers.LOCK_WAITS, **arguments), list):
                 self._facts.add_locks(group.removeprefix(LOCKSPACE_PREFIX), waits)
 
     async def _causes(self, key: tuple[str, MemberId, int]) -> None:
@@ -161,20 +172,20 @@ class Gathering:
         if (asker := self._asker(group, member)) is not None:
             stalled = list(filter(facts.is_stalled, facts.members_of(group)))
             arguments = {"group": group, "participant": asker.serial, "wait": facts.locks[key], "stalled": stalled}
-            causes = await self._ask(asker.node, answers.LOCK_CAUSES, **arguments)
+            causes = await self.ask(asker.node, answers.LOCK_CAUSES, **arguments)
             if isinstance(causes, NotKnown):
                 facts.unanswered[key] = asker.node, causes
             else:
                 facts.add_causes(space, causes)
 
     async def _records(self, space: str, node: NodeId) -> None:
-        if isinstance(waits := await self._ask(node, answers.FILE_WAITS, group=FILESYSTEM_PREFIX + space), list):
+        if isinstance(waits := await self.ask(node, answers.FILE_WAITS, group=FILESYSTEM_PREFIX + space), list):
             self._facts.add_records(space, node, waits)
 
     async def _details(self, node: NodeId, pids: list[int], group: str = "", **inodes: list[int]) -> None:
         facts = self._facts
         if node not in facts.no_details:
-            answer = await self._ask(node, WAIT_DETAILS, pids=pids, group=group, **inodes)
+            answer = await self.ask(node, WAIT_DETAILS, pids=pids, group=group, **inodes)
             if isinstance(answer, NotKnown):
                 facts.no_details[node] = answer
             else:

@@ -8,25 +8,32 @@ import msgspec
 from rich.cells import cell_len
 from rich.text import Text
 
+from corral.base.words import count
 from corral.monitor.activity import Activity
-from corral.monitor.top.tables import LOCKS, NAME, TABLES, WAITS, Column, Table, chosen
+from corral.monitor.top.tables import LOCKS, MOUNTS, NAME, TABLES, WAITS, Column, Table, chosen, is_troubled
 from corral.monitor.top.text import cut, cut_end, fit, measurable, span, wrapped
+from corral.monitor.verdict import Health, HealthCheck, Verdict
 
 NAME_MIN: Final = 18  # cells of the column with the name, before another column is left out
 USUAL: Final = 80
-KEYS: Final = "l locks  f files  w waits  s sort  / filter  ? help  q quit"
+KEYS: Final = "l locks  f files  w waits  m mounts  c checks  s sort  / filter  ? help  q quit"
 CONTENDED: Final = {"name": "bold", "waiting": "bold yellow", "waited": "bold yellow"}  # cells of a row with waits
+COLOURS: Final = {Health.OK: "green", Health.WARNING: "yellow", Health.ERROR: "red", Health.UNKNOWN: "red"}
+SENTENCE_LINES: Final = 4  # of a cause or a next step
 FIRST: Final = "waits for the first answer of corrald"
 NOTHING: Final = {
     "locks": "no lock is requested at present",
-    "files": "no file of this node is used at present",
+    "files": "no file is used at present",
     "waits": "no request has waited for 0.1 s",
+    "mounts": "no node has mounted a filesystem",
 }
 HELP: Final = """\
 
 l   the locks that all nodes request most
-f   the files that programs of this node use most
+f   the files that the programs of each node use most
 w   the requests that wait
+m   the mounts of all nodes, and their free space
+c   the failed checks of `corral health`, and what is not known
 s   sort by the next column; S: by the one before
 /   show only rows with a text: type it, then Enter; Esc shows all rows again
 q   quit; the space bar refreshes now
@@ -48,6 +55,7 @@ class Choices(msgspec.Struct):
     limit: int | None = None
     typing: bool = False
     help: bool = False
+    checks: bool = False  # they replace the table
 
     @property
     def sort(self) -> str:
@@ -58,7 +66,10 @@ class Choices(msgspec.Struct):
             self._type(key)
         elif self.help:
             self.help = False
-        elif key in ("l", "f", "w"):
+        elif key == "c":
+            self.checks = not self.checks
+        elif key in ("l", "f", "w", "m"):
+            self.checks = False
             self.table = next(table for table in TABLES.values() if table.name[0] == key)
         elif key in ("s", "S"):
             keys = self.table.keys
@@ -107,27 +118,32 @@ def headings(columns: Iterable[tuple[Column, int]], sort: str) -> Text:
 
 def row_line(columns: Iterable[tuple[Column, int]], row: Any) -> Text:
     styles = CONTENDED if getattr(row, "waiting", 0) else {}
-    line = Text()
+    line = Text(style="bold red" if is_troubled(row) else "")
     for at, (column, width) in enumerate(columns):
         line.append(" " if at else "")
         line.append(fit(measurable(column.show(row)), width, right=column.right), styles.get(column.key))
     return line
 
 
-def draw(activity: Activity | None, trouble: str, view: Choices, width: int, height: int) -> list[Text]:
-    """`height` lines of at most `width` cells. `trouble`: why there is no present activity."""
+def draw(activity: Activity | Verdict | None, view: Choices, width: int, height: int) -> list[Text]:
+    """`height` lines of at most `width` cells. A verdict alone stands for a corrald that does not answer."""
     footer = [_filter_line(view, width)] if view.typing else [_keys(width)]
     if view.help:
         lines = [Text(cut_end(line, width)) for line in HELP.splitlines()]
         footer = [Text(cut_end("any key: back", width), "dim")]
-    elif trouble:
-        lines = [_title(width), *_sentence(trouble, width, height - 2)]
+    elif isinstance(activity, Verdict):
+        lines = [_title(width), *_checks(activity, width, height - 2, "")]
     elif activity is None:
         lines = [_title(width), Text(cut_end(FIRST, width))]
+    elif view.checks:
+        lines = list(_header(activity, width))
+        lines += _checks(activity.health, width, height - len(lines) - 1, "`corral health` shows all")
+        lines += [line for note in activity.notes for line in _sentence(note, width, SENTENCE_LINES, "yellow")]
     else:
         if activity.notes and not view.typing:
             footer.insert(0, _note(activity.notes, width))
-        lines = [*_header(activity, width), _tabs(activity, view, width)]
+        lines = [*_header(activity, width), *_checks(activity.health, width, height // 2 - 2, "the key c shows them")]
+        lines.append(_tabs(activity, view, width))
         lines += _rows(activity, view, width, height - len(lines) - 1 - len(footer))
     room = max(0, height - len(footer))
     return [*lines[:room], *[Text()] * (room - len(lines)), *footer][:height]
@@ -138,14 +154,16 @@ def _rows(activity: Activity, view: Choices, width: int, limit: int) -> list[Tex
     rows = chosen(view.table, activity, view.sort, view.filter)
     if not rows:
         nothing = f'nothing with "{measurable(view.filter)}"' if view.filter else NOTHING[view.table.name]
+        nothing += ", as far as is known" if activity.notes else ""
         return [headings(columns, view.sort), Text(cut_end(nothing, width), "dim")]
     limit = min(limit, view.limit or limit)
     return [headings(columns, view.sort), *(row_line(columns, row) for row in rows[: max(0, limit)])]
 
 
 def plain(activity: Activity, view: Choices, width: int, limit: int) -> list[Text]:
-    """The state of the cluster and one table, without a frame around them."""
-    lines = [*_header(activity, width), *_rows(activity, view, width, limit)]
+    """The state of the cluster and one table, without a frame around them. Commands stay on one line."""
+    checks = [Text(measurable(part), style) for check in activity.health.checks for part, style in _parts(check)]
+    lines = [*_header(activity, width), *checks, *_rows(activity, view, width, limit)]
     lines += [Text(measurable(note)) for note in activity.notes]
     for line in lines:
         line.rstrip()
@@ -156,8 +174,26 @@ def _title(width: int) -> Text:
     return Text(cut_end("corral top", width), "bold")
 
 
-def _sentence(text: str, width: int, lines: int) -> list[Text]:
-    return [Text(line, "red") for line in wrapped(text, width, max(1, lines))]
+def _sentence(text: str, width: int, lines: int, style: str = "red") -> list[Text]:
+    return [Text(line, style) for line in wrapped(text, width, max(1, lines))]
+
+
+def _parts(check: HealthCheck) -> list[tuple[str, str]]:
+    """The sentences of a check, each with its style."""
+    return [(f"{check.code}: {check.cause}", COLOURS[check.severity]), (f"what to do: {check.next_step}", "")]
+
+
+def _checks(verdict: Verdict, width: int, room: int, elsewhere: str) -> list[Text]:
+    """The worst checks that fit into `room` lines, and the number of the others. The first one is always shown."""
+    lines: list[Text] = []
+    for shown, check in enumerate(verdict.checks):
+        more = [line for part, style in _parts(check) for line in _sentence(part, width, SENTENCE_LINES, style)]
+        left = len(verdict.checks) - shown
+        if shown and len(lines) + len(more) + (left > 1) > room:
+            rest = f"and {count(left, 'more check')}; {elsewhere}"
+            return [*lines, Text(cut_end(rest, width), COLOURS[check.severity])]
+        lines += more
+    return lines
 
 
 def _header(activity: Activity, width: int) -> Iterator[Text]:
@@ -166,8 +202,9 @@ def _header(activity: Activity, width: int) -> Iterator[Text]:
     if activity.quorate:
         state += ", active" if activity.active else ", not active"
     left = f"{measurable(activity.cluster)}: {len(activity.members)} of {activity.nodes} nodes, {state}"
+    left += f"  HEALTH_{activity.health.status.name}"
     right = f"{measurable(activity.node)} {datetime.fromtimestamp(activity.time).astimezone():%H:%M:%S}"
-    yield _both(left, right, width, "bold" if activity.quorate and activity.active else "bold red")
+    yield _both(left, right, width, f"bold {COLOURS[activity.health.status]}")
     if activity.waits_for:
         yield from _sentence(f"waits for {activity.waits_for}", width, 3)
     else:
@@ -201,8 +238,8 @@ def _both(left: str, right: str, width: int, style: str) -> Text:
 def _tabs(activity: Activity, view: Choices, width: int) -> Text:
     line = Text()
     for table in TABLES.values():
-        waits = len(activity.waits) if table is WAITS else 0
-        line.append(f" {table.name}{f': {waits}' if waits else ''} ", "bold reverse" if table is view.table else "")
+        rows = sum(bool(row.name) for row in table.rows(activity)) if table in (WAITS, MOUNTS) else 0
+        line.append(f" {table.name}{f': {rows}' if rows else ''} ", "bold reverse" if table is view.table else "")
     title = next(column.title for column in view.table.columns if column.key == view.sort)
     line.append(f"  by {title}", "dim")
     if view.filter and not view.typing:

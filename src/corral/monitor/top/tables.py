@@ -3,7 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from corral.monitor.activity import Activity
+from corral.ipc.condition import MountState
+from corral.monitor.activity import Activity, ShownMount
 from corral.monitor.top.text import measurable, rate, size, span
 
 
@@ -39,6 +40,14 @@ def _program(row: Any) -> str:
     return f"{row.pid or ''} {row.program}".strip() or "a program"
 
 
+def _bytes(number: int | None) -> str:
+    return "" if number is None else size(number)
+
+
+def _used(mount: ShownMount) -> str:
+    return f"{100 * (mount.size - mount.free) // mount.size}%" if mount.size and mount.free is not None else ""
+
+
 def _unless_zero(number: str) -> str:
     """A column of zeros would hide the other numbers."""
     return "" if number == "0" else number
@@ -46,6 +55,7 @@ def _unless_zero(number: str) -> str:
 
 NAME: Final = 0
 _SPACE: Final = Column("space", "space", 9, lambda row: row.space, 2, wide=0.1)
+_NODE: Final = Column("on", "node", 8, lambda row: row.node, 8, wide=0.1)
 _REQUESTS: Final = Column("req/s", "requests", 6, lambda row: rate(row.requests), 9, right=True)
 _WAITING: Final = Column("waiting", "waiting", 7, lambda row: str(row.waiting or ""), 6, right=True)
 _WAITED: Final = Column("wait/s", "waited", 7, lambda row: _unless_zero(span(row.waited)), 7, right=True)
@@ -68,6 +78,7 @@ FILES: Final = Table(
     lambda activity: activity.files,
     (
         Column("file", "name", NAME, lambda row: row.name, 10),
+        _NODE,
         _SPACE,
         _REQUESTS,
         Column("read/s", "read", 6, lambda row: _unless_zero(size(row.read)), 5, right=True),
@@ -91,8 +102,22 @@ WAITS: Final = Table(
     ),
     "waited",
 )
-TABLES: Final = {table.name: table for table in (LOCKS, FILES, WAITS)}
-TEXTS: Final = frozenset({"name", "space", "node", "program"})  # keys that sort upwards
+MOUNTS: Final = Table(
+    "mounts",
+    lambda activity: activity.mounts,
+    (
+        Column("mountpoint", "name", NAME, lambda row: row.name or f"({row.reason})", 10),
+        _NODE,
+        _SPACE,
+        Column("state", "state", 13, lambda row: row.state, 9),
+        Column("size", "size", 6, lambda row: _bytes(row.size), 3, right=True),
+        Column("free", "free", 6, lambda row: _bytes(row.free), 6, right=True),
+        Column("used", "", 4, _used, 4, right=True),
+    ),
+    "state",
+)
+TABLES: Final = {table.name: table for table in (LOCKS, FILES, WAITS, MOUNTS)}
+UPWARDS: Final = frozenset({"name", "space", "node", "program", "state", "free"})  # keys that sort upwards
 
 
 def chosen(table: Table, activity: Activity, sort: str, wanted: str) -> list[Any]:
@@ -100,14 +125,27 @@ def chosen(table: Table, activity: Activity, sort: str, wanted: str) -> list[Any
     wanted = wanted.casefold()
     rows = [row for row in table.rows(activity) if _is_used(row) and (not wanted or wanted in _words(row))]
     rows.sort(key=lambda row: (row.space, row.name))  # a fixed order of equal rows
-    rows.sort(key=lambda row: getattr(row, sort), reverse=sort not in TEXTS)
+    rows.sort(key=lambda row: _rank(row, sort), reverse=sort not in UPWARDS)
     return rows
 
 
+def is_troubled(row: Any) -> bool:
+    return isinstance(row, ShownMount) and row.state != MountState.MOUNTED
+
+
+def _rank(row: Any, sort: str) -> Any:
+    """Mounts in trouble come first, so that they are on the screen of a large cluster too."""
+    if sort == "state":
+        return not is_troubled(row), row.state
+    value = getattr(row, sort)
+    return -1 if value is None else value
+
+
 def _is_used(row: Any) -> bool:
-    return bool(row.waited or getattr(row, "requests", 0) or getattr(row, "waiting", 0))
+    return isinstance(row, ShownMount) or bool(row.waited or getattr(row, "requests", 0) or getattr(row, "waiting", 0))
 
 
 def _words(row: Any) -> str:
-    words = [row.name, row.space, *getattr(row, "holders", ()), getattr(row, "node", ""), getattr(row, "program", "")]
+    words = [row.name, row.space, *getattr(row, "holders", ())]
+    words += [getattr(row, key, "") for key in ("node", "program", "state")]
     return measurable("\n".join(words)).casefold()

@@ -38,7 +38,7 @@ def _beginning(text: str, width: int) -> str:
 
 def wrapped(text: str, width: int, lines: int) -> list[str]:
     """A sentence on at most `lines` lines."""
-    found = wrap(measurable(text), max(1, width)) or [""]
+    found = wrap(measurable(text), max(1, width), break_on_hyphens=False) or [""]
     return [cut_end(line, width) for line in (*found[: lines - 1], " ".join(found[lines - 1 :])) if line]
 
 

@@ -5,6 +5,7 @@ then. So a slow browser skips states, and needs no memory here.
 """
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, final
@@ -13,6 +14,7 @@ from corral.base.errors import Busy
 from corral.monitor.web.ring import Parts
 
 BROWSERS_MAX: Final = 16  # pages that are open at the same time
+FRESH_S: Final = 1.5  # an older state of the cluster is not shown to a browser that arrives
 
 
 @final
@@ -22,6 +24,7 @@ class Board:
         self.at = 0.0  # Unix seconds of that answer
         self.browsers = 0
         self.arrived = asyncio.Event()  # a browser that waits for fresh data
+        self._renewed = 0.0  # when the state of the cluster was put, by the monotonic clock
         self._parts: dict[str, tuple[int, bytes]] = {}
         self._next: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -30,11 +33,18 @@ class Board:
         changed = {name: value for name, value in parts.items() if self._parts.get(name, (0, None))[1] != value}
         if not changed and "cluster" not in parts:
             return
+        if "cluster" in parts:
+            self._renewed = time.monotonic()
         self.number += 1
         self.at = at
         self._parts.update({name: (self.number, value) for name, value in changed.items()})
         self._next.set_result(None)
         self._next = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether the state of the cluster is recent. It is renewed seldom while no page is open."""
+        return time.monotonic() - self._renewed < FRESH_S
 
     async def next(self) -> None:
         """Returns after the next state."""

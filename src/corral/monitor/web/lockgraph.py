@@ -1,34 +1,25 @@
-"""The waits for locks as a graph: each request with the locks that block it, and the circles of deadlocks.
+"""The waits of all nodes as a graph: each request with the locks that block it, and the cycles of deadlocks.
 
-The lock manager is asked for every member's waits, and then follows some of them to their causes. It must not be kept
-busy by that, so only the longest waits for each lock are followed, and the others are counted.
+The lock manager must not be kept busy with the search for holders, so only the longest waits for each lock are
+followed, and the others are counted.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final, final
 
-from corral.api.dlm import MODE_NAMES, BlockerInfo, Cause, WaitInfo
-from corral.api.gfs import FileWait
-from corral.monitor.lockwaits import (
-    FILESYSTEM,
-    LOCKSPACE,
-    Ask,
-    Member,
-    causes_of,
-    file_of,
-    file_waits,
-    kind_of,
-    process_of,
-    waits_of,
-)
+from corral.api.dlm import BlockerInfo
+from corral.base.ids import MemberId, NodeId
+from corral.ipc.waits import process_of
+from corral.monitor.activity import SampleNames, mode_of, name_mode
+from corral.monitor.explain.facts import FLOCK, RECORD, REQUEST, Wait, WaitFacts
+from corral.monitor.sampling import Sample
 
 EACH_MAX: Final = 4  # waits for one lock that are followed
 SHOWN_MAX: Final = 48  # waits in the graph, with those to which the others lead
 BLOCKERS_MAX: Final = 8  # locks that block one request
-ASKED_MAX: Final = 128  # members of lockspaces that are asked
 
-Key = tuple[str, Any, int]  # a request: lockspace, member, lock
+Key = tuple[str, MemberId, int]  # `Wait.key`
 Described = dict[str, Any]
 
 
@@ -40,10 +31,10 @@ class Starts:
     SAME_S: Final = 1.0
 
     def __init__(self) -> None:
-        self._known: dict[Key, float] = {}
-        self._seen: dict[Key, float] = {}
+        self._known: dict[object, float] = {}
+        self._seen: dict[object, float] = {}
 
-    def of(self, key: Key, now: float, lasted_ns: int) -> float | None:
+    def of(self, key: object, now: float, lasted_ns: int) -> float | None:
         """Unix seconds; None if it is not known."""
         if lasted_ns < 0:
             return None
@@ -59,108 +50,89 @@ class Starts:
 
 @final
 class LockGraph:
+    ROUNDS: Final = 2  # of questions: for the holders, and for the names of their programs
+
     def __init__(self) -> None:
         self._starts = Starts()
 
-    async def part(self, ask: Ask, node: int, groups: dict[str, list[Member]], now: float) -> Described:
-        """`groups`: the service groups in which this node takes part, with their members. `node`: this node."""
-        spaces = {group: members for group, members in sorted(groups.items()) if group.startswith(LOCKSPACE)}
-        found: list[tuple[str, WaitInfo]] = []
-        asked = silent = 0
-        for group, members in spaces.items():
-            asked += len(members)
-            if asked > ASKED_MAX:
-                silent += len(members)
-                continue
-            for member in members:
-                waits = await waits_of(ask, group, member)
-                silent += waits is None
-                found += [(group, wait) for wait in waits or ()]
-        causes = await _follow(ask, found)
-        circles = _circles(causes)
-        shown = sorted(causes, key=lambda key: key not in circles)[:SHOWN_MAX]
-        described = [self._describe(key, causes[key], circles, now) for key in shown]
-        for group in sorted(groups):
-            if group.startswith(FILESYSTEM):
-                files = await file_waits(ask, group)
-                described += [self._describe_file(node, group, wait, now) for wait in files[:EACH_MAX]]
+    def look_up(self, sample: Sample) -> None:
+        """Adds the facts that the graph needs and lacks to `sample.waits.wanted`."""
+        facts = sample.waits
+        for wait in _chosen(facts.waits(), {}):
+            for node, pid, _ in _holders(facts, wait)[:BLOCKERS_MAX]:
+                if wait.kind in (FLOCK, RECORD):  # the lock manager knows the names of the others
+                    facts.process(node, pid)
+
+    def part(self, sample: Sample, now: float) -> Described:
+        facts, names = sample.waits, SampleNames(sample)
+        waits = facts.waits()
+        cycles = _cycles({wait.key: facts.blockers_of(wait) for wait in waits if facts.is_followed(wait)})
+        shown = _chosen(waits, cycles)
+        described = [self._describe(facts, names, wait, cycles, now) for wait in shown]
         self._starts.forget_others()
-        hidden = Counter((group, wait.resource) for group, wait in found if _key(group, wait) not in shown)
+        hidden = Counter((wait.space, names.awaited(wait)) for wait in waits if wait not in shown)
         return {
             "waits": described,
-            "hidden": sum(hidden.values()),
-            "more": [_name(*lock) | {"count": count} for lock, count in hidden.most_common(SHOWN_MAX)],
-            "silent": silent,
+            "hidden": hidden.total(),
+            "more": [{"space": s, "name": name, "count": count} for (s, name), count in hidden.most_common(SHOWN_MAX)],
+            "notes": sample.notes,
         }
 
-    def _describe(self, key: Key, cause: Cause, circles: dict[Key, int], now: float) -> Described:
-        wait = cause.wait
+    def _describe(
+        self, facts: WaitFacts, names: SampleNames, wait: Wait, cycles: dict[Key, int], now: float
+    ) -> Described:
+        holders = _holders(facts, wait)
         return {
-            **_name(key[0], wait.resource),
-            **_program(wait.member.node, wait.program),
-            "mode": MODE_NAMES[wait.mode],
-            "since": self._starts.of(key, now, wait.waited_ns),
-            "circle": circles.get(key, 0),
+            "space": wait.space,
+            "name": names.awaited(wait),
+            "node": wait.node,
+            "pid": wait.pid,
+            "program": names.waiter(wait),
+            "mode": mode_of(wait),
+            "since": self._starts.of((wait.key, wait.pid, wait.inode), now, wait.waited_ns),
+            "circle": cycles.get(wait.key, 0),
             "blockers": [
                 {
-                    **_program(blocker.member.node, blocker.program),
-                    "mode": MODE_NAMES[blocker.mode],
-                    "queued": blocker.queued,
-                    "since": self._starts.of((key[0], blocker.member, blocker.lock), now, blocker.held_ns),
-                    "circle": _circle_through(key, blocker, circles),
+                    "node": node,
+                    "pid": pid,
+                    "program": names.program(node, pid, lock.program if lock else ""),
+                    "mode": name_mode(lock.mode) if lock else "",
+                    "queued": bool(lock and lock.queued),
+                    "since": lock and self._starts.of((wait.space, lock.member, lock.lock), now, lock.held_ns),
+                    "circle": _cycle_through(wait.key, lock, cycles) if lock else 0,
                 }
-                for blocker in cause.blockers[:BLOCKERS_MAX]
+                for node, pid, lock in holders[:BLOCKERS_MAX]
             ],
-            "others": len(cause.blockers[BLOCKERS_MAX:]),
-        }
-
-    def _describe_file(self, node: int, group: str, wait: FileWait, now: float) -> Described:
-        """The kernel of another node does not report which of its processes has the lock."""
-        unknown = {"program": "", "mode": "", "queued": False, "since": None, "circle": 0}
-        return {
-            "space": group.removeprefix(FILESYSTEM),
-            "kind": "a file's record lock (fcntl)",
-            "name": str(wait.file),
-            "node": node,
-            "pid": wait.pid,
-            "program": "",
-            "mode": "EX" if wait.exclusive else "PR",
-            "since": self._starts.of((group, wait.pid, wait.file), now, wait.waited_ns),
-            "circle": 0,
-            "blockers": [{"node": each, "pid": wait.blocker, **unknown} for each in wait.nodes[:BLOCKERS_MAX]],
-            "others": len(wait.nodes[BLOCKERS_MAX:]),
+            "others": len(holders[BLOCKERS_MAX:]),
         }
 
 
-def _key(group: str, wait: WaitInfo) -> Key:
-    return group, wait.member, wait.lock
+def _chosen(waits: list[Wait], cycles: dict[Key, int]) -> list[Wait]:
+    """Chooses the waits of deadlocks, and then the longest ones for each lock."""
+    taken: Counter[tuple[str, bytes, int]] = Counter()
+    chosen = []
+    for wait in sorted(waits, key=lambda wait: wait.key not in cycles):
+        lock = wait.space, wait.resource, wait.inode
+        taken[lock] += 1
+        if taken[lock] <= EACH_MAX or wait.key in cycles:
+            chosen.append(wait)
+    return chosen[:SHOWN_MAX]
 
 
-def _name(group: str, resource: bytes) -> Described:
-    kind = kind_of(resource)
-    name = str(file_of(resource)) if kind else resource.decode(errors="backslashreplace")
-    return {"space": group.removeprefix(LOCKSPACE), "kind": kind, "name": name}
+def _holders(facts: WaitFacts, wait: Wait) -> list[tuple[NodeId, int, BlockerInfo | None]]:
+    """The node and the pid of each process that blocks a wait, and its lock if the lock manager keeps that."""
+    if wait.kind == REQUEST:
+        return []
+    if wait.kind == RECORD:
+        record = facts.record_of(wait)
+        named = [(holder.node, holder.pid) for holder in record.holders]
+        return [(node, pid, None) for node, pid in named or [(node, record.blocker) for node in record.nodes]]
 
+    def pid_of(lock: BlockerInfo) -> int:
+        use = facts.flock_of(wait.space, lock.member, lock.lock) if wait.kind == FLOCK else None
+        return use.pid if use else process_of(lock.program)[0]
 
-def _program(node: int, program: str) -> Described:
-    pid, name = process_of(program)
-    return {"node": node, "pid": pid, "program": name}
-
-
-async def _follow(ask: Ask, found: list[tuple[str, WaitInfo]]) -> dict[Key, Cause]:
-    """The longest waits, each with its causes behind it."""
-    causes: dict[Key, Cause] = {}
-    followed: Counter[tuple[str, bytes]] = Counter()
-    for group, wait in sorted(found, key=lambda each: -each[1].waited_ns):
-        lock = group, wait.resource
-        if _key(group, wait) in causes or followed[lock] >= EACH_MAX:
-            continue
-        if len(causes) >= SHOWN_MAX:
-            break
-        followed[lock] += 1
-        for cause in await causes_of(ask, group, wait):
-            causes.setdefault(_key(group, cause.wait), cause)
-    return causes
+    return [(lock.member.node, pid_of(lock), lock) for lock in facts.blockers_of(wait)]
 
 
 def _next(key: Key, blocker: BlockerInfo) -> Iterator[Key]:
@@ -168,15 +140,15 @@ def _next(key: Key, blocker: BlockerInfo) -> Iterator[Key]:
     return ((key[0], blocker.member, lock) for lock in blocker.waits)
 
 
-def _circle_through(key: Key, blocker: BlockerInfo, circles: dict[Key, int]) -> int:
-    """The number of the circle that this request and the owner of the lock are in; 0 if there is none."""
-    number = circles.get(key, 0)
-    return number if number and any(circles.get(after) == number for after in _next(key, blocker)) else 0
+def _cycle_through(key: Key, blocker: BlockerInfo, cycles: dict[Key, int]) -> int:
+    """The number of the cycle that this request and the owner of the lock are in; 0 if there is none."""
+    number = cycles.get(key, 0)
+    return number if number and any(cycles.get(after) == number for after in _next(key, blocker)) else 0
 
 
-def _circles(causes: dict[Key, Cause]) -> dict[Key, int]:
-    """The requests that wait for each other, with the number of their circle, from 1."""
-    after = {key: [n for b in cause.blockers for n in _next(key, b) if n in causes] for key, cause in causes.items()}
+def _cycles(blockers: dict[Key, list[BlockerInfo]]) -> dict[Key, int]:
+    """The requests that wait for each other, with the number of their cycle, from 1."""
+    after = {key: [n for b in locks for n in _next(key, b) if n in blockers] for key, locks in blockers.items()}
     reached = {key: _reached(key, after) for key in after}
     found: dict[Key, int] = {}
     for key in after:
@@ -187,7 +159,7 @@ def _circles(causes: dict[Key, Cause]) -> dict[Key, int]:
 
 
 def _reached(start: Key, after: dict[Key, list[Key]]) -> set[Key]:
-    """All requests behind this one; itself only if it is in a circle."""
+    """All requests behind this one; itself only if it is in a cycle."""
     found: set[Key] = set()
     waiting = list(after[start])
     while waiting:

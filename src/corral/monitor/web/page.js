@@ -6,9 +6,12 @@
 const SVG = "http://www.w3.org/2000/svg";
 const DAY = 86400;
 const LOST = "no connection; trying again";
+const NOT_KNOWN = "Not known: corrald has not answered.";
 const REFUSED = "the token is no longer valid; open the address that corral web has printed last";
 const AGAIN = 5000; // milliseconds until the next attempt, when the server has refused one
 const KEPT = 120; // seconds that the curve of a mount shows
+const CHECKS = 4; // that are shown without a click
+const MANY = 8; // more nodes get small cards
 
 const state = {}; // the parts that are shown
 const live = { at: 0, parts: {} }; // the newest state
@@ -16,7 +19,7 @@ let at = 0; // Unix seconds of the shown state
 let arrived = 0; // when it arrived, by the clock of this browser, which may be wrong
 let past = null; // the moment that the slider has chosen; null: the present
 let journeys = 0; // into the past, so far
-const rates = new Map(); // by mount point
+const rates = new Map(); // by `placeOf` a mount
 
 const $ = (id) => document.getElementById(id);
 
@@ -35,6 +38,26 @@ function fill(element, attributes, children) {
   element.append(...children.flat(Infinity).filter((child) => child !== "" && child != null));
   return element;
 }
+
+// Replaces only the children that differ, so that a selected command stays selected.
+function patch(parent, children) {
+  children.forEach((child, place) => {
+    const old = parent.children[place];
+    if (!old) parent.append(child);
+    else if (!old.isEqualNode(child)) old.replaceWith(child);
+  });
+  while (parent.children.length > children.length) parent.lastElementChild.remove();
+}
+
+function table(titles, rows) {
+  const head = titles.map((title) => make("th", { scope: "col", class: title.split(" ")[0] }, title));
+  const cells = (row) => row.map((cell, column) => make("td", { "data-label": titles[column] }, make("div", {}, cell)));
+  const body = rows.map((row) => make("tr", {}, cells(row)));
+  return make("table", {}, make("thead", {}, make("tr", {}, head)), make("tbody", {}, body));
+}
+
+// The sentences about the nodes and processes whose answers are missing.
+const notes = (part) => (part?.notes ?? []).map((note) => make("span", { class: "note warn" }, "? ", name(note)));
 
 // A name as its user wrote it. Line breaks become a visible sign, and other invisible characters the escapes that
 // `corral top` shows. A name with right-to-left characters does not change the order of the words around it.
@@ -86,19 +109,21 @@ function since(start, element = make("span")) {
   return element;
 }
 
-function size(bytes) {
-  if (bytes == null) return "–";
-  const units = ["B", "kB", "MB", "GB"];
+function size(bytes, units = ["B", "KiB", "MiB", "GiB", "TiB"], step = 1024) {
   let unit = 0;
-  for (; bytes >= 999.5 && unit < 3; unit++) bytes /= 1000;
-  return `${unit && bytes < 9.95 ? bytes.toFixed(1) : Math.round(bytes)} ${units[unit]}/s`;
+  for (; bytes >= 999.5 && unit < units.length - 1; unit++) bytes /= step;
+  return `${unit && bytes < 9.95 ? bytes.toFixed(1) : Math.round(bytes)} ${units[unit]}`;
 }
 
+const flow = (bytes) => (bytes == null ? "–" : size(bytes, ["B/s", "kB/s", "MB/s", "GB/s"], 1000));
+const often = (times) => (times == null ? "–" : `${times < 1 ? times : Math.round(times)}/s`);
 const count = (number, thing) => `${number} ${thing}${number === 1 ? "" : "s"}`;
 
-// --- the state in a sentence -----------------------------------------------------------------------------------------
+// --- the verdict -----------------------------------------------------------------------------------------------------
 
 const SIGNS = { good: "✓", warn: "▲", bad: "✕" };
+const KINDS = { ok: "good", warning: "warn" }; // of a status or a severity
+const kindOf = (status) => KINDS[status] ?? "bad";
 
 function circlesIn(locks) {
   const waits = (locks?.waits ?? []).filter((wait) => wait.circle);
@@ -107,34 +132,36 @@ function circlesIn(locks) {
   );
 }
 
+function message(kind, code, text, remedy = "") {
+  const step = remedy && make("span", { class: "remedy" }, "What to do: ", remedy);
+  return make("p", { class: `check ${kind}` }, `${SIGNS[kind]} `, code && make("b", {}, `${code} `), make("span", {}, text, step));
+}
+
+function checkMessage({ severity, code, cause, next_step: step, command }) {
+  const words = step.slice(0, step.length - command.length);
+  return message(kindOf(severity), code, name(cause), [name(words), command && make("code", {}, name(command))]);
+}
+
 function showState() {
   const { cluster, locks } = state;
-  const messages = [];
-  const add = (kind, text, remedy = "") => messages.push([kind, text, remedy]);
-  if (cluster.error) add("bad", name(cluster.error));
-  if (cluster.waits_for)
-    add(cluster.active ? "warn" : "bad", ["This node waits for ", name(cluster.waits_for)], cluster.remedy);
-  if (cluster.storage) add("bad", name(cluster.storage));
-  for (const warning of cluster.fence_warnings ?? []) add("warn", name(warning));
-  for (const circle of circlesIn(locks))
-    add("bad", [enumerate(circle), ` wait for each other: a deadlock`], "end one of these programs");
-  const away = cluster.nodes.filter((node) => !node.member).map((node) => [name(node.name)]);
-  if (away.length && cluster.active)
-    add("warn", [enumerate(away), away.length > 1 ? " are" : " is", " not here. The other nodes work."]);
-  const all = cluster.nodes.length === 2 ? "Both nodes" : `All ${count(cluster.nodes.length, "node")}`;
-  if (!messages.length) add("good", `${all} work together.`);
-  $("state").replaceChildren(
-    ...messages.map(([kind, text, remedy]) =>
-      make(
-        "p",
-        { class: kind },
-        `${SIGNS[kind]} `,
-        make("span", {}, text, remedy && make("span", { class: "remedy" }, "What to do: ", name(remedy))),
-      ),
+  const { status, checks } = cluster.health;
+  // The graph finds a deadlock earlier than the lock manager reports it.
+  const circles = checks.some((check) => check.code === "DEADLOCK") ? [] : circlesIn(locks);
+  const messages = [
+    ...circles.map((circle) =>
+      message("bad", "DEADLOCK", [enumerate(circle), " wait for each other"], "end one of these programs"),
     ),
-  );
+    ...checks.map(checkMessage),
+  ];
+  const worst = circles.length ? "bad" : kindOf(status);
+  const nodes = cluster.nodes.length;
+  const all = [, "The only node works.", "Both nodes work together."][nodes] ?? `All ${nodes} nodes work together.`;
+  if (worst === "good") messages.push(message("good", "HEALTH_OK", all));
+  patch($("state"), messages.slice(0, CHECKS));
+  patch($("more").lastElementChild, messages.slice(CHECKS));
+  $("more").hidden = messages.length <= CHECKS;
+  $("more").firstElementChild.textContent = count(messages.length - CHECKS, "more check");
   $("state").className = "";
-  const worst = ["bad", "warn", "good"].find((kind) => messages.some((message) => message[0] === kind));
   document.title = `${SIGNS[worst]} ${cluster.cluster ?? "corral"}`;
   $("where").textContent = "";
   if (!cluster.error) $("where").append("cluster ", name(cluster.cluster), ", seen from ", name(nameOf(cluster.node)));
@@ -144,16 +171,21 @@ function showState() {
 
 function showNodes() {
   const { cluster } = state;
+  $("nodes").className = cluster.nodes.length > MANY ? "many" : "";
+  if (cluster.error) return $("nodes").replaceChildren(make("li", { class: "warn" }, NOT_KNOWN));
   $("nodes").replaceChildren(
     ...cluster.nodes.map((node) => {
       const here = node.link === "self";
-      const kind = node.member ? "good" : "bad";
+      const checks = cluster.health.checks.filter((check) => check.node === node.id);
+      const kind = checks.length ? kindOf(checks[0].severity) : node.member && !node.not_known ? "good" : "warn";
+      const codes = [...new Set(checks.map((check) => check.code))];
       const link = here ? "this node" : `link ${node.link}`;
       return make(
         "li",
         { class: node.member ? "card" : "card away" },
         make("h3", {}, name(node.name), make("span", { class: "faint" }, ` ${node.id}`)),
-        make("p", { class: kind }, `${SIGNS[kind]} ${node.member ? "member" : "not a member"}`),
+        make("p", { class: kind }, `${SIGNS[kind]} ${[node.member ? "member" : "not a member", ...codes].join(", ")}`),
+        node.member && node.not_known ? make("p", { class: "warn" }, "not known: ", name(node.not_known)) : "",
         make("p", { class: node.link === "down" ? "warn" : "faint" }, link, node.why && [": ", name(node.why)]),
         node.fence && make("p", { class: "warn" }, name(node.fence)),
         here && past === null ? make("p", { class: "faint", id: "lease" }) : "",
@@ -177,27 +209,14 @@ function showLease() {
 
 // --- waits for locks -------------------------------------------------------------------------------------------------
 
-function lockName(lock) {
-  return lock.kind ? [`${lock.kind} `, name(lock.name)] : [name(lock.name)];
-}
-
 function showLocks() {
   const { locks } = state;
   const waits = locks?.waits ?? [];
   const summary = $("lock-summary");
-  if (!locks) summary.textContent = "Not known: the lock service has not answered.";
-  else if (!waits.length) summary.replaceChildren("No program waits for a lock.");
-  else
-    summary.textContent = `${count(waits.length + locks.hidden, "request")} ${waits.length + locks.hidden === 1 ? "waits" : "wait"}.`;
-  if (locks?.silent) summary.append(` ${count(locks.silent, "participant")} of lockspaces did not answer.`);
-  if (locks?.elsewhere.length) {
-    const names = locks.elsewhere.map((space, place) => [place ? ", " : "", name(space)]);
-    summary.append(
-      " This node does not use these lockspaces, so only the pages of other nodes show them: ",
-      ...names.flat(),
-      ".",
-    );
-  }
+  const waiting = waits.length + locks?.hidden;
+  const none = locks?.notes.length ? "No wait is known." : "No program waits for a lock.";
+  const some = `${count(waiting, "request")} ${waiting === 1 ? "waits" : "wait"}.`;
+  summary.replaceChildren(locks ? (waiting ? some : none) : NOT_KNOWN, ...notes(locks));
   $("lock-text").hidden = !waits.length;
   $("waits").replaceChildren(
     ...waits.map((wait) =>
@@ -206,8 +225,8 @@ function showLocks() {
         { class: wait.circle ? "bad" : "" },
         program(wait),
         wait.since ? [" has waited ", since(wait.since)] : " waits",
-        ` for ${wait.mode} on `,
-        lockName(wait),
+        wait.mode ? ` for ${wait.mode} on ` : " for ",
+        name(wait.name),
         " in ",
         name(wait.space),
         wait.blockers.map((blocker, place) => [place ? ", and by " : ". It is held by ", program(blocker)]),
@@ -229,9 +248,9 @@ function graphsOf(locks) {
     return boxes.get(key);
   };
   const lockBox = (lock) =>
-    box(JSON.stringify([lock.space, lock.kind, lock.name]), () => ({
+    box(JSON.stringify([lock.space, lock.name]), () => ({
       kind: "lock",
-      lines: [lockName(lock), ["in ", name(lock.space)]],
+      lines: [[name(lock.name, { title: lock.name })], ["in ", name(lock.space)]],
     }));
   const programBox = (one) =>
     box(`${one.node} ${one.pid}`, () => ({
@@ -250,7 +269,7 @@ function graphsOf(locks) {
   };
   for (const wait of locks.waits) {
     const lock = lockBox(wait);
-    arrow(programBox(wait), lock, `wants ${wait.mode}`, wait.since, wait.circle > 0);
+    arrow(programBox(wait), lock, wait.mode ? `wants ${wait.mode}` : "waits", wait.since, wait.circle > 0);
     for (const blocker of wait.blockers)
       arrow(
         lock,
@@ -410,55 +429,67 @@ function drawArrow({ from, to, back, circle, text, start }, wide, edge) {
 
 // --- mounts ----------------------------------------------------------------------------------------------------------
 
+const placeOf = (mount) => `${mount.node} ${mount.path}`;
+
+function stateOf({ state, reason, recovers }) {
+  if (state === "mounted") return recovers ? make("div", { class: "warn" }, "▲ recovers") : "";
+  const kind = ["starting", "missing", "not known"].includes(state) ? "warn" : "bad";
+  return make("div", { class: kind }, `${SIGNS[kind]} ${state}`, reason && [": ", name(reason)]);
+}
+
 function showMounts() {
-  const mounts = state.mounts ?? [];
-  if (!mounts.length) {
-    $("mounts").replaceChildren(make("p", { class: "faint" }, "No filesystem of the cluster is mounted here."));
-    return;
-  }
-  const titles = ["mount point", "read", "written", "operations", "waiting", past === null ? "last two minutes" : ""];
-  const rows = mounts.map((mount) => {
-    const cells = [
-      [name(mount.path), mount.state && make("div", { class: "warn" }, "▲ ", name(mount.state))],
-      size(mount.read),
-      size(mount.written),
-      mount.operations == null ? "–" : `${Math.round(mount.operations)}/s`,
-      String(mount.waiting ?? "–"),
-      make("div", { class: "curve", "data-path": mount.path }),
-    ];
-    return make(
-      "tr",
-      {},
-      cells.map((cell, column) => make("td", { "data-label": titles[column] }, cell)),
-    );
-  });
-  const head = make(
-    "thead",
-    {},
-    make(
-      "tr",
-      {},
-      titles.map((title) => make("th", { scope: "col", class: title.split(" ")[0] }, title)),
-    ),
-  );
-  $("mounts").replaceChildren(make("table", {}, head, make("tbody", {}, rows)));
+  const { mounts } = state;
+  if (!mounts?.length)
+    return patch($("mounts"), [make("p", { class: "faint" }, mounts ? "No node has mounted a filesystem." : NOT_KNOWN)]);
+  const titles = ["node", "mount point", "free", "read", "written", "operations", "waiting"];
+  const rows = mounts.map((mount) => [
+    name(nameOf(mount.node)),
+    [mount.path && name(mount.path), mount.filesystem && [" ", name(mount.filesystem, { class: "faint" })], stateOf(mount)],
+    mount.free == null ? "–" : [size(mount.free), make("span", { class: "faint" }, ` of ${size(mount.size)}`)],
+    flow(mount.read),
+    flow(mount.written),
+    often(mount.operations),
+    String(mount.waiting ?? "–"),
+    make("div", { class: "curve", "data-place": placeOf(mount) }),
+  ]);
+  $("mounts").replaceChildren(table([...titles, past === null ? "last two minutes" : ""], rows));
   showCurves();
+}
+
+function showFiles() {
+  const { files } = state;
+  const rows = (files?.files ?? []).map((file) => [
+    name(file.node),
+    [name(file.name), " ", name(file.space, { class: "faint" })],
+    flow(file.read),
+    flow(file.written),
+    often(file.requests),
+    String(file.waiting),
+  ]);
+  const missing = past === null ? "Not known yet." : "Not known: files are only measured while a page is open.";
+  const none = files?.notes.length ? "No busy file is known." : "No file is used at present.";
+  const summary = files ? (rows.length ? "" : none) : state.cluster.error ? NOT_KNOWN : missing;
+  $("files").replaceChildren(
+    make("p", { class: "faint" }, summary, notes(files)),
+    rows.length ? table(["node", "file", "read", "written", "operations", "waiting"], rows) : "",
+  );
 }
 
 function showCurves() {
   if (past !== null) return;
   for (const place of document.querySelectorAll(".curve"))
-    place.replaceChildren(curve(rates.get(place.dataset.path) ?? []));
+    place.replaceChildren(curve(rates.get(place.dataset.place) ?? []));
 }
 
+// A mount whose rates are not known has no curve, because a line at zero would show an idle mount.
 function keepRates() {
-  const mounts = live.parts.mounts ?? [];
+  const mounts = (live.parts.mounts ?? []).filter((mount) => mount.read != null);
+  const before = new Map(rates);
+  rates.clear();
   for (const mount of mounts) {
-    const kept = (rates.get(mount.path) ?? []).filter(([when]) => when > live.at - KEPT);
-    kept.push([live.at, mount.read ?? 0, mount.written ?? 0]);
-    rates.set(mount.path, kept);
+    const kept = (before.get(placeOf(mount)) ?? []).filter(([when]) => when > live.at - KEPT);
+    rates.set(placeOf(mount), [...kept, [live.at, mount.read, mount.written]]);
   }
-  for (const path of rates.keys()) if (!mounts.some((mount) => mount.path === path)) rates.delete(path);
 }
 
 function curve(kept) {
@@ -485,13 +516,16 @@ const ENDS = {
 };
 const colour = (step) => `s${STEPS.indexOf(step)}`;
 
+// A participant has the form NODE.SERIAL.
+const participant = (member) => ["a process of ", name(nameOf(parseInt(member))), ` (participant ${member})`];
+
 function showRecoveries() {
   const recoveries = state.recoveries ?? [];
   const items = recoveries.map((recovery) => {
     const { steps } = recovery;
     const last = steps.at(-1)[1];
     const nodes = enumerate(recovery.nodes.map((node) => name(nameOf(node))));
-    const who = nodes.length ? nodes : ["participant ", recovery.members.join(", ")];
+    const who = nodes.length ? nodes : enumerate(recovery.members.map(participant));
     const what = recovery.failed ? " failed" : " left";
     return make(
       "li",
@@ -500,7 +534,7 @@ function showRecoveries() {
       make(
         "p",
         { class: recovery.end === "resumed" ? "" : "warn" },
-        ENDS[recovery.end] ?? `Everything works again after ${lasted(last / 1000)}.`,
+        ENDS[recovery.end] ?? `The remaining members resumed after ${lasted(last / 1000)}.`,
       ),
       make("div", { class: "bar", "aria-hidden": "true" }, bar(steps)),
       make(
@@ -532,10 +566,11 @@ function bar(steps) {
 // --- the moment that is shown ----------------------------------------------------------------------------------------
 
 const SHOW = {
-  cluster: [showState, showNodes, showLocks, showRecoveries],
+  cluster: [showState, showNodes, showLocks, showMounts, showFiles, showRecoveries],
   lease: [showLease, showCurves],
   locks: [showState, showLocks],
   mounts: [showMounts],
+  files: [showFiles],
   recoveries: [showRecoveries],
 };
 
@@ -568,6 +603,7 @@ function showMoment() {
   slider.value = past ?? end;
   const text = past === null ? "live" : `${clock(past)}, ${lasted(live.at - past)} ago`;
   slider.setAttribute("aria-valuetext", text);
+  slider.dataset.at = past ?? ""; // the value of a slider is rounded to its step
   showMode(text, past === null ? "" : "past");
   $("now").disabled = $("later").disabled = past === null;
 }
@@ -590,28 +626,22 @@ async function travel(moment, step = "") {
     if (step) return showMode("no earlier change is known", "past");
     past = moment;
     showMoment();
-    $("state").replaceChildren(
-      make(
-        "p",
-        { class: "warn" },
-        `▲ `,
-        make("span", {}, `Nothing is known about ${clock(moment)}: corral web did not run, or got no answer.`),
-      ),
-    );
+    const unknown = `Nothing is known about ${clock(moment)}: corral web did not run, or got no answer.`;
+    patch($("state"), [message("warn", "", unknown)]);
     document.querySelector("main").className = "unknown";
     return;
   }
   const found = await answer.json();
   past = found.at;
   showMoment();
-  show(found.at, { lease: null, locks: null, mounts: null, recoveries: null, ...found.parts });
+  show(found.at, { lease: null, locks: null, mounts: null, files: null, recoveries: null, ...found.parts });
 }
 
 function returnToPresent() {
   journeys++;
   past = null;
   showMoment();
-  show(live.at, live.parts);
+  show(live.at, { lease: null, locks: null, mounts: null, files: null, ...live.parts });
 }
 
 async function showDay() {
@@ -660,7 +690,7 @@ function receive(message) {
   live.at = message.at;
   if ($("state").className && state.cluster && past === null) showState();
   Object.assign(live.parts, message.parts);
-  keepRates();
+  if ("lease" in message.parts || "mounts" in message.parts) keepRates();
   if (past !== null) return;
   if (document.activeElement !== $("moment")) showMoment();
   show(message.at, first ? live.parts : message.parts);

@@ -1,159 +1,178 @@
-"""Makes parts of the page from corrald's answers: the cluster, the lease and the mounts.
+"""Makes parts of the page from a snapshot: the cluster with its verdict, the mounts, and the busy files."""
 
-An answer may be missing, or may come from another version without some of its fields. Then the page shows less.
-"""
-
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
 
+import msgspec
+
+from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.causes import unpacked
-from corral.base.text import encodable
-from corral.ipc.control import MOUNT
-from corral.monitor.fencesetup import warnings_of
-from corral.monitor.remedies import remedy_of
+from corral.base.ids import NodeId
+from corral.ipc.answers import MembershipState, ParticipantFigures, PendingVictim
+from corral.ipc.condition import MountState
+from corral.monitor.activity import Work, mounts_on
+from corral.monitor.observing import Observation
+from corral.monitor.snapshot import NotKnown, Snapshot
 
-MOUNTS_MAX: Final = 100
+MOUNTS_MAX: Final = 512  # of all nodes
+FILES_MAX: Final = 12
+FUSE: Final = "fuse"  # the part of the figures of a mount
 
-Answers = dict[str, Any]  # by question
 Part = dict[str, Any]
 
 
-def unreachable(reason: str) -> Part:
-    """The cluster, when corrald does not answer."""
-    return {"error": reason, "nodes": [], "waits_for": "", "remedy": ""}
-
-
-def as_sent(sentence: str, _cause: object) -> object:
-    return sentence
-
-
-def timeless(sentence: str, cause: object) -> object:
-    """A value in place of a sentence, which stays the same while only the seconds of a wait change."""
-    found = unpacked(cause, sentence)
-    return found and found.timeless()
-
-
-def cluster(answers: Answers, shown: Callable[[str, object], object] = as_sent) -> Part:
-    status = answers["cman.status"]
-    fence = answers.get("fence.status", {})
-    victims = {victim["node"]: shown(_fencing(victim), victim.get("cause")) for victim in fence.get("victims", ())}
-    return {
-        "error": "",
-        "cluster": status["cluster"],
-        "node": status["node"],
-        "provider": status.get("provider", "native"),
-        "view": f"{status['epoch']}.{status['coordinator']}",
-        "quorate": status["quorate"],
-        "active": status["active"],
-        "lease": status["lease"],
-        "waits_for": shown(status["waits_for"], status.get("cause")),
-        "remedy": remedy_of(unpacked(status.get("cause"), status["waits_for"])),
-        "storage": fence.get("storage", ""),
-        "fence_warnings": warnings_of(status),
+def cluster(seen: Observation) -> Part:
+    checks = [
+        {key: value for key, value in msgspec.structs.asdict(check).items() if key != "fields"}
+        for check in seen.verdict.checks
+    ]
+    found = {"error": seen.error, "health": {"status": seen.verdict.status, "checks": checks}, "nodes": []}
+    snapshot = seen.snapshot
+    if snapshot is None:
+        return found
+    view, not_known = snapshot.membership, snapshot.not_known
+    victims = {victim.node: _fencing(victim) for victim in snapshot.here.fencing.victims}
+    return found | {
+        "cluster": view.cluster,
+        "node": view.node,
+        "provider": view.provider or "native",
+        "view": f"{view.epoch}.{view.coordinator}",
+        "quorate": view.quorate,
+        "active": view.active,
+        "lease": view.lease,
+        "waits_for": view.waits_for,
         "nodes": [
             {
-                "id": node["id"],
-                "name": node["name"] or f"node {node['id']}",
-                "address": node["address"],
-                "member": node["member"],
-                "link": node["link"],
-                "why": shown(node.get("why", ""), node.get("cause")),
-                "state": node.get("state", ""),
-                "fence": victims.get(node["id"], ""),
+                "id": node.id,
+                "name": snapshot.name_of(node.id),
+                "address": node.address,
+                "member": node.member,
+                "link": node.link,
+                "why": node.why,
+                "state": node.state,
+                "fence": victims.get(node.id, ""),
+                "not_known": not_known[node.id].cause if node.id in not_known else "",
             }
-            for node in status["nodes"]
+            for node in view.nodes
         ],
     }
 
 
-def _fencing(victim: Mapping[str, Any]) -> str:
+def cluster_key(seen: Observation) -> object:
+    """A value that changes with the part `cluster`, except when only the seconds in its sentences do."""
+    if seen.snapshot is None:
+        return seen.error
+    view = seen.snapshot.membership
+    waiting: list[MembershipState | PendingVictim] = [view, *seen.snapshot.here.fencing.victims]
+    waits = [unpacked(each.cause, each.waits_for) for each in waiting]
+    waits += [unpacked(node.cause, node.why) for node in view.nodes]
+    nodes = [(node.member, node.link, node.state) for node in view.nodes]
+    state = view.epoch, view.quorate, view.active, view.lease, list(seen.snapshot.not_known)
+    return seen.failed, state, nodes, [wait and wait.timeless() for wait in waits]
+
+
+def _fencing(victim: PendingVictim) -> str:
     """The state of its fencing, in a few words."""
-    if victim["waits_for"]:
-        return str(victim["waits_for"])
-    if victim["last_error"]:
-        return f"the last attempt failed: {victim['last_error']}"
-    return f"fencing runs, by method {victim['method']}" if victim["running"] else "fencing will begin"
+    if victim.waits_for:
+        return victim.waits_for
+    if victim.last_error:
+        return f"the last attempt failed: {victim.last_error}"
+    return f"fencing runs, by method {victim.method}" if victim.running else "fencing will begin"
 
 
-def lease(answers: Answers) -> Part:
-    """The time for which the node may go on without an answer of a quorum, and how long that is after each answer. It
-    always changes, so it is not stored."""
-    lengths = {timer["name"]: timer["seconds"] for timer in answers.get("timing", ())}
-    left = answers.get("statistics", {}).get("lease_seconds")
-    return {"left": left if left is None else round(left, 2), "length": lengths.get("lease")}
+def files(work: Work) -> Part:
+    busy = sorted((file for file in work.files if file.requests or file.waiting), key=lambda file: -file.requests)
+    rows = [
+        {key: round(value, 1) if isinstance(value, float) else value for key, value in row.items()}
+        for row in msgspec.to_builtins(busy[:FILES_MAX])
+    ]
+    return {"files": rows, "notes": work.notes}
 
 
-class Counted(NamedTuple):
-    """What a mount has done since its start. `waiting`: operations now."""
+class MountCounters(msgspec.Struct):
+    """The figures of a mount since its start. `waiting` is the present number of operations, and `gate_closed` is set
+    during a recovery."""
 
-    pid: int
-    at: float
-    read: int
-    written: int
-    operations: int
+    gate_closed: bool = False
+    read_bytes: int = 0
+    write_bytes: int = 0
+    requests: dict[str, int] = {}
+    waiting: int = 0
+
+
+class Traffic(NamedTuple):
+    """The rates of a mount, for each second. They are None until it has answered twice."""
+
+    recovers: bool = False
+    waiting: int | None = None
+    read: int | None = None
+    written: int | None = None
+    operations: float | None = None
 
 
 @final
 class Mounts:
-    """Keeps the counters of the last answer, because a rate needs two."""
+    """Keeps the counters of the last answer, because a rate needs two. A mount is known by its node and its pid."""
 
     def __init__(self) -> None:
-        self._before: dict[str, Counted] = {}
+        self._counted: dict[tuple[NodeId, int], MountCounters] = {}
+        self._traffic: dict[tuple[NodeId, int], Traffic] = {}
+        self._at = 0.0
 
-    def part(self, participants: list[dict[str, Any]], now: float) -> list[Part]:
-        """`participants`: the answer to `figures`. `now`: seconds of a clock that only rises."""
-        found: list[Part] = []
-        counted: dict[str, Counted] = {}
-        for participant in participants:
-            figures = participant["figures"]
-            if figures is None:
-                if participant["purpose"].startswith(MOUNT):
-                    path = participant["purpose"].removeprefix(MOUNT)
-                    found.append({"path": path, "state": "does not answer"})
-                continue
-            fuse = figures.get("fuse")
-            if fuse is None or not fuse.get("mountpoint"):
-                continue
-            path = encodable(fuse["mountpoint"])
-            filesystem = next((name for name in figures if name.startswith("gfs:")), "")
-            operations = sum(fuse.get("requests", {}).values())
-            this = Counted(participant["pid"], now, fuse.get("read_bytes", 0), fuse.get("write_bytes", 0), operations)
-            before = self._before.get(path, this)
-            counted[path] = this
-            found.append(
-                {
-                    "path": path,
-                    "filesystem": filesystem.removeprefix("gfs:"),
-                    "state": _state(figures.get(filesystem, {})),
-                    "waiting": fuse.get("waiting", 0),
-                    **_rates(before, this),
-                }
-            )
-        self._before = counted
-        return sorted(found, key=lambda mount: str(mount["path"]))[:MOUNTS_MAX]
+    def count(self, answers: Mapping[NodeId, list[ParticipantFigures] | NotKnown], now: float) -> None:
+        """`now` is the time of the question, because a node that does not answer delays the other answers. It is in
+        seconds of a clock that only rises."""
+        counted = {
+            (node, participant.pid): counters
+            for node, participants in answers.items()
+            if not isinstance(participants, NotKnown)
+            for participant in participants
+            if (counters := _counters(participant)) is not None
+        }
+        self._traffic = {key: _traffic(self._counted.get(key), each, now - self._at) for key, each in counted.items()}
+        self._counted, self._at = counted, now
 
-
-def dead(path: str) -> Part:
-    """A mount whose process has ended."""
-    return {
-        "path": encodable(path),
-        "state": "dead; `corral status` shows how to mount it again",
-    }
+    def part(self, snapshot: Snapshot) -> list[Part]:
+        """Mounts in trouble come first, so the limit does not hide them."""
+        mounts = [(node, mount) for node in snapshot.nodes for mount in mounts_on(snapshot, node)]
+        mounts.sort(key=lambda each: each[1].state == MountState.MOUNTED)
+        return [
+            {
+                "node": node,
+                "path": mount.name,
+                "filesystem": mount.space,
+                "state": mount.state,
+                "reason": mount.reason,
+                "size": mount.size,
+                "free": mount.free,
+                **self._traffic.get((node, mount.pid if mount.state == MountState.MOUNTED else 0), Traffic())._asdict(),
+            }
+            for node, mount in mounts[:MOUNTS_MAX]
+        ]
 
 
-def _state(figures: Mapping[str, Any]) -> str:
-    if figures.get("withdrawn") is not None:
-        return f"has given up: {figures['withdrawn']}"
-    return "recovers" if figures.get("gate_closed") else ""
+def mounts_key(snapshot: Snapshot) -> object:
+    """A value that changes with the part `mounts`, except when only its numbers do."""
+    return [(each.node, each.name, each.state) for node in snapshot.nodes for each in mounts_on(snapshot, node)]
 
 
-def _rates(before: Counted, this: Counted) -> dict[str, float | None]:
-    """For each second; None if there is no earlier answer of the same process."""
-    seconds = this.at - before.at
-    if seconds <= 0 or before.pid != this.pid:
-        return dict.fromkeys(("read", "written", "operations"))
-    return {
-        "read": round((this.read - before.read) / seconds),
-        "written": round((this.written - before.written) / seconds),
-        "operations": round((this.operations - before.operations) / seconds, 1),
-    }
+def _counters(participant: ParticipantFigures) -> MountCounters | None:
+    """Joins the figures of the FUSE session and of the filesystem. Other participants have none."""
+    figures = participant.figures or {}
+    filesystem = next((each for group, each in figures.items() if group.startswith(FILESYSTEM_PREFIX)), {})
+    try:
+        return msgspec.convert(filesystem | figures[FUSE], MountCounters) if FUSE in figures else None
+    except msgspec.ValidationError:
+        return None
+
+
+def _traffic(before: MountCounters | None, after: MountCounters, seconds: float) -> Traffic:
+    if before is None or seconds <= 0:
+        return Traffic(after.gate_closed, after.waiting)
+    return Traffic(
+        after.gate_closed,
+        after.waiting,
+        round((after.read_bytes - before.read_bytes) / seconds),
+        round((after.write_bytes - before.write_bytes) / seconds),
+        round((sum(after.requests.values()) - sum(before.requests.values())) / seconds, 1),
+    )

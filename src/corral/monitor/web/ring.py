@@ -3,10 +3,14 @@
 Each part is a series of its values with the time of each change. So a cluster that does nothing costs almost nothing,
 however often corrald is asked. `_spans` are the times at which it was asked: outside of them nothing is known, because
 this process did not run, or the machine was asleep.
+
+Values are compressed, because the rows of many nodes are alike. The numbers of a *thinned* part change all the time, so
+they are stored only as often as a share of the memory permits for a whole day.
 """
 
+import zlib
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, final
 
 DAY_S: Final = 24 * 3600.0
@@ -14,22 +18,24 @@ LIMIT_BYTES: Final = 16 << 20  # of all stored values, with what Python needs fo
 VALUE_BYTES: Final = 128  # what a stored value needs beside its text
 PAUSE_S: Final = 20.0  # without an answer for longer, nothing is known about the time between
 SPANS_MAX: Final = 1000
+THINNED_SHARE: Final = 1 / 4  # of the limit, for each thinned part
 
 Parts = dict[str, bytes]
 
 
 @final
 class Series:
-    __slots__ = ("key", "times", "values")
+    __slots__ = ("checksum", "key", "times", "values")
 
     def __init__(self) -> None:
         self.key: object = None  # of the newest value
+        self.checksum = -1
         self.times: list[float] = []
         self.values: list[bytes] = []
 
     def at(self, moment: float) -> bytes | None:
         found = bisect_right(self.times, moment)
-        return self.values[found - 1] if found else None
+        return zlib.decompress(self.values[found - 1]) if found else None
 
     def forget(self, before: float) -> int:
         """Removes the values that were replaced before that time. Returns their size."""
@@ -45,7 +51,8 @@ def _size(value: bytes) -> int:
 
 @final
 class Ring:
-    def __init__(self, limit: int = LIMIT_BYTES, length_s: float = DAY_S) -> None:
+    def __init__(self, limit: int = LIMIT_BYTES, length_s: float = DAY_S, thinned: Collection[str] = ()) -> None:
+        self._thinned = thinned
         self.size = 0
         self._limit = limit
         self._length = length_s
@@ -59,7 +66,8 @@ class Ring:
 
     def add(self, now: float, parts: Parts, keys: Mapping[str, object] | None = None) -> None:
         """Stores the parts that have changed. `parts` may lack the others. A part with an entry in `keys` has changed
-        only if that entry has. A clock that was set back by much begins a new ring."""
+        only if that entry has, or if it is thinned and its time has come. A clock that was set back by much begins a
+        new ring."""
         newest = self._spans[-1][1] if self._spans else now
         if now < newest - PAUSE_S:
             self.size = 0
@@ -73,12 +81,14 @@ class Ring:
             self._spans.append((now, now))
         for name, value in parts.items():
             series = self._series.setdefault(name, Series())
-            key = (keys or {}).get(name, value)
-            if key != series.key:
-                series.key = key
+            checksum = zlib.crc32(value)
+            key = (keys or {}).get(name, value == b"null" if name in self._thinned else checksum)
+            due = name in self._thinned and checksum != series.checksum and self._has_room(series, now)
+            if key != series.key or due:
+                series.key, series.checksum = key, checksum
                 series.times.append(now)
-                series.values.append(value)
-                self.size += _size(value)
+                series.values.append(zlib.compress(value))
+                self.size += _size(series.values[-1])
         self._forget(now - self._length)
         while self.size > self._limit:
             second = [series.times[1] for series in self._series.values() if len(series.times) > 1]
@@ -87,6 +97,10 @@ class Ring:
             self._forget(min(second))
         if len(self._spans) > SPANS_MAX:
             self._forget(self._spans[1][0])
+
+    def _has_room(self, series: Series, now: float) -> bool:
+        bytes_per_second = THINNED_SHARE * self._limit / self._length
+        return not series.times or (now - series.times[-1]) * bytes_per_second >= _size(series.values[-1])
 
     def _forget(self, before: float) -> None:
         if not self._spans or self._spans[0][0] > before:

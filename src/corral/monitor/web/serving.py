@@ -68,7 +68,7 @@ class Events:
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         number = 0
         while not self._is_ending():
-            if self._board.number > number:
+            if self._board.number > number and (number or self._board.is_fresh):
                 body = b"data: %s\n\n" % state(self._board.at, self._board.since(number))
                 number = self._board.number
                 async with asyncio.timeout(READER_S):

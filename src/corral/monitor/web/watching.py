@@ -1,5 +1,5 @@
-"""Asks corrald for the state, again and again: often while a browser is open, seldom otherwise, and at once when the
-view has changed."""
+"""Asks for the state of the cluster again and again: often while a browser is open, seldom otherwise, and at once when
+the view has changed."""
 
 import asyncio
 import time
@@ -11,10 +11,12 @@ import msgspec
 
 from corral.asking import Corrald
 from corral.base.errors import ClusterError
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.ipc.answers import FIGURES, STATISTICS, TIMING, Question
 from corral.ipc.log import HISTORY
-from corral.monitor.gathering import mounts_of
-from corral.monitor.lockwaits import LOCKSPACE, Member, groups_here, members_of
+from corral.monitor.activity import compare
+from corral.monitor.observing import LIMIT_S, PERIOD_S, observe
+from corral.monitor.sampling import Sample, Sampler
+from corral.monitor.snapshot import Snapshot, ask_nodes
 from corral.monitor.web import parts
 from corral.monitor.web.board import Board
 from corral.monitor.web.lockgraph import LockGraph
@@ -22,16 +24,25 @@ from corral.monitor.web.ring import Ring
 from corral.monitor.web.timeline import Timeline
 from corral.real.clock import since_boot
 
-LIMIT_S: Final = 2.0  # for all answers together; corrald itself waits for up to 0.5 s for its participants
-OPEN_S: Final = 1.0  # from one answer to the next question while a page is open
-CLOSED_S: Final = 5.0
 AGAIN_S: Final = 0.1  # at least; a view that changes often must not keep corrald busy
-SHARE: Final = 9  # a pause is this many times as long as the answer took, but not longer than CLOSED_S
-SEARCH_S: Final = 60.0  # from one search for dead mounts to the next
-CLUSTER: Final = ("cman.status", "fence.status", "statistics", "timing", "groups", "participants")
-ELSEWHERE_MAX: Final = 20
+CLOSED_S: Final = 5.0  # between two questions while no page is open
+# Each node may run this program, and each asks all nodes. So the pause grows with the cluster, up to a limit
+# below PAUSE_S of the ring.
+CLOSED_NODE_S: Final = 0.5
+CLOSED_MAX_S: Final = 15.0
+SHARE: Final = 9  # the pause after details is this many times as long as they took, but not longer than CLOSED_S
+DETAILS_S: Final = 5.0  # for all answers about one part
 UNSTORED: Final = ("lease",)
-BUSY: Final = ("mounts",)  # parts that change all the time; they are stored every CLOSED_S
+THINNED: Final = ("mounts", "files")  # parts whose numbers change all the time
+
+
+class LeaseLeft(msgspec.Struct):
+    """The time for which the asked node may go on without an answer of a quorum."""
+
+    lease_seconds: float | None = None
+
+
+LEASE_LEFT: Final = Question[LeaseLeft](STATISTICS.what, LeaseLeft)
 
 
 @final
@@ -40,35 +51,32 @@ class Watcher:
 
     def __init__(self, socket: str) -> None:
         self.board: Final = Board()
-        self.ring: Final = Ring()
+        self.ring: Final = Ring(thinned=THINNED)
         self._socket: Final = socket
         self._corrald: Final = Corrald(socket, limit_s=LIMIT_S, guest=True, changed=self._hurry)
         self._hurried: list[asyncio.Event] = []  # one for each loop below
+        self._snapshot: Snapshot | None = None
         self._timeline = Timeline()
         self._logged = 0  # time of the newest entry of the log
         self._mounts = parts.Mounts()
-        self._pids: set[int] = set()  # of the participants
-        self._served: set[str] = set()  # mount points
-        self._dead: list[dict[str, Any]] = []
-        self._stored = 0.0  # when the busy parts were stored
         self._graph = LockGraph()
-        self._groups: dict[str, list[Member]] | None = None  # in which this node takes part; None: not known
-        self._elsewhere: list[str] = []  # lockspaces of other nodes
-        self._node = 0
+        self._files: Sample | None = None
 
     def _hurry(self) -> None:
         for event in self._hurried:
             event.set()
 
     async def run(self) -> None:
-        """Until it is cancelled. corrald answers for itself at once, but participants in trouble answer late, and that
-        must not delay the state of the cluster. So each has a loop of its own."""
+        """Runs until it is cancelled. Participants in trouble answer late, and that must not delay the verdict, so each
+        kind of detail has a loop of its own."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for ask in (self._ask_cluster, self._ask_mounts, self._ask_locks):
-                    tasks.create_task(self._repeat(ask))
+                tasks.create_task(self._repeat(self._ask_cluster, 1))
+                tasks.create_task(self._repeat(self._details(self._ask_own, "lease"), 1))
+                tasks.create_task(self._repeat(self._details(self._ask_traffic), SHARE))
+                tasks.create_task(self._repeat(self._details(self._ask_files, "files"), SHARE))
+                tasks.create_task(self._repeat(self._details(self._ask_locks, "locks"), SHARE))
                 tasks.create_task(self._greet())
-                tasks.create_task(self._search())
         finally:
             await self._corrald.close()
 
@@ -78,83 +86,91 @@ class Watcher:
             self.board.arrived.clear()
             self._hurry()
 
-    async def _repeat(self, ask: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, ask: Callable[[], Awaitable[None]], share: int) -> None:
         hurried = asyncio.Event()
         self._hurried.append(hurried)
         while True:
             begun = time.monotonic()
-            with suppress(ClusterError, TimeoutError):  # _ask_cluster shows the reason
-                await ask()
-            took = time.monotonic() - begun
+            await ask()
+            period = max(PERIOD_S, min(share * (time.monotonic() - begun), CLOSED_S))
             await asyncio.sleep(AGAIN_S)
-            pause = max(OPEN_S, min(SHARE * took, CLOSED_S)) if self.board.browsers else CLOSED_S
+            if not self.board.browsers:
+                nodes = len(self._snapshot.nodes) if self._snapshot else 0
+                period = max(CLOSED_S, min(nodes * CLOSED_NODE_S, CLOSED_MAX_S))
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause - AGAIN_S):
+                async with asyncio.timeout(begun + period - time.monotonic()):
                     await hurried.wait()
             hurried.clear()
+
+    def _details(
+        self, ask: Callable[[Snapshot], Awaitable[dict[str, Any]]], *lost: str
+    ) -> Callable[[], Awaitable[None]]:
+        """The parts `lost` become "not known" without an answer, because their last values may be wrong by now."""
+
+        async def asking() -> None:
+            found: dict[str, Any] = dict.fromkeys(lost)
+            if self._snapshot is not None:
+                with suppress(ClusterError, TimeoutError):
+                    async with asyncio.timeout(DETAILS_S):
+                        found = await ask(self._snapshot)
+            if self._snapshot is not None:
+                self._show(found)
+
+        return asking
 
     def _show(self, found: dict[str, Any], **keys: object) -> None:
         now = round(time.time(), 3)  # as the page names it
         encoded = {name: msgspec.json.encode(part) for name, part in found.items()}
         self.board.put(now, encoded)
-        stored = {name: part for name, part in encoded.items() if name not in UNSTORED}
-        if now - self._stored < CLOSED_S - AGAIN_S:
-            stored = {name: part for name, part in stored.items() if name not in BUSY}
-        elif any(name in stored for name in BUSY):
-            self._stored = now
-        self.ring.add(now, stored, keys)
+        self.ring.add(now, {name: part for name, part in encoded.items() if name not in UNSTORED}, keys)
 
     async def _ask_cluster(self) -> None:
-        questions: dict[str, dict[str, Any]] = {what: {} for what in CLUSTER}
-        questions["history"] = {"since": self._logged + 1, "codes": True}
-        try:
-            answers = await self._corrald.ask_all(questions)
-            if "cman.status" not in answers:
-                raise ClusterError("corrald did not report the state of the cluster in time")
-        except ClusterError as error:
-            self._groups = None
-            self._show({"cluster": parts.unreachable(str(error)), "lease": None, "mounts": None, "locks": None})
+        seen = await observe(self._corrald, self._socket)
+        before, self._snapshot = self._snapshot, seen.snapshot
+        found: dict[str, Any] = {"cluster": parts.cluster(seen)}
+        if seen.snapshot is None:
+            self._show(found | dict.fromkeys(("lease", "mounts", "files", "locks")))
             return
-        self._node = answers["cman.status"]["node"]
-        here = groups_here(answers.get("participants", ()))
-        groups = {group["name"]: members_of(group) for group in answers.get("groups", ())}
-        self._groups = {name: members for name, members in groups.items() if name in here}
-        elsewhere = [name for name in groups if name.startswith(LOCKSPACE) and name not in here]
-        self._elsewhere = [name.removeprefix(LOCKSPACE) for name in elsewhere][:ELSEWHERE_MAX]
-        log = HISTORY.read(answers.get("history", ()))
-        if log:
+        found["mounts"] = self._mounts.part(seen.snapshot)
+        self._show(found, cluster=parts.cluster_key(seen), mounts=parts.mounts_key(seen.snapshot))
+        if before is None or before.known.keys() != seen.snapshot.known.keys():
+            self._hurry()
+
+    async def _ask_own(self, _snapshot: Snapshot) -> dict[str, Any]:
+        """Asks for the lease and the log, which only the asked node has."""
+        left = (await LEASE_LEFT.ask(self._corrald)).lease_seconds
+        length = next((timer.seconds for timer in await TIMING.ask(self._corrald) if timer.name == "lease"), None)
+        if log := await HISTORY.ask(self._corrald, since=self._logged + 1, codes=True):
             self._logged = log[-1].at
             self._timeline.add((round(since_boot(entry.at) * 1000), entry.event) for entry in log)
-        now = round(time.time() * 1000)
-        recoveries = self._timeline.recoveries(now)
-        found = {"cluster": parts.cluster(answers), "lease": parts.lease(answers), "recoveries": recoveries}
-        self._show(found, cluster=parts.cluster(answers, parts.timeless))
+        recoveries = self._timeline.recoveries(round(time.time() * 1000))
+        return {"lease": {"left": left and round(left, 2), "length": length}, "recoveries": recoveries}
 
-    async def _ask_mounts(self) -> None:
-        async with asyncio.timeout(LIMIT_S):
-            participants = await self._corrald.ask("figures")
-        self._pids = {participant["pid"] for participant in participants}
-        found = self._mounts.part(participants, time.monotonic())
-        self._served = {mount["path"] for mount in found}
-        self._show({"mounts": found + self._dead})
+    async def _ask_traffic(self, snapshot: Snapshot) -> dict[str, Any]:
+        """The rates reach the page with the next snapshot."""
+        mounted = [node for node, state in snapshot.known.items() if state.condition and state.condition.mounts]
+        now, found = time.monotonic(), {}
+        try:
+            found = await ask_nodes(self._corrald, FIGURES, mounted) if mounted else {}
+        finally:
+            self._mounts.count(found, now)  # without an answer, the old rates must go
+        return {}
 
-    async def _search(self) -> None:
-        """Finds mounts whose process has ended. This looks at every process, so it is rare, and left out if corrald
-        knows all mounts."""
-        await asyncio.sleep(CLOSED_S)  # the participants have answered then
-        while True:
-            begun = time.monotonic()
-            if all(mount.type != SUBTYPE or mount.path in self._served for mount in mounts()):
-                self._dead = []
-            else:
-                found = await asyncio.to_thread(mounts_of, self._socket, self._pids)
-                self._dead = [parts.dead(mount["path"]) for mount in found if not mount["served"]]
-            took = time.monotonic() - begun
-            await asyncio.sleep(max(SEARCH_S, 100 * took))  # a hundredth of the time at most
+    async def _ask_files(self, snapshot: Snapshot) -> dict[str, Any]:
+        """The busy files are the largest answer, so they are only asked for while a page is open."""
+        before, self._files = self._files, None
+        if not self.board.browsers:
+            return {"files": None}
+        sampler = Sampler(self._corrald, snapshot)
+        await sampler.add_files()
+        self._files = sampler.sample
+        return {"files": before and parts.files(compare(before, sampler.sample))}
 
-    async def _ask_locks(self) -> None:
-        if self._groups is None:
-            return
-        async with asyncio.timeout(LIMIT_S):
-            graph = await self._graph.part(self._corrald.ask, self._node, self._groups, time.time())
-            self._show({"locks": {**graph, "elsewhere": self._elsewhere}})
+    async def _ask_locks(self, snapshot: Snapshot) -> dict[str, Any]:
+        sampler = Sampler(self._corrald, snapshot)
+        await sampler.add_waits()
+        now = time.time()
+        with suppress(TimeoutError):  # the waits are shown without some of their holders
+            async with asyncio.timeout(DETAILS_S / 2):
+                await sampler.gathering.complete(lambda: self._graph.look_up(sampler.sample), self._graph.ROUNDS)
+        return {"locks": self._graph.part(sampler.sample, now)}
