@@ -151,19 +151,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'corral_mount_up{job="corral",instance="a",mountpoint="/srv/data"}', values: 1x10 0x30}
-    alert_rule_test:
-      - {eval_time: 9m, alertname: CorralMountDead}
-      - eval_time: 28m
-        alertname: CorralMountDead
-        exp_alerts:
-          - exp_labels: {severity: page, instance: a, job: corral, mountpoint: /srv/data}
-            exp_annotations:
-              summary: "Programs get errors at /srv/data on a"
-              description: "`corral status` on this node has the command that mounts it again."
-
-  - interval: 1m
-    input_series:
       - {series: 'corral_filesystem_damaged_blocks_total{job="corral",instance="a",filesystem="data",mountpoint="/srv/data"}', values: 0x20 1x20}
     alert_rule_test:
       - {eval_time: 9m, alertname: CorralFilesystemDamaged}
@@ -177,32 +164,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'corral_fence_problems{job="corral",instance="a"}', values: 0x10 2x30}
-    alert_rule_test:
-      - {eval_time: 15m, alertname: CorralFencingMayFail}
-      - eval_time: 28m
-        alertname: CorralFencingMayFail
-        exp_alerts:
-          - exp_labels: {severity: ticket, instance: a, job: corral}
-            exp_annotations:
-              summary: "a may be unable to fence a failed node"
-              description: "`corral status` on this node names the agent, or the node with another [fence] table."
-
-  - interval: 1m
-    input_series:
-      - {series: 'corral_storage_refused{job="corral",instance="a"}', values: 0x10 1x30}
-    alert_rule_test:
-      - {eval_time: 9m, alertname: CorralStorageRefused}
-      - eval_time: 28m
-        alertname: CorralStorageRefused
-        exp_alerts:
-          - exp_labels: {severity: page, instance: a, job: corral}
-            exp_annotations:
-              summary: "The fence devices do not let a use the shared storage"
-              description: "`corral fence status` has the error."
-
-  - interval: 1m
-    input_series:
       - {series: 'corral_event_loop_stalls_total{job="corral",instance="a",process="corrald"}', values: 0x20 1x20}
     alert_rule_test:
       - {eval_time: 9m, alertname: CorralStalls}
@@ -213,3 +174,207 @@ tests:
             exp_annotations:
               summary: "corrald on a stood still for over 0.25 s"
               description: "The machine is overloaded or was paused. After `detect`, the other nodes fence it."
+
+  - name: each check of the health, which two nodes report from minute 10 on
+    interval: 1m
+    input_series:
+      - {series: 'corral_node_info{job="corral",instance="a",cluster="home",node="alpha"}', values: 1x80}
+      - {series: 'corral_node_info{job="corral",instance="b",cluster="home",node="beta"}', values: 1x80}
+      - {series: 'corral_health_check{job="corral",instance="b",code="MOUNT_DEAD",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CORRALD_UNREACHABLE",severity="unknown"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NO_QUORUM",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="FENCE_BLOCKED",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NODE_FAILED",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="STORAGE_REFUSED",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_DEAD",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_WITHDRAWN",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_NOT_ANSWERING",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="DEADLOCK",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_FULL",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CERTIFICATE_ENDED",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NODE_NOT_KNOWN",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NODE_STOPPED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NODE_ABSENT",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="SUSPENDED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_MISSING",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="FENCE_MAY_FAIL",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CONFIG_DIFFERS",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="LONG_WAIT",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CERTIFICATE_ENDS_SOON",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NOT_CHECKED",severity="warning"}', values: 0x10 1x70}
+    alert_rule_test:
+      - eval_time: 75m
+        alertname: CorralDown
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a, job: corral}
+            exp_annotations:
+              summary: "corrald on a does not answer"
+              description: "The other nodes fence this node. See its log: journalctl -u corrald"
+      - eval_time: 75m
+        alertname: CorralNoQuorum
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a, job: corral}
+            exp_annotations:
+              summary: "a has no quorum, so its locks and files wait"
+              description: "`corral status` on this node names the missing nodes."
+      - {eval_time: 11m, alertname: CorralFenceBlocked}
+      - eval_time: 75m
+        alertname: CorralFenceBlocked
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: FENCE_BLOCKED}
+            exp_annotations:
+              summary: A failed node of cluster home cannot be fenced without an operator
+              description: &health "`corral health` on any member has the cause and the next step."
+      - {eval_time: 11m, alertname: CorralNodeFailed}
+      - eval_time: 75m
+        alertname: CorralNodeFailed
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: NODE_FAILED}
+            exp_annotations:
+              summary: A node of cluster home has failed
+              description: *health
+      - {eval_time: 11m, alertname: CorralStorageRefused}
+      - eval_time: 75m
+        alertname: CorralStorageRefused
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: STORAGE_REFUSED}
+            exp_annotations:
+              summary: The fence devices bar a node of cluster home from the shared storage
+              description: *health
+      - {eval_time: 11m, alertname: CorralMountDead}
+      - eval_time: 75m
+        alertname: CorralMountDead
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: MOUNT_DEAD}
+            exp_annotations:
+              summary: Programs get errors at a dead mount of cluster home
+              description: *health
+      - {eval_time: 11m, alertname: CorralMountWithdrawn}
+      - eval_time: 75m
+        alertname: CorralMountWithdrawn
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: MOUNT_WITHDRAWN}
+            exp_annotations:
+              summary: A mount of cluster home has given up, and programs get errors there
+              description: *health
+      - {eval_time: 11m, alertname: CorralMountNotAnswering}
+      - eval_time: 75m
+        alertname: CorralMountNotAnswering
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: MOUNT_NOT_ANSWERING}
+            exp_annotations:
+              summary: A mount of cluster home does not answer
+              description: *health
+      - {eval_time: 11m, alertname: CorralDeadlock}
+      - eval_time: 75m
+        alertname: CorralDeadlock
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: DEADLOCK}
+            exp_annotations:
+              summary: Programs of cluster home are in a deadlock
+              description: *health
+      - {eval_time: 11m, alertname: CorralFilesystemFull}
+      - eval_time: 75m
+        alertname: CorralFilesystemFull
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: FILESYSTEM_FULL}
+            exp_annotations:
+              summary: A filesystem of cluster home is full
+              description: *health
+      - {eval_time: 11m, alertname: CorralCertificateEnded}
+      - eval_time: 75m
+        alertname: CorralCertificateEnded
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: CERTIFICATE_ENDED}
+            exp_annotations:
+              summary: A certificate of cluster home has ended
+              description: *health
+      - {eval_time: 11m, alertname: CorralNodeNotKnown}
+      - eval_time: 75m
+        alertname: CorralNodeNotKnown
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: NODE_NOT_KNOWN}
+            exp_annotations:
+              summary: A member of cluster home does not report its state
+              description: *health
+      - {eval_time: 11m, alertname: CorralNodeStopped}
+      - eval_time: 75m
+        alertname: CorralNodeStopped
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: NODE_STOPPED}
+            exp_annotations:
+              summary: A node of cluster home was stopped and has not been started again
+              description: *health
+      - {eval_time: 11m, alertname: CorralNodeAbsent}
+      - eval_time: 75m
+        alertname: CorralNodeAbsent
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: NODE_ABSENT}
+            exp_annotations:
+              summary: A node of cluster home is absent for an unknown reason
+              description: *health
+      - {eval_time: 11m, alertname: CorralSuspended}
+      - eval_time: 75m
+        alertname: CorralSuspended
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: SUSPENDED}
+            exp_annotations:
+              summary: Services of cluster home are suspended
+              description: *health
+      - {eval_time: 11m, alertname: CorralMountMissing}
+      - eval_time: 75m
+        alertname: CorralMountMissing
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: MOUNT_MISSING}
+            exp_annotations:
+              summary: A node of cluster home lacks a mount of its /etc/fstab
+              description: *health
+      - {eval_time: 11m, alertname: CorralFencingMayFail}
+      - eval_time: 75m
+        alertname: CorralFencingMayFail
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: FENCE_MAY_FAIL}
+            exp_annotations:
+              summary: A node of cluster home may be unable to fence a failed node
+              description: *health
+      - {eval_time: 11m, alertname: CorralConfigDiffers}
+      - eval_time: 75m
+        alertname: CorralConfigDiffers
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: CONFIG_DIFFERS}
+            exp_annotations:
+              summary: The nodes of cluster home have different configurations
+              description: *health
+      - {eval_time: 11m, alertname: CorralLongWait}
+      - eval_time: 75m
+        alertname: CorralLongWait
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: LONG_WAIT}
+            exp_annotations:
+              summary: Programs of cluster home wait for a lock, the disk or a recovery
+              description: *health
+      - {eval_time: 11m, alertname: CorralFilesystemNearlyFull}
+      - eval_time: 75m
+        alertname: CorralFilesystemNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: FILESYSTEM_NEARLY_FULL}
+            exp_annotations:
+              summary: A filesystem of cluster home is nearly full
+              description: *health
+      - {eval_time: 11m, alertname: CorralCertificateEndsSoon}
+      - eval_time: 75m
+        alertname: CorralCertificateEndsSoon
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: CERTIFICATE_ENDS_SOON}
+            exp_annotations:
+              summary: A certificate of cluster home ends soon
+              description: *health
+      - {eval_time: 11m, alertname: CorralNotChecked}
+      - eval_time: 75m
+        alertname: CorralNotChecked
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: NOT_CHECKED}
+            exp_annotations:
+              summary: A part of cluster home cannot be checked
+              description: *health

@@ -4,7 +4,7 @@ groups:
   - name: corral
     rules:
       - alert: CorralDown
-        expr: corral_up == 0
+        expr: corral_up == 0 or max without (code, severity) (corral_health_check{code="CORRALD_UNREACHABLE"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -28,7 +28,7 @@ groups:
           description: "`corral status` on any member names them."
 
       - alert: CorralNoQuorum
-        expr: corral_quorate == 0
+        expr: corral_quorate == 0 or max without (code, severity) (corral_health_check{code="NO_QUORUM"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -42,14 +42,6 @@ groups:
         annotations:
           summary: "{{ $value }} failed nodes of cluster {{ $labels.cluster }} are not fenced yet, so services wait"
           description: "`corral status` on any member describes the next step."
-
-      - alert: CorralFencingMayFail
-        expr: corral_fence_problems > 0
-        for: 10m
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $labels.instance }} may be unable to fence a failed node"
-          description: "`corral status` on this node names the agent, or the node with another [fence] table."
 
       - alert: CorralFencingFails
         expr: increase(corral_fence_failures_total[15m]) > 0
@@ -95,14 +87,6 @@ groups:
           summary: "corrald on {{ $labels.instance }} has ended a mount, the lock service or a program"
           description: "`corral cman history` names the process and the reason."
 
-      - alert: CorralMountDead
-        expr: corral_mount_up == 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "Programs get errors at {{ $labels.mountpoint }} on {{ $labels.instance }}"
-          description: "`corral status` on this node has the command that mounts it again."
-
       - alert: CorralFilesystemDamaged
         expr: corral_filesystem_withdrawn == 1 or increase(corral_filesystem_damaged_blocks_total[1h]) > 0
         labels: {severity: page}
@@ -110,17 +94,175 @@ groups:
           summary: "Filesystem {{ $labels.filesystem }} has an error on {{ $labels.instance }}"
           description: "Unmount it on every node and run `corral gfs fsck`."
 
-      - alert: CorralStorageRefused
-        expr: corral_storage_refused == 1
-        for: 2m
-        labels: {severity: page}
-        annotations:
-          summary: "The fence devices do not let {{ $labels.instance }} use the shared storage"
-          description: "`corral fence status` has the error."
-
       - alert: CorralStalls
         expr: increase(corral_event_loop_stalls_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.process }} on {{ $labels.instance }} stood still for over 0.25 s"
           description: "The machine is overloaded or was paused. After `detect`, the other nodes fence it."
+
+  # The checks of `corral health`; CorralDown and CorralNoQuorum above have two more. Every node reports the whole cluster.
+  - name: corral-health
+    rules:
+      - record: cluster:corral_health_check:max
+        expr: max by (cluster, code) (corral_health_check * on (job, instance) group_left (cluster) corral_node_info)
+
+      - alert: CorralFenceBlocked
+        expr: cluster:corral_health_check:max{code="FENCE_BLOCKED"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A failed node of cluster {{ $labels.cluster }} cannot be fenced without an operator
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNodeFailed
+        expr: cluster:corral_health_check:max{code="NODE_FAILED"} > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} has failed
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralStorageRefused
+        expr: cluster:corral_health_check:max{code="STORAGE_REFUSED"} > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: The fence devices bar a node of cluster {{ $labels.cluster }} from the shared storage
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralMountDead
+        expr: cluster:corral_health_check:max{code="MOUNT_DEAD"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Programs get errors at a dead mount of cluster {{ $labels.cluster }}
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralMountWithdrawn
+        expr: cluster:corral_health_check:max{code="MOUNT_WITHDRAWN"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} has given up, and programs get errors there
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralMountNotAnswering
+        expr: cluster:corral_health_check:max{code="MOUNT_NOT_ANSWERING"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} does not answer
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralDeadlock
+        expr: cluster:corral_health_check:max{code="DEADLOCK"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Programs of cluster {{ $labels.cluster }} are in a deadlock
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralFilesystemFull
+        expr: cluster:corral_health_check:max{code="FILESYSTEM_FULL"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A filesystem of cluster {{ $labels.cluster }} is full
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralCertificateEnded
+        expr: cluster:corral_health_check:max{code="CERTIFICATE_ENDED"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A certificate of cluster {{ $labels.cluster }} has ended
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNodeNotKnown
+        expr: cluster:corral_health_check:max{code="NODE_NOT_KNOWN"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A member of cluster {{ $labels.cluster }} does not report its state
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNodeStopped
+        expr: cluster:corral_health_check:max{code="NODE_STOPPED"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} was stopped and has not been started again
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNodeAbsent
+        expr: cluster:corral_health_check:max{code="NODE_ABSENT"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} is absent for an unknown reason
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralSuspended
+        expr: cluster:corral_health_check:max{code="SUSPENDED"} > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: Services of cluster {{ $labels.cluster }} are suspended
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralMountMissing
+        expr: cluster:corral_health_check:max{code="MOUNT_MISSING"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} lacks a mount of its /etc/fstab
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralFencingMayFail
+        expr: cluster:corral_health_check:max{code="FENCE_MAY_FAIL"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} may be unable to fence a failed node
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralConfigDiffers
+        expr: cluster:corral_health_check:max{code="CONFIG_DIFFERS"} > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: The nodes of cluster {{ $labels.cluster }} have different configurations
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralLongWait
+        expr: cluster:corral_health_check:max{code="LONG_WAIT"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: Programs of cluster {{ $labels.cluster }} wait for a lock, the disk or a recovery
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralFilesystemNearlyFull
+        expr: cluster:corral_health_check:max{code="FILESYSTEM_NEARLY_FULL"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A filesystem of cluster {{ $labels.cluster }} is nearly full
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralCertificateEndsSoon
+        expr: cluster:corral_health_check:max{code="CERTIFICATE_ENDS_SOON"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A certificate of cluster {{ $labels.cluster }} ends soon
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNotChecked
+        expr: cluster:corral_health_check:max{code="NOT_CHECKED"} > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: A part of cluster {{ $labels.cluster }} cannot be checked
+          description: "`corral health` on any member has the cause and the next step."

@@ -1,0 +1,245 @@
+"""The verdict about snapshots with one fault each, its metrics, and `corral health` without a cluster."""
+
+import json
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from corral.api.dlm import EX, WaitInfo
+from corral.base import causes
+from corral.base.ids import MemberId
+from corral.base.time import SECOND
+from corral.cli.main import main
+from corral.ipc import answers
+from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
+from corral.ipc.condition import Absence, MountState
+from corral.localcluster.layout import Layout
+from corral.monitor import metrics
+from corral.monitor.health import Thresholds, unreachable, verdict_of
+from corral.monitor.metrics.health import health_families
+from corral.monitor.snapshot import NotKnown
+from corral.monitor.verdict import CheckCode, Health, Verdict
+from corral.real.installation import LocalNode, local_node_of
+from tests.support.verdicts import INSTALLATION, MOUNT, NOW, snapshot_of, state_of
+
+GONE = NotKnown(answers.NO_LINK)
+DEAD = replace(MOUNT, state=MountState.DEAD, reason="it was killed", since=NOW)
+
+
+def on_2(**fields):
+    return snapshot_of({2: state_of(2, **fields)})
+
+
+def mounted(mount=MOUNT, **fields):
+    return on_2(condition={"mounts": (replace(mount, **fields),)})
+
+
+def without_3(*absences, **fields):
+    """Node 2 alone knows about it, as after a restart of node 1."""
+    return snapshot_of({2: state_of(2, (1, 2), condition={"absences": absences}, **fields), 3: GONE}, (1, 2))
+
+
+def waiting(cause, **view):
+    return {"waits_for": cause.phrase(), "cause": causes.packed(cause), **view}
+
+
+def victim(cause, failures):
+    pending = answers.PendingVictim(3, 1, 2, "power", False, failures, "", cause.sentence(), causes.packed(cause))
+    return without_3(Absence(3, 1, False, NOW), fencing={"victims": [pending]})
+
+
+def ends(**installation):
+    return on_2(condition={"installation": replace(INSTALLATION, **installation)})
+
+
+def lock_wait(seconds, group="dlm:orders"):
+    return LongLockWait(group, 7, WaitInfo(MemberId(2, 1, 1), 1, 1, b"x", EX, None, seconds * SECOND))
+
+
+def failed(snapshot, **thresholds):
+    return [(check.code, check.node) for check in verdict_of(snapshot, Thresholds(**thresholds)).checks]
+
+
+ALONE = state_of(1, (1,), view=waiting(causes.NoQuorum(1, 3, 2), quorate=False, active=False))
+RECOVERY = waiting(causes.RecoveryPending("gfs:data", (2,)))
+# The code, the snapshot, the node of the worst check, and the command of its next step.
+FAULTS = [
+    ("NO_QUORUM", snapshot_of({1: ALONE, 2: GONE, 3: GONE}), 1, "systemctl start corrald"),
+    ("FENCE_BLOCKED", victim(causes.FenceRetry(3, "no route", 1.0), 2), 3, "corral fence ack 3"),
+    ("FENCE_BLOCKED", victim(causes.FenceOperator(3), 0), 3, "corral fence ack 3"),
+    ("NODE_FAILED", victim(causes.FenceAgent(3, "power", "fence_apc", 1.0), 0), 3, "systemctl start corrald"),
+    ("NODE_STOPPED", without_3(Absence(3, 1, True, NOW)), 3, "systemctl start corrald"),
+    ("NODE_ABSENT", without_3(), 3, "systemctl start corrald"),
+    ("NODE_ABSENT", snapshot_of(members=(1, 2)), 3, "corral cman status"),
+    ("NODE_NOT_KNOWN", snapshot_of({2: NotKnown(answers.NO_ANSWER)}), 2, "corral status"),
+    ("MOUNT_DEAD", mounted(DEAD, in_fstab=True), 2, "mount /srv/data"),
+    ("MOUNT_DEAD", mounted(DEAD, mountpoint="/a b", options="ro"), 2, "corral gfs mount /dev/sdb '/a b' -o ro"),
+    ("MOUNT_DEAD", mounted(DEAD, namespace_pid=9), 2, "nsenter --mount --target 9 corral gfs mount /dev/sdb /srv/data"),
+    ("MOUNT_WITHDRAWN", mounted(DEAD, state=MountState.WITHDRAWN), 2, "corral gfs mount /dev/sdb /srv/data"),
+    ("MOUNT_NOT_ANSWERING", mounted(state=MountState.NOT_ANSWERING), 2, "kill -CONT 70"),
+    ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True), 2, "mount /srv/data"),
+    ("FILESYSTEM_FULL", mounted(free_bytes=0), None, "du -xhd 1 /srv/data | sort -h"),
+    ("FILESYSTEM_NEARLY_FULL", mounted(free_bytes=100 << 20), None, "du -xhd 1 /srv/data | sort -h"),
+    ("STORAGE_REFUSED", on_2(fencing={"storage": "no key"}), 2, "corral fence check"),
+    ("FENCE_MAY_FAIL", on_2(condition={"fence_problems": ("no agent",)}), 2, "corral fence check"),
+    ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, "systemctl restart corrald"),
+    ("CERTIFICATE_ENDED", ends(certificate_ends=NOW), 2, "systemctl restart corrald"),
+    ("CERTIFICATE_ENDS_SOON", ends(authority_ends=NOW + 1), 2, "systemctl restart corrald"),
+    ("DEADLOCK", on_2(deadlocks=[StandingDeadlock("a cycle")]), 2, "corral explain"),
+    ("LONG_WAIT", on_2(lock_waits=[lock_wait(5)]), 2, "corral explain"),
+    ("LONG_WAIT", on_2(disk_waits=[DiskWait("data", 70, 3, 6 * SECOND)]), 2, "corral top"),
+    ("LONG_WAIT", mounted(waited_seconds=6), 2, "corral explain"),
+    ("LONG_WAIT", mounted(state=MountState.STARTING, since=NOW - 6), 2, "corral status"),
+    ("LONG_WAIT", on_2(view=RECOVERY, condition={"stopped_seconds": 6}), 2, "corral cman history"),
+    ("SUSPENDED", on_2(view=waiting(causes.NoLease(), lease=False)), 2, "corral cman history"),
+    ("NOT_CHECKED", snapshot_of({2: replace(state_of(2), condition=None)}), 2, "systemctl restart corrald"),
+    ("NOT_CHECKED", on_2(condition={"mounts_error": "it hangs"}), 2, "journalctl -e -u corrald"),
+    ("NOT_CHECKED", on_2(fencing={"fence_setup": FenceSetup(False, [], [])}), 2, "journalctl -e -u corrald"),
+    ("NOT_CHECKED", mounted(filesystem="other", free_bytes=None), None, ""),
+    (
+        "NOT_CHECKED",
+        on_2(silent=[8], participants=[ParticipantState("2.1", 8, "lock service", [], False, "")]),
+        2,
+        "journalctl -e -u corrald",
+    ),
+]
+
+
+def test_a_healthy_cluster_is_ok():
+    assert verdict_of(snapshot_of()) == Verdict(Health.OK)
+    assert verdict_of(snapshot_of()).lines() == ["HEALTH_OK"]
+
+
+@pytest.mark.parametrize(("code", "snapshot", "node", "command"), FAULTS, ids=[fault[0] for fault in FAULTS])
+def test_a_fault_fails_its_check(code, snapshot, node, command):
+    verdict = verdict_of(snapshot)
+    check = verdict.checks[0]
+    assert (check.code, check.node, check.command) == (code, node, command)
+    assert verdict.status == check.severity == CheckCode(code).severity
+    assert check.next_step.endswith(command)
+    assert check.cause in verdict.headline()
+    assert json.loads(json.dumps(msgspec.to_builtins(verdict)))["checks"][0]["code"] == code
+
+
+def test_the_text_names_the_node_on_which_the_command_runs():
+    assert verdict_of(mounted(DEAD, in_fstab=True)).lines() == [
+        "HEALTH_ERROR: MOUNT_DEAD (node 2)",
+        "[error] MOUNT_DEAD: the mount /srv/data on node 2 (beta) is dead since 2027-01-15 08:00:00 UTC, and programs "
+        "get errors there: it was killed",
+        "    what to do: on node 2 (beta), mount it again: mount /srv/data",
+    ]
+
+
+def test_facts_below_their_thresholds_are_ok():
+    assert failed(on_2(lock_waits=[lock_wait(4)], view=RECOVERY, condition={"stopped_seconds": 4})) == []
+    assert failed(mounted(free_bytes=101 << 20)) == []
+    assert failed(mounted(free_bytes=101 << 20), used_percent=80) == [("FILESYSTEM_NEARLY_FULL", None)]
+    assert failed(snapshot_of(), certificate_days=364) == []
+    assert len(failed(snapshot_of(), certificate_days=365)) == 6
+
+
+def test_a_fault_that_all_nodes_see_is_reported_once():
+    low = {"mounts": (replace(MOUNT, free_bytes=50 << 20),), "stopped_seconds": 9}
+    seen = {"view": RECOVERY, "condition": low, "deadlocks": [StandingDeadlock("a cycle")]}
+    cause = causes.RecoveryPending("gfs:data", (2,), causes.RoundBlocked("gfs:data", "a repair"))
+    states = {1: state_of(1, **seen), 2: state_of(2, **seen | {"view": waiting(cause)}), 3: state_of(3, **seen)}
+    assert failed(snapshot_of(states)) == [("DEADLOCK", 1), ("LONG_WAIT", 2), ("FILESYSTEM_NEARLY_FULL", None)]
+
+
+def test_a_wait_for_a_lock_of_a_filesystem_is_not_reported_again_as_an_operation():
+    snapshot = on_2(lock_waits=[lock_wait(9, "dlm:data")], condition={"mounts": (replace(MOUNT, waited_seconds=9),)})
+    assert [check.fields.kind for check in verdict_of(snapshot).checks] == ["lock"]
+
+
+def test_the_newest_report_about_an_absent_node_counts_and_a_clean_leave_outweighs_a_lost_contact():
+    assert failed(without_3(Absence(3, 1, True, NOW), Absence(3, 2, False, NOW))) == [("NODE_FAILED", 3)]
+    assert failed(without_3(Absence(3, 2, False, NOW), Absence(3, 2, True, 0))) == [("NODE_STOPPED", 3)]
+
+
+def test_a_node_that_has_left_counts_as_stopped_while_its_corrald_still_answers():
+    ending = state_of(3, view=waiting(causes.GuardPending(), active=False))
+    for incarnation, code in ((1, "NODE_STOPPED"), (0, "NODE_ABSENT")):
+        here = state_of(1, (1, 2), condition={"absences": (Absence(3, incarnation, True, NOW),)})
+        assert failed(snapshot_of({1: here, 3: ending}, (1, 2))) == [(code, 3)]
+
+
+def test_a_fence_table_that_differs_names_the_odd_node_also_when_that_one_is_asked():
+    def compared(node):
+        tables = [FenceTable(other, "same" if (other == 1) == (node == 1) else "different") for other in (1, 2, 3)]
+        return state_of(node, view={"fence_setup": FenceSetup(True, [], tables)})
+
+    (check,) = verdict_of(snapshot_of({node: compared(node) for node in (1, 2, 3)})).checks
+    assert (check.code, check.node, check.fields.part, check.fields.groups) == (
+        "CONFIG_DIFFERS", 1, "[fence]", [[2, 3], [1]]
+    )  # fmt: skip
+
+
+def test_a_local_cluster_has_its_own_commands():
+    local = {"installation": replace(INSTALLATION, local_cluster="/tmp/a b")}
+    mounts = (replace(DEAD, mountpoint="/tmp/a b/node2/mnt"), DEAD)
+    states = {1: state_of(1, (1, 2), condition=local), 2: state_of(2, condition=local | {"mounts": mounts}), 3: GONE}
+    assert [check.command for check in verdict_of(snapshot_of(states)).checks] == [
+        "corral node start 2 --dir '/tmp/a b' --mount",
+        "corral --socket '/tmp/a b/node2/corrald.sock' gfs mount /dev/sdb /srv/data",
+        "corral node start 3 --dir '/tmp/a b'",
+    ]
+
+
+def test_corrald_knows_the_layout_of_a_local_cluster(tmp_path):
+    layout = Layout(tmp_path.resolve())
+    files = layout.node(12)
+    assert local_node_of(str(files.socket)) is None
+    layout.config.touch()
+    assert local_node_of(str(files.socket)) == LocalNode(layout.root, 12, files.socket, files.mount, files.log)
+
+
+# --- every code has everything ---------------------------------------------------------------------------------------
+
+
+def samples(verdict):
+    return {
+        (sample.name, *sample.labels.values()): sample.value
+        for family in health_families(verdict)
+        for sample in family.samples
+    }
+
+
+@pytest.mark.parametrize("code", CheckCode)
+def test_every_code_has_a_test_a_metric_a_rule_and_a_section(code):
+    verdicts = [unreachable("/socket", "no answer"), *(verdict_of(fault[1]) for fault in FAULTS)]
+    verdict = next(verdict for verdict in verdicts if verdict.checks[0].code == code)
+    series = "corral_health_check", code, code.severity
+    assert samples(Verdict(Health.OK))[series] == 0
+    assert samples(verdict)[series] == 1
+    assert samples(verdict)["corral_health_status",] == verdict.status.number
+    rules = Path(metrics.__file__).with_name("rules.yml").read_text()
+    assert re.search(rf'alert: \w+\n +expr: .*corral_health_check.*code="{code}"', rules)
+    assert f'code="{code}"' in Path(__file__).with_name("alerts.yml").read_text()
+    page = (Path(__file__).parents[3] / "docs/guide/health.md").read_text()
+    word = "Not known" if code.severity is Health.UNKNOWN else code.severity.capitalize()
+    assert f"\n### {code}\n\n{word}. " in page
+
+
+def test_the_codes_are_ordered_by_severity_because_the_first_check_gives_the_status():
+    numbers = [code.severity.number for code in CheckCode]
+    assert numbers == sorted(numbers, reverse=True)
+
+
+def test_a_metric_has_the_next_step():
+    verdict = verdict_of(mounted(DEAD, in_fstab=True))
+    assert samples(verdict)["corral_health_step", "MOUNT_DEAD", "2", "mount /srv/data"] == 1
+
+
+# --- the command -----------------------------------------------------------------------------------------------------
+
+
+def test_the_status_is_3_when_nothing_is_known(tmp_path):
+    for arguments in (["--socket", str(tmp_path / "none"), "health"], ["health", "--dir", str(tmp_path)]):
+        done = CliRunner().invoke(main, arguments)
+        assert (done.exit_code, done.output.splitlines()[0]) == (3, "HEALTH_UNKNOWN: CORRALD_UNREACHABLE")
+    assert json.loads(CliRunner().invoke(main, [*arguments, "--json"]).output)["status"] == "unknown"
+    assert CliRunner().invoke(main, ["health", "--used-percent", "101"]).exit_code == 3
