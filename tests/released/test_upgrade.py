@@ -1,5 +1,6 @@
 """A rolling upgrade from each release: a cluster with nodes of both versions, until the last old one is replaced."""
 
+import fcntl
 import hashlib
 import os
 import subprocess
@@ -120,6 +121,24 @@ def test_status_knows_the_nodes_of_this_version_and_disturbs_no_other(cluster: C
     assert causes(OLD) == [None, "older-version", "older-version"]
     until(lambda: causes(2) == ["older-version", None, None], "the answers of the new nodes")
     assert status(OLD)["epoch"] == before["epoch"]
+
+
+def test_explain_names_the_old_node_of_a_holder_and_claims_no_more(cluster: Cluster) -> None:
+    def document() -> Any:
+        found = PRESENT.json("explain", cluster.mount(2) / "job", accept=(0, 1), CORRAL_SOCKET=cluster.socket(2))
+        return found["steps"] and found
+
+    with (cluster.mount(OLD) / "job").open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        waiter = subprocess.Popen(["flock", cluster.mount(2) / "job", "true"])
+        found = until(document, "the wait to be explained")
+        PRESENT.json("explain", accept=(0, 1), CORRAL_SOCKET=cluster.socket(OLD))
+    assert waiter.wait() == 0
+    (cluster.mount(2) / "job").unlink()
+    (step,) = found["steps"]
+    assert (step["pid"], step["path"], step["cause"]["code"]) == (waiter.pid, "/job", "not-known")
+    assert step["cause"]["node"] == OLD
+    assert len(found["not_known"]) == 1
 
 
 def test_what_either_version_writes_the_other_reads(cluster: Cluster) -> None:

@@ -30,13 +30,13 @@ def explain(context: click.Context, target: str | None, as_json: bool) -> None:
     or the name of a node. Without it, the waits on all nodes are explained.
 
     One sentence for each step: the request, the lock that blocks it, and the program that holds it. The last one names
-    the cause. Waits of less than 0.1 s are left out. Exit status 1 if nothing waits."""
+    the cause. Waits of less than 0.1 s are left out. Exit status 1 if no wait is known."""
     report = asyncio.run(_report(context.obj, target))
     if as_json:
         print_json({"target": target, "steps": report.steps, "hidden": report.hidden, "not_known": report.not_known})
     else:
         subject = "" if target is None else f"{target}: "
-        print_lines(*report.lines or [f"{subject}nothing waits here"])
+        print_lines(*report.lines or [subject + ("no wait is known" if report.not_known else "nothing waits here")])
         if report.hidden:
             tell(f"{report.hidden} more requests wait")
     for note in report.not_known:

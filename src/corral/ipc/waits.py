@@ -17,6 +17,7 @@ from corral.ipc.answers import Question
 
 LISTED_NS: Final = 100 * MILLISECOND  # shorter waits are left out
 LISTED_MAX: Final = 200  # entries of each list in these questions and answers
+LOCKING: Final = "SETLKW"  # the operation of `flock` and `fcntl` that may wait for a program
 
 
 class RequestWait(msgspec.Struct):

@@ -20,11 +20,11 @@ OPENERS_MAX: Final = 16  # of one file
 _OPEN_FILE: Final = re.compile(rb"^mnt_id:\s*(\d+)\nino:\s*(\d+)", re.MULTILINE)
 
 
-def openers(device: int, inodes: Sequence[int]) -> dict[int, list[int]]:
+def openers(device: int, inodes: Sequence[int], limit_s: float = SEARCH_S) -> dict[int, list[int]]:
     """Returns the pids by inode. The result is empty if the search takes too long, and before Linux 5.14, which first
     shows the inode of a descriptor. It blocks, so call it in a thread."""
     found: dict[int, list[int]] = {inode: [] for inode in inodes}
-    end = time.monotonic() + SEARCH_S
+    end = time.monotonic() + limit_s
     supported = False
     for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):
         with suppress(OSError):  # the process has ended

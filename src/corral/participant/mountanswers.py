@@ -15,11 +15,10 @@ from corral.base.text import shortened
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.glock import INODE, PLOCK, SYNCING, Glock
 from corral.ipc.answers import plain
-from corral.ipc.waits import LISTED_MAX, LISTED_NS, FileDetails, FlockUse, MountWaits, RequestWait
+from corral.ipc.waits import LISTED_MAX, LISTED_NS, LOCKING, FileDetails, FlockUse, MountWaits, RequestWait
 from corral.participant.recordwaits import RecordWaits
 
 PATH_MAX: Final = 1024  # characters of a path in an answer
-LOCKING: Final = "SETLKW"  # the request of `flock` and `fcntl` that may wait for a program
 
 Inodes = Annotated[list[int], msgspec.Meta(max_length=LISTED_MAX)]
 

@@ -7,7 +7,7 @@ from corral.api.dlm import BREAKDEADLK, EX, IV, NODLCKBLK, NODLCKWT, PR, Request
 from corral.base.engine import TICK, Received
 from corral.base.time import MILLISECOND, SECOND
 from corral.dlm.deadlocks import NO_VICTIM, SEARCH_NS, UNDECIDED
-from corral.dlm.events import Deadlocked, Done, Explain, Explained, ListWaits, Named, WaitsListed
+from corral.dlm.events import Deadlocked, Done, Explain, Explained, GiveUp, ListWaits, Named, WaitsListed
 from corral.dlm.modes import EDEADLK
 from corral.dlm.wire import Circle, FindBlockers
 
@@ -221,6 +221,28 @@ def test_a_wait_is_explained_to_its_cause():
     assert (first.wait, first.blockers[0].member, first.blockers[0].waits) == (wait, member(2), [second.wait.lock])
     (blocker,) = second.blockers
     assert (blocker.program, blocker.held_ns, blocker.waits) == ("77 rsync", SECOND, [])
+
+
+def test_a_stalled_member_does_not_keep_an_explanation_or_a_list_from_ending():
+    cluster = Cluster(1, 2)
+    cluster.lock(A, "x", PR)
+    cluster.lock(B, "x", PR)
+    cluster.lock((1, 4, 7), "x")
+    cluster.after(SECOND)
+    cluster.step(1, ListWaits(1, member(1), -1, 10))
+    (wait,) = cluster.heard.pop()[1].waits
+    cluster.held_back = True
+    cluster.step(1, Explain(2, wait))
+    cluster.step(1, ListWaits(3, member(2), -1, 10))
+    assert cluster.heard == []
+    for event in (GiveUp(2), Explain(4, wait, (member(2),))):
+        cluster.step(1, event)
+        (cause,) = cluster.heard.pop()[1].causes
+        assert [(each.member.node, each.held_ns) for each in cause.blockers] == [(1, SECOND), (2, -1)]
+    cluster.step(1, GiveUp(3))
+    assert cluster.heard.pop()[1].waits is None
+    cluster.talk()
+    assert cluster.heard == [], "late answers are dropped"
 
 
 def test_waits_are_listed_in_pages():

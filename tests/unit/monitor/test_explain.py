@@ -231,10 +231,30 @@ def test_a_holder_that_waits_for_its_stalled_mount_is_not_the_cause(cluster):
     assert cause(cluster.explain(pid=10)) == ("stalled", 2, pid_of(2, MOUNT))
 
 
-def test_the_wait_of_another_task_in_the_same_lockspace_is_not_followed(cluster):
+def test_a_sleeping_holder_may_wait_for_its_stalled_lock_service(cluster):
+    cluster.flock((1, 10), 5, (2, 20))
+    cluster.stall(2, SERVICE)
+    assert cause(cluster.explain(pid=10)) == ("stalled", 2, pid_of(2, SERVICE))
+    cluster.process(2, 20, "R")
+    assert cause(cluster.explain(pid=10)) == ("holder", 2, 20)
+
+
+def test_a_process_that_shares_a_descriptor_waits_for_the_same_flock(cluster):
+    cluster.flock((1, 10), 5, (2, 20))
+    cluster.mounts[1].requests += [RequestWait(pid, "SETLKW", 5, SECOND) for pid in (10, 11)]
+    assert [step["pid"] for step in cluster.explain().steps] == [11, 10]
+    assert cause(cluster.explain(pid=11)) == ("holder", 2, 20)
+
+
+def test_a_task_that_waits_for_another_task_of_its_process_is_in_no_cycle(cluster):
+    cluster.lock((1, 10), b"x", (1, 10))
+    assert cause(cluster.explain()) == ("holder", 1, 10)
+
+
+def test_a_cycle_is_a_certain_deadlock_only_if_the_holding_tasks_wait(cluster):
     first = cluster.lock((1, 10), b"x", (2, 20))
     second = cluster.lock((2, 20), b"y", (1, 10))
-    assert cause(cluster.explain(pid=10)) == ("holder", 2, 20)
+    assert cause(cluster.explain(pid=10))[0] == "cycle"
     cluster.causes[first].blockers[0].waits, cluster.causes[second].blockers[0].waits = [second], [first]
     report = cluster.explain()
     assert [step["kind"] for step in report.steps] == ["lock", "lock", "deadlock"]

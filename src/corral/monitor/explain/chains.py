@@ -4,8 +4,8 @@ A wait may have several holders, and a holder may have several waits. All of the
 the gravest end is chosen (`ENDS`). So a holder is the cause only if none of its own waits leads further.
 
 Two links are inferred, because nothing records them. A mount does not record which operation holds a glock, so any of
-its waits for other glocks may be the reason why it keeps one. A process that holds one kind of lock may wait for
-another kind in another thread or task, so a cycle through such a link is not certain.
+its waits for other glocks may be the reason why it keeps one. A process that holds a lock may wait for another one
+in another thread or task, so a cycle through such a link is not certain.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,8 @@ from corral.api.dlm import BlockerInfo
 from corral.api.locknames import inode_of
 from corral.base.ids import MemberId, NodeId
 from corral.dlm.space import directory_of
-from corral.ipc.waits import process_of
+from corral.ipc.control import ParticipantKind
+from corral.ipc.waits import LOCKING, process_of
 from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
 
 CHAIN_MAX: Final = 16  # waits in one chain
@@ -42,6 +43,7 @@ MASTER: Final = "master"
 DIRECTORY: Final = "directory"
 PEER: Final = "peer"  # another member of the lockspace
 SERVER: Final = "server"  # a mount on the node of a process that waits for FUSE
+SERVICE: Final = "service"  # the lock service on the node of a holder
 
 
 class Holder(NamedTuple):
@@ -128,7 +130,15 @@ class Tracer:
 
     def _links_of(self, wait: Wait) -> Iterator[Link]:
         if wait.kind == REQUEST:
-            yield from (Link(None, each) for each in self._in_mount(wait.space, wait.member, wait.resource, wait.inode))
+            # Processes that share a descriptor share one request for its flock.
+            same = (FLOCK, wait.member, wait.inode)
+            shared = [
+                each
+                for each in self.waits
+                if wait.operation == LOCKING and (each.kind, each.member, each.inode) == same
+            ]
+            reasons = shared[:1] or self._in_mount(wait.space, wait.member, wait.resource, wait.inode)
+            yield from (Link(None, each) for each in reasons)
         elif wait.kind == RECORD:
             yield from self._record_links(wait)
         else:
@@ -169,10 +179,11 @@ class Tracer:
             use = facts.flock_of(wait.space, member, blocker.lock)
             yield from self._open_file_links(wait, holder._replace(pid=use.pid if use else 0, name=""))
         else:
-            # The lock manager knows which task waits, so other waits in this lockspace do not concern this lock.
+            # The lock manager knows the waits of the holding task. That task may also depend on others of its process.
             keys = {(wait.space, member, lock) for lock in blocker.waits}
             own = [each for each in self.waits if each.key in keys]
-            others = [each for each in self.waits_of(member.node, pid) if each.space != wait.space]
+            same = wait.space, wait.resource
+            others = [each for each in self.waits_of(member.node, pid) if (each.space, each.resource) != same]
             yield from (Link(holder, each, bool(own)) for each in self._in_process(member.node, pid, own or others))
 
     def _record_links(self, wait: Wait) -> Iterator[Link]:
@@ -223,7 +234,17 @@ class Tracer:
         if waits:
             return list(waits[:BRANCHES_MAX])
         known = state is not None or (node, pid) in facts.ended
-        return [self.stalled_server(node, pid) or End(HOLDER if known else NOT_KNOWN, node, pid)]
+        hidden = self.stalled_server(node, pid) or (
+            None if state and state.state != "S" else self._stalled_service(node)
+        )
+        return [hidden or End(HOLDER if known else NOT_KNOWN, node, pid)]
+
+    def _stalled_service(self, node: NodeId) -> End | None:
+        """A stalled lock service cannot report which of its clients wait for it."""
+        for member, each in self._facts.participants.items():
+            if member.node == node and each.silent and each.kind == ParticipantKind.LOCK_SERVICE:
+                return self._stalled(member, "", SERVICE)
+        return None
 
     def stalled_server(self, node: NodeId, pid: int) -> End | None:
         """A stalled mount cannot report its requests, but the kernel shows which processes wait for FUSE."""

@@ -33,6 +33,7 @@ ROLES: Final = {
     chains.DIRECTORY: "the directory node of this lock",
     chains.PEER: "a member that the others wait for",
     chains.SERVER: "for whose answer the process waits",
+    chains.SERVICE: "for which the holder may wait",
 }
 # The ends that are steps of their own, with their kinds. The others are only the `cause` of the last step.
 KINDS: Final = {
