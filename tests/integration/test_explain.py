@@ -145,7 +145,7 @@ def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) 
 
 @pytest.mark.fuse
 @pytest.mark.parametrize("local", [["--mount"]], indirect=True)
-def test_record_locks_of_two_nodes_are_followed_and_their_circle_ends(local: Local, programs: Programs) -> None:
+def test_record_locks_of_two_nodes_are_followed_and_their_cycle_ends(local: Local, programs: Programs) -> None:
     mounts = [local.layout.node(node).mount for node in (1, 2)]
     for name in "abc":
         (mounts[0] / name).write_text("x")

@@ -1,4 +1,4 @@
-"""`corral explain` follows waits over three nodes with mounts, and names the process that stands still."""
+"""`corral explain` follows waits over three nodes with mounts, and names the process that is stalled."""
 
 import json
 import os

@@ -40,8 +40,8 @@ def test_random_locks_go_as_on_a_local_file(mount: Path, tmp_path: Path, seed: i
         beside.end()
 
 
-def test_a_circle_of_processes_is_refused_as_on_a_local_file(mount: Path, tmp_path: Path) -> None:
-    here, there = tmp_path / "here", mount / "circle"
+def test_a_cycle_of_processes_is_refused_as_on_a_local_file(mount: Path, tmp_path: Path) -> None:
+    here, there = tmp_path / "here", mount / "cycle"
     here.mkdir()
     there.mkdir()
     beside = Beside(here, [there] * 3, 0)
@@ -77,16 +77,16 @@ def test_random_locks_on_several_nodes_go_as_on_a_local_file(
 
 
 @pytest.mark.root
-def test_circles_over_several_nodes_end_as_on_a_local_file(mounted: Mounted, tmp_path: Path) -> None:
-    """Each process has a byte and waits for that of another one. One process of each circle fails. Which one depends on
+def test_cycles_over_several_nodes_end_as_on_a_local_file(mounted: Mounted, tmp_path: Path) -> None:
+    """Each process has a byte and waits for that of another one. One process of each cycle fails. Which one depends on
     the order in which the mounts get the requests, so only their number is compared."""
-    mounted.mount(1).joinpath("circles").mkdir()
-    beside = Beside(tmp_path, [mounted.mount(node) / "circles" for node in (1, 2, 3, 2)], 0)
+    mounted.mount(1).joinpath("cycles").mkdir()
+    beside = Beside(tmp_path, [mounted.mount(node) / "cycles" for node in (1, 2, 3, 2)], 0)
     record = "record", 0
     try:
         for twins in beside.twins:
             beside.open_file(twins, 0, "a", os.O_RDWR)
-        for bytes_, circles in (((1, 2, 3, 0), 1), ((1, 0, 3, 2), 2), ((2, 0, 1, 1), 1), ((1, 2, 3), 0)):
+        for bytes_, cycles in (((1, 2, 3, 0), 1), ((1, 0, 3, 2), 2), ((2, 0, 1, 1), 1), ((1, 2, 3), 0)):
             for number, twins in enumerate(beside.twins):
                 beside.order(twins, *record, fcntl.F_SETLK, fcntl.F_WRLCK, number, 1)
             for side in (0, 1):
@@ -94,12 +94,12 @@ def test_circles_over_several_nodes_end_as_on_a_local_file(mounted: Mounted, tmp
                 for process, byte in zip(waiting, bytes_, strict=True):
                     process.tell([*record, fcntl.F_SETLKW, fcntl.F_WRLCK, byte, 1])
                 refused = []
-                while len(refused) < circles:
+                while len(refused) < cycles:
                     ready, _, _ = select.select([process.popen.stdout for process in waiting], [], [], TIMEOUT)
-                    assert ready, f"{len(refused)} of {circles} circles have ended"
+                    assert ready, f"{len(refused)} of {cycles} cycles have ended"
                     refused += [process for process in waiting if process.popen.stdout in ready]
                     waiting = [process for process in waiting if process not in refused]
-                assert [process.answer() for process in refused] == [errno.errorcode[errno.EDEADLK]] * circles
+                assert [process.answer() for process in refused] == [errno.errorcode[errno.EDEADLK]] * cycles
                 time.sleep(0.3)  # for more searches
                 assert not any(process.has_answered() for process in waiting)
                 for process in waiting:

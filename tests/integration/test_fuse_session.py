@@ -2,7 +2,7 @@
 
 The server runs in this process. Its clients are threads (for system calls that let go of the interpreter) and other
 processes. A server must not start a process while it has a file open on its own mount: closing the child's copy asks
-the server, which stands still until the child has started.
+the server, which stalls until the child has started.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A node that stands still, with every program on it, and goes on when others have its locks."""
+"""A node that stalls, with every program on it, and goes on when others have its locks."""
 
 import asyncio
 import os

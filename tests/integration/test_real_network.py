@@ -694,7 +694,7 @@ def test_without_descriptors_callers_wait_and_are_served_later(
                     caller.connect((host, int(port)))
                 await eventually(lambda: world.network.counters.accepts_failed > 0)
                 await asyncio.sleep(0.1)
-                assert world.network.counters.accepts_failed < 5  # one for each half second, also if we stood still
+                assert world.network.counters.accepts_failed < 5  # one for each half second, also if we stalled
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             assert "raise the limit of open files" in caplog.text

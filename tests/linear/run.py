@@ -46,7 +46,7 @@ class Cluster:
         return str(self.layout.node(node).socket)
 
     def whole(self) -> None:
-        """Every node a member. One that was fenced because it stood still may end only now: it is started again."""
+        """Every node a member. One that was fenced because it stalled may end only now: it is started again."""
         deadline = time.monotonic() + TIMEOUT
         while True:
             for node in NODES:

@@ -39,7 +39,7 @@ def test_members_that_leave_in_good_order_lose_no_value():
 
 
 def test_deadlocks_are_found_and_no_others():
-    run_all("dlm.deadlocks", dlm_deadlocks.run, 25, ("circles", "victims", "crossing", "abandoned"))
+    run_all("dlm.deadlocks", dlm_deadlocks.run, 25, ("cycles", "victims", "crossing", "abandoned"))
 
 
 # --- the checkers, checked -------------------------------------------------------------------------------------------

@@ -221,7 +221,7 @@ async def test_a_stopped_mount_does_not_answer_and_is_dead_after_its_eviction(cl
         assert await cluster.states() == ["not answering"]
         await cluster.passes(6)
         (dead,) = (await cluster.condition()).mounts
-        assert (dead.state, "stood still" in dead.reason) == ("dead", True)
+        assert (dead.state, "stalled" in dead.reason) == ("dead", True)
 
 
 @story

@@ -48,7 +48,7 @@ def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
 
 
 async def asleep(sim: Simulation) -> None:
-    """All machines stand still at once and their clocks go on, as when a laptop sleeps that runs the whole cluster."""
+    """All machines stall at once and their clocks go on, as when a laptop sleeps that runs the whole cluster."""
     cluster = nodes.Cluster(sim, 3, nodes.lock_worker)
     await sim.wait_until(15 * SECOND)
     assert cluster.settled()
@@ -112,7 +112,7 @@ def test_a_node_whose_configuration_is_not_what_its_state_promised_refuses_to_st
 
 
 class Patient(nodes.Cluster):
-    """Machines that may stand still for long. Only a person can switch them off, or a switch that does not answer. Two
+    """Machines that may stall for long. Only a person can switch them off, or a switch that does not answer. Two
     attempts with the switch and the pause after them take as long as `detect`."""
 
     detect = 30 * SECOND

@@ -46,7 +46,7 @@ TimeoutStartSec={start}
 # others fence this node.
 TimeoutStopSec={stop}
 KillMode=mixed
-# The event loop sends signs of life. If it stands still for this long, corrald is ended and started again.
+# The event loop sends signs of life. If it stalls for this long, corrald is ended and started again.
 WatchdogSec={watchdog}
 # A crashed node starts again as a new incarnation; a node that was stopped does not.
 Restart=on-failure

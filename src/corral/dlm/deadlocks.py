@@ -45,8 +45,8 @@ FOUND_MAX: Final = 4096  # long waits noticed in one step
 SEARCHES_MAX: Final = 64  # searches at the same time
 VISITED_MAX: Final = 1024  # operations in one search
 EXPLAINED_MAX: Final = 64  # operations in one explanation
-CIRCLE_MAX: Final = 64  # operations in one cycle
-CIRCLES_MAX: Final = 256  # cycles known at the same time
+CYCLE_MAX: Final = 64  # operations in one cycle
+CYCLES_MAX: Final = 256  # cycles known at the same time
 HERE_MAX: Final = 256  # questions to this member itself that one step answers
 LISTED_MAX: Final = 1000  # waits in one answer
 
@@ -425,10 +425,10 @@ class Deadlocks:
         elif search.kind is not None and self._searches.get(search.kind) is search:
             del self._searches[search.kind]
 
-    # --- circles -----------------------------------------------------------------------------------------------------
+    # --- cycles -------------------------------------------------------------------------------------------------------
 
     def _check(self, links: list[Link]) -> None:
-        if len(links) > CIRCLE_MAX:
+        if len(links) > CYCLE_MAX:
             return
         check = Check(links)
         for wait, _ in links:
@@ -463,12 +463,12 @@ class Deadlocks:
         else:
             self._space.send.append((judge, Circle(waits, UNDECIDED)))
 
-    def circle(self, now: Instant, peer: MemberId, message: Circle) -> None:
+    def cycle(self, now: Instant, peer: MemberId, message: Circle) -> None:
         """Another member has found a cycle, or the lowest member has decided about it."""
         waits, victim = message.waits, message.victim
         members = {wait.member for wait in waits}
         if (
-            not 0 < len(waits) <= CIRCLE_MAX
+            not 0 < len(waits) <= CYCLE_MAX
             or not OVER <= victim < len(waits)
             or self._space.me not in members
             or not members <= set(self._space.members)
@@ -502,9 +502,9 @@ class Deadlocks:
         """Carries out the decision about a cycle. A known cycle is not emitted again. Its victim may differ from the
         earlier one, if the deciding member had no room for the first decision."""
         if _key_of(found.waits) not in self._standing():
-            if len(self._known) < CIRCLES_MAX:
+            if len(self._known) < CYCLES_MAX:
                 self._known[_key_of(found.waits)] = found
-                self._long.count_circles(len(self._known))
+                self._long.count_cycles(len(self._known))
                 self._look_at = min(self._look_at, now + LOOK_NS)
             self._operations.give(now, found)
         if found.victim == NO_VICTIM:
@@ -531,7 +531,7 @@ class Deadlocks:
             members = {wait.member for wait in waits} - {self._space.me}
             if members <= self._space.tracers:  # otherwise a member is gone, and the others know it
                 self._space.send += [(member, Circle(waits, OVER)) for member in sorted(members)]
-        self._long.count_circles(len(self._known))
+        self._long.count_cycles(len(self._known))
         return self._known
 
     def _own_wait(self, waits: list[WaitInfo]) -> bool:

@@ -565,7 +565,7 @@ class LockspaceEngine:
         elif isinstance(message, (Blockers, Waits)):
             self._deadlocks.answered(now, peer, message)
         elif isinstance(message, Circle):
-            self._deadlocks.circle(now, peer, message)
+            self._deadlocks.cycle(now, peer, message)
         elif isinstance(message, FindUses):
             self._usage.asked(now, peer, message)
         elif isinstance(message, Uses):

@@ -48,23 +48,23 @@ class LongWait:
 class LongWaits:
     """The long waits of this process: by lock, by owner, and by what they wait for. Each table is in order of time.
 
-    `breakable`: locks whose operation fails if it is in a deadlock. `circles`: known deadlocks. `count`: the number of
+    `breakable`: locks whose operation fails if it is in a deadlock. `cycles`: known deadlocks. `count`: the number of
     breakable locks, known deadlocks and long waits; 0 if there is nothing to look after. `closing`: waits of owners for
     whom another wait has ended. Its grant can close a cycle."""
 
-    __slots__ = ("_kinds", "_owners", "_waits", "breakable", "circles", "closing", "count")
+    __slots__ = ("_kinds", "_owners", "_waits", "breakable", "closing", "count", "cycles")
 
     def __init__(self) -> None:
         self._waits: dict[int, LongWait] = {}
         self._owners: dict[tuple[int, int], dict[int, LongWait]] = {}
         self._kinds: dict[Alike, dict[int, LongWait]] = {}
         self.breakable: set[int] = set()
-        self.circles = 0
+        self.cycles = 0
         self.closing: dict[Alike, None] = {}
         self.count = 0
 
-    def count_circles(self, number: int) -> None:
-        self.circles = number
+    def count_cycles(self, number: int) -> None:
+        self.cycles = number
         self._count()
 
     def make_breakable(self, lock_id: int) -> None:
@@ -72,7 +72,7 @@ class LongWaits:
         self._count()
 
     def _count(self) -> None:
-        self.count = len(self._waits) + len(self.breakable) + self.circles
+        self.count = len(self._waits) + len(self.breakable) + self.cycles
 
     def add(self, lock: LockEntry, since: Instant) -> None:
         wait = LongWait(lock, since)
@@ -103,7 +103,7 @@ class LongWaits:
         self._kinds.clear()
         self.closing.clear()
         self.breakable.clear()
-        self.circles = self.count = 0
+        self.cycles = self.count = 0
 
     def get(self, lock_id: int) -> LongWait | None:
         return self._waits.get(lock_id)

@@ -426,7 +426,7 @@ class Supervisor:
                 local.counter = counter
                 local.counter_since = now
             elif local.groups and now - local.counter_since > self._recover_ns:
-                self.evict(local, f"its event loop has stood still for {self._recover_ns / 1e9:g} s")
+                self.evict(local, f"its event loop has stalled for {self._recover_ns / 1e9:g} s")
                 continue
             self._look_at_starts(local, now)
         self._world.call_at(self._look_at, self._look)

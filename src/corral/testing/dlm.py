@@ -164,7 +164,7 @@ async def two_conversions_that_wait_for_each_other_are_a_deadlock(maker: Maker) 
         failed = [index for index in (0, 1) if conversions[index].done()]
         assert len(failed) == 1, "both conversions to EX have ended"
         (loser,) = failed
-        await _refused(conversions[loser], Deadlock, "a circle of two conversions")
+        await _refused(conversions[loser], Deadlock, "a cycle of two conversions")
         assert readers[loser].mode == PR, "the lock whose conversion failed has lost its mode"
         await readers[loser].unlock()
         await conversions[1 - loser]

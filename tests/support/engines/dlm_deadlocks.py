@@ -4,8 +4,8 @@ Each client has *owners*, which work at the same time. An owner locks up to thre
 once, or converts a lock, works, and unlocks. Sometimes it unlocks one of them while it waits for another. Most requests
 have BREAKDEADLK. Without it, a reported owner gives up like a program that an operator ends.
 
-DLM-10: at some moment, all waits of a reported circle stood, and each owner held what the wait before it needed. Each
-circle is reported by one member and once. When the faults are over, no owner waits for ever.
+DLM-10: at some moment, all waits of a reported cycle stood, and each owner held what the wait before it needed. Each
+cycle is reported by one member and once. When the faults are over, no owner waits for ever.
 """
 
 import functools
@@ -50,7 +50,7 @@ class Cluster(dlm_cluster.Cluster):
         self.holds: dict[tuple[int, int, bytes], dict[Lock, Span]] = {}  # by owner and resource
         self.reported: set[tuple[object, ...]] = set()
         self.max_delay = self.rng.choice((MILLISECOND, 30 * MILLISECOND, 150 * MILLISECOND))
-        self.summary |= {"circles": 0, "victims": 0, "crossing": 0}
+        self.summary |= {"cycles": 0, "victims": 0, "crossing": 0}
 
     def join(self) -> None:
         node = self.add_node()
@@ -166,7 +166,7 @@ class Cluster(dlm_cluster.Cluster):
                     return
 
     def check(self, event: Deadlocked) -> None:
-        self.summary["circles"] += 1
+        self.summary["cycles"] += 1
         self.summary["victims"] += event.victim >= 0
         self.summary["crossing"] += len({wait.member for wait in event.waits}) > 1
         once = tuple(sorted(key_of(wait) for wait in event.waits))
@@ -177,10 +177,10 @@ class Cluster(dlm_cluster.Cluster):
             stood = _common(stood, [self.waits[(wait.member, wait.lock), wait.operation]])
             owner = self.owner_of[following.member, following.lock]
             stood = _common(stood, list(self.holds.get((*owner, wait.resource), {}).values()))
-        require(bool(stood), "DLM-10", f"no such circle was there: {event}")
+        require(bool(stood), "DLM-10", f"no such cycle was there: {event}")
 
     def check_end(self) -> None:
-        # A search is repeated at growing intervals, and one circle can hide another.
+        # A search is repeated at growing intervals, and one cycle can hide another.
         end = self.now + 3 * AGAIN_MAX_NS
         self.run_until(self.now + 20 * SECOND)
         while self.now < end and any(client.unanswered for node in self.live() for client in node.clients.values()):

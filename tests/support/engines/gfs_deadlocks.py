@@ -3,12 +3,12 @@
     make sim BODY=gfs.deadlocks SEED=17         one seed with its story; SEED=0..2000 up to the first failure
 
 Each process locks some ranges in two files, one after the other, and waits for each (F_SETLKW). A signal ends some
-waits, and some processes lock and unlock ranges in a second thread while they wait, which opens and closes circles.
+waits, and some processes lock and unlock ranges in a second thread while they wait, which opens and closes cycles.
 After EDEADLK a process unlocks everything.
 `Truth` knows at every moment which process has which byte and which one waits:
 
   GFS-18  a process gets EDEADLK only if it waited for itself, through others, at one moment of its wait
-  GFS-19  no such circle stands for long
+  GFS-19  no such cycle stands for long
 """
 
 import errno
@@ -31,18 +31,18 @@ from tests.support.gfs.world import Future, World
 FILES = (1001, 1002)
 BYTES = 12
 SEARCH = 60  # steps until a search begins
-STANDS_MAX = 2500  # steps that a circle may stand in addition to twice the age of its waits: two searches
+STANDS_MAX = 2500  # steps that a cycle may stand in addition to twice the age of its waits: two searches
 SKEW = 10**9
 
 
 class Ask:
-    """A request under way. `circle`: it waits for itself through these requests, since `since`."""
+    """A request under way. `cycle`: it waits for itself through these requests, since `since`."""
 
     def __init__(self, owner: int, file: int, lock: LockRange) -> None:
         self.owner, self.file, self.lock = owner, file, lock
         self.bytes = _mask(lock)
         self.began = 0
-        self.circle: list[Ask] = []
+        self.cycle: list[Ask] = []
         self.since = 0
         self.stood = False
 
@@ -86,17 +86,17 @@ class Truth:
     def look(self) -> None:
         """Notes which requests wait for themselves now."""
         for ask in self.asks.values():
-            if not self._stands(ask.circle):
-                ask.circle, ask.since = self._circle(ask), self.world.now()
-            ask.stood = ask.stood or bool(ask.circle)
+            if not self._stands(ask.cycle):
+                ask.cycle, ask.since = self._cycle(ask), self.world.now()
+            ask.stood = ask.stood or bool(ask.cycle)
 
-    def _stands(self, circle: list[Ask]) -> bool:
-        return bool(circle) and all(
+    def _stands(self, cycle: list[Ask]) -> bool:
+        return bool(cycle) and all(
             self.asks.get(ask.owner) is ask and self.blocks(following.owner, ask)
-            for ask, following in zip(circle, (*circle[1:], circle[0]), strict=True)
+            for ask, following in zip(cycle, (*cycle[1:], cycle[0]), strict=True)
         )
 
-    def _circle(self, first: Ask) -> list[Ask]:
+    def _cycle(self, first: Ask) -> list[Ask]:
         paths = {first.owner: [first]}
         frontier = [first]
         while frontier:
@@ -167,9 +167,9 @@ class Process:
             if status != errno.EDEADLK:
                 raise
             self.mounts.victims += 1
-            self.mounts.late += not ask.circle
+            self.mounts.late += not ask.cycle
             if not ask.stood:
-                raise ViolationError(f"GFS-18 process {self.number} gets EDEADLK, and waited in no circle") from None
+                raise ViolationError(f"GFS-18 process {self.number} gets EDEADLK, and waited in no cycle") from None
         except Interrupted:
             status = errno.EINTR
         truth.end(ask)
@@ -250,10 +250,10 @@ class Mounts:
             await sleep(self.cluster.world, 100)
             for ask in self.truth.asks.values():
                 since = max(ask.since, self.round_at)
-                limit = 2 * max([since - each.began for each in ask.circle], default=0) + STANDS_MAX
-                if ask.circle and self.cluster.world.now() - since > limit:
-                    circle = [(each.owner, each.file, each.lock) for each in ask.circle]
-                    raise ViolationError(f"GFS-19 these wait for each other since step {ask.since}: {circle}")
+                limit = 2 * max([since - each.began for each in ask.cycle], default=0) + STANDS_MAX
+                if ask.cycle and self.cluster.world.now() - since > limit:
+                    cycle = [(each.owner, each.file, each.lock) for each in ask.cycle]
+                    raise ViolationError(f"GFS-19 these wait for each other since step {ask.since}: {cycle}")
 
     async def lose(self, node: Node) -> None:
         del self.links.waits[node.member]

@@ -589,7 +589,7 @@ async def shared(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
         scope = Scope(machines, ("corrald", "worker"))
         plan = survivable(draw_plan(sim.rng, scope, duration_ns=FAULT_SECONDS * SECOND, count=sim.rng.randrange(5, 9)))
         if sim.rng.random() < 0.4:
-            # A mount alone that stands still for longer than `recover`: its corrald evicts it.
+            # A mount alone that stalls for longer than `recover`: its corrald evicts it.
             pause = Pause(sim.rng.choice(machines), "worker")
             begin = sim.rng.randrange(40) * SECOND
             plan.append(Timed(begin, begin + 2 * RECOVER, pause))

@@ -9,7 +9,7 @@ the shared page just before, as every door of corral does. The oracle sees all a
   SIM-2  nodes that serve at one instant (active view, unexpired lease) serve in the same view
   SIM-3  no incarnation acts after it was fenced
   SIM-4  when the faults are over, every node is a member again and acts
-  SIM-14 no participant is evicted on a node that has no fault, or because it stood still for less than `recover`
+  SIM-14 no participant is evicted on a node that has no fault, or because it stalled for less than `recover`
 """
 
 import asyncio
@@ -417,11 +417,11 @@ async def visits(sim: Simulation) -> dict[str, int]:
     return {"operations": cluster.oracle.operations, "faults": int(hurt)}
 
 
-# --- participants that stand still ------------------------------------------------------------------------
+# --- participants that stall ------------------------------------------------------------------------------------------
 
 
 async def stalls(sim: Simulation) -> dict[str, int]:
-    """Participants stand still, one after another, long enough to lose their sessions, but no longer than `recover`."""
+    """Participants stall, one after another, long enough to lose their sessions, but no longer than `recover`."""
     cluster = Cluster(sim, 3, lock_worker)
     await cluster.keep_running(15 * SECOND)
     for number in cluster.numbers:
@@ -433,5 +433,5 @@ async def stalls(sim: Simulation) -> dict[str, int]:
         await cluster.keep_running(sim.now + 2 * RECOVER)
     for number, node in sorted(cluster.oracle.nodes.items()):
         if node.supervisor.evictions:
-            raise Violation(f"SIM-14 node {number} evicted a participant that had stood still for less than `recover`")
+            raise Violation(f"SIM-14 node {number} evicted a participant that had stalled for less than `recover`")
     return {"operations": cluster.oracle.operations, "faults": len(cluster.numbers)}

@@ -163,7 +163,7 @@ def leave_without_the_answers(patch):
 
 
 def believe_old_answers(patch):
-    """A circle is reported although its locks may have been unlocked during the search."""
+    """A cycle is reported although its locks may have been unlocked during the search."""
 
     def planted(self, now, check, question, message):
         check.missing -= 1
@@ -175,13 +175,13 @@ def believe_old_answers(patch):
 
 
 def search_only_once(patch):
-    """A search that a round interrupts, or that ran before the last grant of a circle, is not repeated."""
+    """A search that a round interrupts, or that ran before the last grant of a cycle, is not repeated."""
     patch.setattr(Deadlocks, "_repeat", lambda self, now, kind, interval: None)
     patch.setattr(Deadlocks, "new_round", lambda self: (self._searches.clear(), self._questions.clear()))
 
 
 def report_each_time(patch):
-    """A circle that several members find, or one member again, is reported again."""
+    """A cycle that several members find, or one member again, is reported again."""
     judge = Deadlocks._judge
 
     def planted(self, now, waits):

@@ -302,7 +302,7 @@ def locks_outlive_their_open_file(patch: pytest.MonkeyPatch) -> None:
 
 
 def search_record_locks_once(patch: pytest.MonkeyPatch) -> None:
-    """A circle that closes later, or whose first search met a lock in motion, stands for ever."""
+    """A cycle that closes later, or whose first search met a lock in motion, stands for ever."""
 
     def began(self: RecordDeadlocks, now: Instant, number: int) -> None:
         heappush(self._due, (now + self._search_ns, number, FOREVER))

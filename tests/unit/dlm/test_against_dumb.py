@@ -55,7 +55,7 @@ def overtake_overlapping_locks(patch):
     patch.setattr(Resource, "_is_behind", lambda self, lock, queue: not self.ranged)
 
 
-def look_for_circles_of_two(patch):
+def look_for_cycles_of_two(patch):
     """Checks as without ranges, where the order of the queue prevents longer cycles."""
 
     def planted(self, lock):
@@ -69,7 +69,7 @@ def look_for_circles_of_two(patch):
 
 
 PLANTS = [forget_noorder, tell_twice, write_from_a_reader]
-PLANTS += [forget_ranges, overtake_overlapping_locks, look_for_circles_of_two]
+PLANTS += [forget_ranges, overtake_overlapping_locks, look_for_cycles_of_two]
 
 
 @pytest.mark.interpreted

@@ -1,4 +1,4 @@
-"""Operations on several nodes that need the same directories and files never wait for each other in a circle."""
+"""Operations on several nodes that need the same directories and files never wait for each other in a cycle."""
 
 from random import Random
 from typing import Any

@@ -107,7 +107,7 @@ class Kernel:
         return self.pipes[owner].poll(0)
 
     def wait_for_waiting(self, count):
-        """Waits until so many are queued. The order matters, because the last one to wait gets the error for a circle.
+        """Waits until so many are queued. The order matters, because the last one to wait gets the error for a cycle.
         /proc/locks marks waiting requests with an arrow."""
         pids = {str(child.pid) for child in self.processes.values()}
         while True:
@@ -131,7 +131,7 @@ def in_the_way(kind, start, end, theirs):
 @pytest.mark.parametrize("seed", range(6))
 def test_random_histories_go_as_in_the_kernel(tmp_path, seed):
     """Which of several that wait for the same bytes comes first, and which of several blockers the kernel follows to
-    look for a circle, is its own affair: such steps are left out."""
+    look for a cycle, is its own affair: such steps are left out."""
     rng = random.Random(seed)
     owners = (1, 2, 3)
     kernel, ours = Kernel(tmp_path / "file", owners), Ours()
@@ -182,7 +182,7 @@ def test_random_histories_go_as_in_the_kernel(tmp_path, seed):
         kernel.end()
 
 
-def test_the_kernel_refuses_the_same_circle(tmp_path):
+def test_the_kernel_refuses_the_same_cycle(tmp_path):
     kernel, ours = Kernel(tmp_path / "file", (1, 2, 3)), Ours()
     try:
         for owner in (1, 2, 3):

@@ -1,7 +1,7 @@
-"""Random locks and waits on three members with slow messages: the engine ends each circle, and no other wait.
+"""Random locks and waits on three members with slow messages: the engine ends each cycle, and no other wait.
 
 The model has no lock manager: a lock is granted at once. Each owner has several threads, so it locks and unlocks files
-also while it waits. That opens and closes circles while the engine asks for them.
+also while it waits. That opens and closes cycles while the engine asks for them.
 """
 
 from heapq import heappop, heappush
@@ -23,7 +23,7 @@ Owner = tuple[MemberId, int]
 class Waiting:
     def __init__(self, owner: Owner, number: int, file: int, began_ns: int) -> None:
         self.owner, self.number, self.file, self.began_ns = owner, number, file, began_ns
-        self.stands = False  # in a circle
+        self.stands = False  # in a cycle
         self.stood_until = -1
 
 
@@ -97,9 +97,9 @@ class Model:
         for waiting in self.waits.values():
             if waiting.stands:
                 waiting.stood_until = self.now
-            waiting.stands = self.is_in_circle(waiting)
+            waiting.stands = self.is_in_cycle(waiting)
 
-    def is_in_circle(self, first: Waiting) -> bool:
+    def is_in_cycle(self, first: Waiting) -> bool:
         seen, waiting = set(), first
         while waiting.owner not in seen:
             seen.add(waiting.owner)
@@ -137,7 +137,7 @@ class Model:
             if waiting is not None:
                 since = self.now - 2 * self.delay  # when the last questions were sent, or later
                 stood = waiting.stands or waiting.stood_until >= since
-                assert stood, f"GFS-18 {waiting.owner} waited in no circle"
+                assert stood, f"GFS-18 {waiting.owner} waited in no cycle"
                 self.deadlocks += 1
                 del self.waits[waiting.owner]
                 for file in [file for file, (owner, _) in self.held.items() if owner == waiting.owner]:
@@ -151,10 +151,10 @@ def play(seed: int) -> int:
         model.act()
         model.run(model.now + model.rng.randrange(model.pause))
     model.run(model.now + 130 * SECOND)  # after the longest interval between two searches
-    circles = [waiting.owner for waiting in model.waits.values() if model.is_in_circle(waiting)]
-    assert not circles, f"GFS-19 these wait for each other: {circles}"
+    cycles = [waiting.owner for waiting in model.waits.values() if model.is_in_cycle(waiting)]
+    assert not cycles, f"GFS-19 these wait for each other: {cycles}"
     return model.deadlocks
 
 
-def test_each_circle_ends_and_no_other_wait() -> None:
+def test_each_cycle_ends_and_no_other_wait() -> None:
     assert sum(play(seed) for seed in range(60)) > 200

@@ -83,8 +83,8 @@ def test_the_last_of_two_that_wait_for_each_other_fails(mounts: Mounts) -> None:
     assert one == [0]
 
 
-def test_a_circle_through_three_nodes_and_two_processes_of_one_has_one_victim(mounts: Mounts) -> None:
-    """Process 21 has a shared lock of B, as process 2 does; only the second one closes the circle."""
+def test_a_cycle_through_three_nodes_and_two_processes_of_one_has_one_victim(mounts: Mounts) -> None:
+    """Process 21 has a shared lock of B, as process 2 does; only the second one closes the cycle."""
     mounts.lock(1, A)
     mounts.lock(2, B, F_RDLCK)
     mounts.lock(21, B, F_RDLCK)
@@ -94,7 +94,7 @@ def test_a_circle_through_three_nodes_and_two_processes_of_one_has_one_victim(mo
     assert results == [[], [], [errno.EDEADLK]]
 
 
-def test_processes_in_no_circle_wait_on(mounts: Mounts) -> None:
+def test_processes_in_no_cycle_wait_on(mounts: Mounts) -> None:
     mounts.lock(1, A)
     mounts.lock(2, B)
     mounts.lock(3, C)
@@ -103,7 +103,7 @@ def test_processes_in_no_circle_wait_on(mounts: Mounts) -> None:
     assert results == [[], []]
 
 
-def test_a_process_that_is_interrupted_leaves_the_circle(mounts: Mounts) -> None:
+def test_a_process_that_is_interrupted_leaves_the_cycle(mounts: Mounts) -> None:
     mounts.lock(1, A)
     mounts.lock(2, B)
     call, one = mounts.wait(1, B)

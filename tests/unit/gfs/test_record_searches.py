@@ -72,7 +72,7 @@ def holder(change: int, *waits: RecordWait) -> RecordHolder:
     return RecordHolder(60, 0, change, list(waits))
 
 
-def test_a_circle_is_found_when_all_of_it_is_confirmed() -> None:
+def test_a_cycle_is_found_when_all_of_it_is_confirmed() -> None:
     rig = Rig()
     (question,) = rig.tick()
     assert rig.now == SEARCH_NS
@@ -83,7 +83,7 @@ def test_a_circle_is_found_when_all_of_it_is_confirmed() -> None:
     assert deadlocked.number == 7
 
 
-def test_a_circle_with_a_lock_that_was_released_meanwhile_is_none() -> None:
+def test_a_cycle_with_a_lock_that_was_released_meanwhile_is_none() -> None:
     later = [
         (),  # it has no such lock any more
         (holder(6, wait(TWO, 6, [ONE])),),  # it has released it and has one again
@@ -96,7 +96,7 @@ def test_a_circle_with_a_lock_that_was_released_meanwhile_is_none() -> None:
         assert rig.answer(check, *holders) == ([], [])
 
 
-def test_a_search_is_repeated_because_the_circle_may_close_later() -> None:
+def test_a_search_is_repeated_because_the_cycle_may_close_later() -> None:
     rig = Rig()
     (question,) = rig.tick()
     assert rig.answer(question, holder(5)) == ([], [])
@@ -139,6 +139,6 @@ def test_an_explanation_ends_with_what_is_known() -> None:
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
 
-@caught_by("GFS-18", test_a_circle_with_a_lock_that_was_released_meanwhile_is_none)
+@caught_by("GFS-18", test_a_cycle_with_a_lock_that_was_released_meanwhile_is_none)
 def test_plant_believe_old_answers_about_record_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(deadlocks.RecordCheck, "confirms", lambda *_: True)

@@ -34,7 +34,7 @@ class Nodes:
         self._epoch = 0
         self._lost: NodeId = 0  # by `cut_off`
         self._sessions: dict[Pair, int] = {}
-        self._held: dict[Pair, list[tuple[NodeId, bytes]]] = {}  # messages in transit in a session that stands still
+        self._held: dict[Pair, list[tuple[NodeId, bytes]]] = {}  # messages in transit in a session that stalls
         for pair in self._pairs():
             self.connect(pair)
         self.install_view()

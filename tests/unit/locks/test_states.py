@@ -376,7 +376,7 @@ def test_a_request_waits_no_longer_than_its_timeout_although_its_master_is_dead(
     simulated(body)
 
 
-# --- grants that arrive late: this process stood still while its lease ran out ---------------------------------------
+# --- grants that arrive late: this process stalled while its lease ran out --------------------------------------------
 
 
 async def granted_late(world, op):

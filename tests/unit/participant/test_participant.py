@@ -158,7 +158,7 @@ def test_a_session_that_returns_after_rounds_have_begun_is_reported(rounds: int)
         await rig.registers()
         begin(1)
         rig.participant._session(PeerUp(other, 1))
-        rig.participant._session(PeerDown(other, 1, "it stood still"))
+        rig.participant._session(PeerDown(other, 1, "it stalled"))
         for number in range(2, 1 + rounds):
             begin(number)
             await sim.wait_until(sim.now + SECOND // 2)

@@ -38,7 +38,7 @@ SEARCHES_MAX: Final = 64  # searches at the same time
 VISITED_MAX: Final = 1024  # waits in one search
 EXPLAINED_MAX: Final = 256  # waits in one explanation
 CHECKS_MAX: Final = 8  # cycles that one search checks
-CIRCLE_MAX: Final = 64  # waits in one cycle
+CYCLE_MAX: Final = 64  # waits in one cycle
 HOLDERS_MAX: Final = 256  # holders in one answer
 HERE_MAX: Final = 64  # questions to this member itself that one step answers
 
@@ -321,10 +321,10 @@ class RecordDeadlocks:
         if search.explains:
             self._ready.emit.append(RecordsExplained(search.explains, search.causes))
 
-    # --- circles -----------------------------------------------------------------------------------------------------
+    # --- cycles -------------------------------------------------------------------------------------------------------
 
     def _check(self, search: RecordSearch, links: list[BlockedBy]) -> None:
-        if len(links) <= CIRCLE_MAX and search.checks < CHECKS_MAX:
+        if len(links) <= CYCLE_MAX and search.checks < CHECKS_MAX:
             search.checks += 1
             check = RecordCheck(links)
             for link in links:
@@ -339,5 +339,5 @@ class RecordDeadlocks:
             return
         check.missing -= 1
         if not check.missing:
-            assert search.origin is not None, "an explanation checks no circles"
+            assert search.origin is not None, "an explanation checks no cycles"
             self._ready.emit.append(RecordDeadlocked(search.origin.number))

@@ -130,7 +130,7 @@ class RecordLocks:
                 return UN
             if waiting is None:
                 raise OSError(EAGAIN, "locked")
-            if waiting.refused or (found[0] != ELSEWHERE and self._circle(owner, found[0])):
+            if waiting.refused or (found[0] != ELSEWHERE and self._cycle(owner, found[0])):
                 raise OSError(EDEADLK, "waiting would never end")
             waiting.future = self._world.future()
             if waiting.table is None:
@@ -306,7 +306,7 @@ class RecordLocks:
         table.change(owner, handle, lock, self._number)
         table.wake()
 
-    def _circle(self, owner: int, blocker: int) -> bool:
+    def _cycle(self, owner: int, blocker: int) -> bool:
         """Returns whether `blocker` waits for `owner`, directly or through other owners on this node."""
         seen = {blocker}
         frontier = [blocker]
