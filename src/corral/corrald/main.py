@@ -3,8 +3,8 @@
     corrald --config cluster.toml --node 1 --state /var/lib/corral [--certificates DIR] [--socket PATH] [--group NAME]
 
 It runs in the foreground and logs to standard error. After SIGTERM it leaves the cluster cleanly; after SIGKILL or a
-crash the other nodes fence this one. Exit status: 0 left cleanly, 1 could not start or continue, 2 wrong usage, 3 wrong
-configuration.
+crash the other nodes fence this node. Exit status: 0 left cleanly, 1 could not start or continue, 2 wrong usage, 3
+wrong configuration.
 """
 
 import argparse
@@ -202,7 +202,7 @@ async def _run_incarnation(node: Node, lock_service: list[str] | None, lock_sock
     try:
         return await asyncio.shield(node.ended)
     except asyncio.CancelledError:
-        # SIGTERM or SIGINT: leave cleanly, but take no longer than the other nodes would need to fence this one.
+        # SIGTERM or SIGINT: leave cleanly, but take no longer than the other nodes would need to fence this node.
         systemd.notify("STOPPING=1")
         if supervisor is not None:
             supervisor.cancel()

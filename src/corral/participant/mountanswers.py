@@ -30,7 +30,7 @@ class UsesAsked(msgspec.Struct):
 
 
 class DetailsAsked(msgspec.Struct):
-    """The arguments of "file details": the inodes whose paths are wanted, and those whose openers are wanted."""
+    """The arguments of "file details": the inodes whose paths are wanted, and the inodes whose openers are wanted."""
 
     files: Inodes = []
     opened: Inodes = []
@@ -39,7 +39,7 @@ class DetailsAsked(msgspec.Struct):
 @final
 class MountAnswers:
     """The server of the mount sets `file_uses`, `requests` and `openers`. A program that uses the files without the
-    kernel has none of these."""
+    kernel has none of the three."""
 
     def __init__(self, group: str, filesystem: GfsFilesystem) -> None:
         self.file_uses: Callable[[int], list[FileUse]] = lambda _limit: []

@@ -44,7 +44,7 @@ class Cluster(Members):
 A, B, C = (1, 1, 7), (2, 2, 7), (3, 3, 7)
 
 
-def circle(cluster: Cluster, flags: int = 0) -> None:
+def cycle(cluster: Cluster, flags: int = 0) -> None:
     cluster.lock(A, "x")
     cluster.lock(B, "y")
     cluster.lock(C, "z")
@@ -55,9 +55,9 @@ def circle(cluster: Cluster, flags: int = 0) -> None:
     cluster.lock(C, "x", flags=flags)
 
 
-def test_a_circle_over_three_members_is_reported_once_after_100_ms():
+def test_a_cycle_over_three_members_is_reported_once_after_100_ms():
     cluster = Cluster(1, 2, 3)
-    circle(cluster)
+    cycle(cluster)
     assert cluster.after(90 * MILLISECOND) == []
     (found,) = cluster.after(20 * MILLISECOND)
     assert {(wait.member.node, wait.resource) for wait in found.waits} == {(1, b"y"), (2, b"z"), (3, b"x")}
@@ -71,14 +71,14 @@ def test_a_circle_over_three_members_is_reported_once_after_100_ms():
 
 def test_the_last_request_that_asked_for_it_fails():
     cluster = Cluster(1, 2, 3)
-    circle(cluster, BREAKDEADLK)
+    cycle(cluster, BREAKDEADLK)
     (found,) = cluster.after(120 * MILLISECOND)
     assert found.waits[found.victim].resource == b"x"
     (failed,) = [event for _, event in cluster.heard if isinstance(event, Done)]
     assert (failed.client, failed.completion.status) == (3, EDEADLK)
 
 
-def test_a_circle_that_a_grant_closes_is_found_too():
+def test_a_cycle_that_a_grant_closes_is_found_too():
     cluster = Cluster(1, 2)
     cluster.lock(A, "y")
     before = cluster.lock((1, 9, 1), "x")
@@ -136,7 +136,7 @@ def test_members_of_earlier_versions_receive_no_question():
     cluster = Cluster(1, 2, 3)
     for engine in cluster.engines.values():
         engine.space.tracers.clear()
-    circle(cluster)
+    cycle(cluster)
     cluster.held_back = True
     assert cluster.after(10 * SECOND) == []
     assert not [message for _, _, message in cluster.on_the_way if isinstance(message, FindBlockers)]
@@ -154,7 +154,7 @@ def test_ten_thousand_requests_for_one_lock_need_one_search():
 
 def test_a_round_in_between_delays_the_report():
     cluster = Cluster(1, 2, 3)
-    circle(cluster)
+    cycle(cluster)
     cluster.held_back = True
     cluster.after(120 * MILLISECOND)  # the questions are lost
     cluster.held_back = False
@@ -186,13 +186,13 @@ def test_a_decision_that_a_round_has_dropped_is_sent_again(flags: int):
     assert failed == ([(3, EDEADLK)] if flags else [])
 
 
-def test_a_later_decision_about_a_known_circle_can_name_another_victim():
-    """A deciding member that knows too many circles does not remember its first decision."""
+def test_a_later_decision_about_a_known_cycle_can_name_another_victim():
+    """A deciding member that knows too many cycles does not remember its first decision."""
     earlier = Cluster(1, 2, 3)
-    circle(earlier, BREAKDEADLK)
+    cycle(earlier, BREAKDEADLK)
     (found,) = earlier.after(120 * MILLISECOND)
     cluster = Cluster(1, 2, 3)
-    circle(cluster, BREAKDEADLK)
+    cycle(cluster, BREAKDEADLK)
     cluster.held_back = True
     cluster.after(120 * MILLISECOND)
     cluster.on_the_way.clear()
@@ -272,7 +272,7 @@ def test_a_member_that_is_gone_has_no_list():
 @pytest.mark.parametrize(
     ("nodes", "victim"), [((), NO_VICTIM), ((2,), NO_VICTIM), ((1, 9), UNDECIDED), ((1, 2), 2), ((1, 2), NO_VICTIM)]
 )
-def test_a_circle_that_no_correct_member_sends_is_dropped(nodes: tuple[int, ...], victim: int):
+def test_a_cycle_that_no_correct_member_sends_is_dropped(nodes: tuple[int, ...], victim: int):
     """For example a decision of a member that is not the lowest one."""
     cluster = Cluster(1, 2)
     waits = [WaitInfo(member(node), 5, 1, b"x", EX, None, IV) for node in nodes]

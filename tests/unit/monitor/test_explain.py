@@ -1,4 +1,4 @@
-"""`corral explain` on made-up answers: the chain ends at the process that stands still, and names everything."""
+"""`corral explain` on made-up answers: the chain ends at the process that is stalled, and names everything."""
 
 import asyncio
 
