@@ -31,8 +31,8 @@ from corral.ipc.waits import WAITS
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.sentences import Report
-from corral.monitor.gathering import mounts_of
 from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.ownmounts import mounts_of
 from corral.monitor.snapshot import OWN_LIMIT_S, NotKnown, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
 from corral.node.config import load

@@ -37,7 +37,7 @@ from corral.localcluster import underlay
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.mounts import Mounts
-from corral.monitor import gathering
+from corral.monitor import ownmounts
 from corral.mount import control as mounts
 from corral.mount import images, processes
 from corral.mount import options as mountoptions
@@ -506,8 +506,8 @@ def test_a_mount_without_a_process_is_dead_although_this_user_cannot_look_at_it(
 
     monkeypatch.setattr(mounting, "mounted_at", lambda _path: SimpleNamespace(type="fuse.corral"))
     monkeypatch.setattr(mounting.os, "statvfs", hidden)
-    monkeypatch.setattr(gathering, "mounts", lambda: [MountEntry(1 << 30, "/srv/data", "fuse.corral", "/dev/sdb")])
-    assert gathering.mounts_of("/run/corral/corrald.sock", ()) == [
+    monkeypatch.setattr(ownmounts, "mounts", lambda: [MountEntry(1 << 30, "/srv/data", "fuse.corral", "/dev/sdb")])
+    assert ownmounts.mounts_of("/run/corral/corrald.sock", ()) == [
         {"path": "/srv/data", "device": "/dev/sdb", "served": False}
     ]
     assert not mounting.is_dead("/srv/data")

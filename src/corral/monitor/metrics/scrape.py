@@ -14,8 +14,8 @@ from corral.base.ids import NodeId
 from corral.ipc import answers
 from corral.ipc.answers import MountUses, ParticipantFigures
 from corral.ipc.condition import MountState
-from corral.monitor.gathering import mounts_of
 from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.ownmounts import mounts_of
 from corral.monitor.snapshot import LIMIT_S, NotKnown, Snapshot, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
 from corral.real.installation import local_node_of

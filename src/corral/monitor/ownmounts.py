@@ -1,14 +1,13 @@
-"""Finds the mounts of one node in the mount table."""
+"""Finds the mounts of one node in the mount table, when its corrald is down or too old to report them."""
 
-import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
-from corral.localcluster.layout import Layout, NodeFiles
 from corral.mount import servers
+from corral.real.installation import local_node_of
 
 
 def mounts_of(socket: str, pids: Collection[int]) -> list[dict[str, Any]]:
@@ -19,13 +18,12 @@ def mounts_of(socket: str, pids: Collection[int]) -> list[dict[str, Any]]:
     serving = servers.servers() if mounted else {}
     for each in mounted:
         server = serving.get(each.device)
-        if server.pid in pids if server is not None else not _is_of_another_node(Path(each.path), Path(socket)):
+        if server.pid in pids if server is not None else not _is_of_another_node(Path(each.path), socket):
             served = server is not None or not is_dead(each.path, hidden=True)
             found.append({"path": each.path, "device": each.source, "served": served})
     return found
 
 
-def _is_of_another_node(mountpoint: Path, socket: Path) -> bool:
-    files = NodeFiles(mountpoint.parent)
-    is_local = files.mount == mountpoint and Layout(files.root.parent).config.exists()
-    return is_local and files.root != Path(os.path.realpath(socket)).parent
+def _is_of_another_node(mountpoint: Path, socket: str) -> bool:
+    owner = local_node_of(str(mountpoint.parent / "corrald.sock"))
+    return owner is not None and owner.mountpoint == mountpoint and owner != local_node_of(socket)
