@@ -48,7 +48,8 @@ def named(requirements: Iterable[str]) -> set[str]:
 
 def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
-    extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in ("families", "health", "serving")}
+    exporting = ("families", "health", "samples", "serving")
+    extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in exporting}
     extras["otel"] = {SOURCE / "locks" / "tracing.py"}
     extras["web"] = {SOURCE / "monitor" / "web" / f"{name}.py" for name in ("access", "serving")}
     assert named(PROJECT["dependencies"]) == imported(set(SOURCE.rglob("*.py")).difference(*extras.values()))
