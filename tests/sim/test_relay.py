@@ -11,11 +11,13 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.client.corrald import CorraldClient
 from corral.ipc import answers
 from corral.ipc.answers import Question
+from corral.locks.space import LockSpace
 from corral.monitor.snapshot import NotKnown, ask_nodes, take_snapshot
 from corral.node import node, relay, relaywire
 from corral.node.relaywire import BODY_MAX, PassedAnswer, PassedQuestion
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
+from corral.recipes import Election
 from corral.sim import harness
 from corral.wire.frame import PORT_RELAY
 from tests.support.nodes.nodes import PATHS, Cluster
@@ -142,6 +144,23 @@ def test_a_long_wait_for_a_lock_is_in_the_state_of_the_node_that_waits():
         assert len({each.wait.member.node for each in waits}) == 2
 
     run(body, worker=lock)
+
+
+def test_a_candidate_in_an_election_is_not_reported_as_a_long_wait():
+    leaders = []
+
+    async def stand(_cluster, world, participant):
+        space = NativeLockspace(world, participant, "work")
+        await space.open()
+        leaders.append(await Election(LockSpace(world, NativeBackend(world, space)), "primary").stand())
+        await world.future()
+
+    async def body(cluster, tool):
+        await cluster.sleep(7 * SECOND)
+        assert len(leaders) == 1
+        assert [state.lock_waits for state in (await take_snapshot(tool)).nodes.values()] == [[], [], []]
+
+    run(body, worker=stand)
 
 
 def test_nodes_without_a_quorum_answer_each_other():

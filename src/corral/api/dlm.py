@@ -136,6 +136,7 @@ class WaitInfo(msgspec.Struct, array_like=True, gc=False):
 
     `lock` identifies the lock on its member: client << 32 | handle. `operation` numbers the operations on that lock.
     `program` describes the process, if the member knows it. `breakable`: it has the flag BREAKDEADLK.
+    `intended` is set for the flag NODLCKWT, with which a program says that a long wait is no fault.
     """
 
     member: MemberId
@@ -147,6 +148,7 @@ class WaitInfo(msgspec.Struct, array_like=True, gc=False):
     waited_ns: int
     breakable: bool = False
     program: str = ""
+    intended: bool = False
 
 
 class BlockerInfo(msgspec.Struct, array_like=True, gc=False):

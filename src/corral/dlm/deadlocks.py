@@ -25,7 +25,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final, TypeAlias, final
 
-from corral.api.dlm import IV, BlockerInfo, Cause, WaitInfo
+from corral.api.dlm import IV, NODLCKWT, BlockerInfo, Cause, WaitInfo
 from corral.base.ids import NAME_MAX, MemberId
 from corral.base.limits import PROGRAM_MAX
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant, Nanoseconds
@@ -354,6 +354,7 @@ class Deadlocks:
             now - wait.since,
             lock.id in self._long.breakable,
             self._space.program_of(lock),
+            bool(lock.flags & NODLCKWT),
         )
 
     # --- answers of other members ------------------------------------------------------------------------------------

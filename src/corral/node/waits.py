@@ -52,7 +52,7 @@ async def waits_here(supervisor: Supervisor, inquiries: Inquiries, figures: Figu
                 inquiries.ask(local, group, "waits", page, ANSWER_NS),
             )
             deadlocks.update(found)
-            waits.extend(LongLockWait(group, pid, wait) for wait in LOCK_WAITS.read(listed) or ())
+            waits.extend(LongLockWait(group, pid, wait) for wait in LOCK_WAITS.read(listed) or () if not wait.intended)
             return
         if group in local.groups and not local.dying:
             silent.add(pid)

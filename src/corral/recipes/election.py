@@ -7,7 +7,7 @@
 
 The leader holds `name` in EX; candidates wait in the order of their requests. The leader writes its token and identity
 into the value block of `name/l`, under EX there, and then keeps that lock in PR: token (8 bytes, little-endian), length
-of the identity (1 byte), identity.
+of the identity (1 byte), identity. A candidate may wait for years, so its request has the flag NODLCKWT.
 
 A leader can notice that it has lost the leadership. `valid` is False from the moment when its lease has lapsed. When
 the leadership is lost for good, the body is cancelled and LockLost is raised. Any time may pass between a check of
@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple, final
 
-from corral.api.dlm import EX, PR, Lock, Lockspace
+from corral.api.dlm import EX, NODLCKWT, PR, Lock, Lockspace
 from corral.base.arguments import check_seconds, to_bytes
 from corral.base.errors import TimedOut
 from corral.base.time import Seconds
@@ -75,7 +75,7 @@ class Election:
         """Runs the body as the leader; the end of the body resigns. Raises TimedOut if it is not elected in time, and
         LockLost if the leadership is lost in the body."""
         deadline = Deadline(timeout)
-        async with self._space.lock(self.name, EX, timeout=deadline.left(self._waits)) as seat:
+        async with self._space.lock(self.name, EX, timeout=deadline.left(self._waits), flags=NODLCKWT) as seat:
             announcement = await self._announce(seat, deadline)
             try:
                 yield Leadership(seat, announcement, self.identity)
@@ -86,7 +86,7 @@ class Election:
         """Becomes the leader as `lead` does, but without a body: the leadership lasts until `resign`, and only `valid`
         shows a loss."""
         deadline = Deadline(timeout)
-        seat = await deadline.lock(self._space, self.name, self._waits)
+        seat = await deadline.lock(self._space, self.name, self._waits, flags=NODLCKWT)
         try:
             return Leadership(seat, await self._announce(seat, deadline), self.identity)
         except BaseException:

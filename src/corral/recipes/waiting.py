@@ -41,11 +41,13 @@ class Deadline:
             raise TimedOut(f"{what}: it took longer than its timeout")
         return left
 
-    async def lock(self, space: Lockspace, name: str, what: str, *, mode: int = EX, wait: bool = True) -> Lock:
+    async def lock(
+        self, space: Lockspace, name: str, what: str, *, mode: int = EX, wait: bool = True, flags: int = 0
+    ) -> Lock:
         """Requests a lock. Raises TimedOut, also without `wait`, because such a request waits for the end of a
         recovery. Raises WouldBlock without `wait`."""
         try:
-            return await space.lock(name, mode, wait=wait, timeout=self.left(what))
+            return await space.lock(name, mode, wait=wait, timeout=self.left(what), flags=flags)
         except TimedOut as error:
             raise TimedOut(f"{what}: it took longer than its timeout") from error
 
