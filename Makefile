@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types floors unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -34,7 +34,7 @@ lint: $(STAMP)  ## ruff: rules and format
 types: $(STAMP)  ## mypy --strict
 	$(BIN)/mypy
 
-floors: $(STAMP)  ## import-linter: imports go down only
+layers: $(STAMP)  ## import-linter: imports go down only
 	$(BIN)/lint-imports --no-cache
 
 # The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, tests/installed has new
@@ -46,9 +46,9 @@ PYTEST := $(BIN)/pytest --durations 10
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
 	$(PYTEST) -n 2 --dist worksteal -m "not slow" tests/unit tests/scenario tests/golden tests/oracle/test_oracle.py tests/released/test_surface.py
 
-check: lint types floors unit  ## what every commit passes: three minutes on two cores
+check: lint types layers unit  ## what every commit passes: three minutes on two cores
 
-test: lint types floors $(STAMP)  ## what a change must pass: `check`, and every other test without the marker `slow`
+test: lint types layers $(STAMP)  ## what a change must pass: `check`, and every other test without the marker `slow`
 	$(MAKE) --no-print-directory --jobs=2 test-engines test-nodes
 
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.

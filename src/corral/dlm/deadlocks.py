@@ -35,7 +35,7 @@ from corral.dlm.operations import DEADLOCKED, Operations
 from corral.dlm.recovery import CONVERT, REQUEST, UNLOCK
 from corral.dlm.resource import LockEntry
 from corral.dlm.waits import BLOCKERS_MAX, Alike, LongWait, find_blockers
-from corral.dlm.wire import Blocker, Blockers, Circle, FindBlockers, FindWaits, Holder, Waits
+from corral.dlm.wire import Blocker, Blockers, Cycle, FindBlockers, FindWaits, Holder, Waits
 
 SEARCH_NS: Final = 100 * MILLISECOND  # the wait after which a search begins
 AGAIN_NS: Final = SECOND  # from one search to the next; the interval doubles each time
@@ -462,9 +462,9 @@ class Deadlocks:
         if judge == self._space.me:
             self._judge(now, waits)
         else:
-            self._space.send.append((judge, Circle(waits, UNDECIDED)))
+            self._space.send.append((judge, Cycle(waits, UNDECIDED)))
 
-    def cycle(self, now: Instant, peer: MemberId, message: Circle) -> None:
+    def cycle(self, now: Instant, peer: MemberId, message: Cycle) -> None:
         """Another member has found a cycle, or the lowest member has decided about it."""
         waits, victim = message.waits, message.victim
         members = {wait.member for wait in waits}
@@ -496,7 +496,7 @@ class Deadlocks:
             found = Deadlocked(waits, min(breakable)[2] if breakable else NO_VICTIM, True)
         for member in sorted({wait.member for wait in waits}):
             if member != self._space.me:
-                self._space.send.append((member, Circle(found.waits, found.victim)))
+                self._space.send.append((member, Cycle(found.waits, found.victim)))
         self._take(now, found)
 
     def _take(self, now: Instant, found: Deadlocked) -> None:
@@ -531,7 +531,7 @@ class Deadlocks:
             self._over.discard(key)
             members = {wait.member for wait in waits} - {self._space.me}
             if members <= self._space.tracers:  # otherwise a member is gone, and the others know it
-                self._space.send += [(member, Circle(waits, OVER)) for member in sorted(members)]
+                self._space.send += [(member, Cycle(waits, OVER)) for member in sorted(members)]
         self._long.count_cycles(len(self._known))
         return self._known
 

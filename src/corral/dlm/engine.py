@@ -65,10 +65,10 @@ from corral.dlm.wire import (
     Blockers,
     Blocking,
     Cancel,
-    Circle,
     Claim,
     Completed,
     Convert,
+    Cycle,
     FindBlockers,
     FindUses,
     FindWaits,
@@ -564,7 +564,7 @@ class LockspaceEngine:
             self._deadlocks.asked(now, peer, message)
         elif isinstance(message, (Blockers, Waits)):
             self._deadlocks.answered(now, peer, message)
-        elif isinstance(message, Circle):
+        elif isinstance(message, Cycle):
             self._deadlocks.cycle(now, peer, message)
         elif isinstance(message, FindUses):
             self._usage.asked(now, peer, message)

@@ -156,7 +156,7 @@ class RecoverLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 class Reached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     """Barrier: the sender has already sent all its messages of this stage to the receiver. Its value blocks have
     `value_size` bytes (0: not stated). `takes_over`: the sender understands HandOver. `traces`: it understands
-    FindBlockers and the messages after it, up to Circle. `counts`: it understands FindUses."""
+    FindBlockers and the messages after it, up to Cycle. `counts`: it understands FindUses."""
 
     stage: int
     value_size: int = 0
@@ -265,7 +265,7 @@ class Waits(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
     holders: list[Holder]
 
 
-class Circle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
+class Cycle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
     """A deadlock: each wait needs a lock that the owner of the next one holds. `victim`: the position of the wait that
     its member cancels, -1 for none; -2: the receiver reports it and chooses; -3: it is over."""
 
@@ -315,7 +315,7 @@ TYPES: Final = (
     Blockers,
     FindWaits,
     Waits,
-    Circle,
+    Cycle,
     FindUses,
     Uses,
 )

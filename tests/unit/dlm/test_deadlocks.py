@@ -9,7 +9,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.dlm.deadlocks import NO_VICTIM, SEARCH_NS, UNDECIDED
 from corral.dlm.events import Deadlocked, Done, Explain, Explained, GiveUp, ListWaits, Named, WaitsListed
 from corral.dlm.modes import EDEADLK
-from corral.dlm.wire import Circle, FindBlockers
+from corral.dlm.wire import Cycle, FindBlockers
 
 
 class Cluster(Members):
@@ -198,7 +198,7 @@ def test_a_later_decision_about_a_known_cycle_can_name_another_victim():
     cluster.on_the_way.clear()
     cluster.held_back = False
     for victim in (NO_VICTIM, found.victim):
-        cluster.step(3, Received(member(1), [Circle(found.waits, victim)]))
+        cluster.step(3, Received(member(1), [Cycle(found.waits, victim)]))
     assert [event.completion.status for _, event in cluster.heard if isinstance(event, Done)] == [EDEADLK]
 
 
@@ -276,6 +276,6 @@ def test_a_cycle_that_no_correct_member_sends_is_dropped(nodes: tuple[int, ...],
     """For example a decision of a member that is not the lowest one."""
     cluster = Cluster(1, 2)
     waits = [WaitInfo(member(node), 5, 1, b"x", EX, None, IV) for node in nodes]
-    cluster.step(1, Received(member(2), [Circle(waits, victim)]))
+    cluster.step(1, Received(member(2), [Cycle(waits, victim)]))
     assert cluster.engines[1].counters.hostile == 1
     assert not cluster.engines[1].deadlocks

@@ -172,7 +172,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a, job: corral, process: corrald}
             exp_annotations:
-              summary: "corrald on a stood still for over 0.25 s"
+              summary: "corrald on a stalled for over 0.25 s"
               description: "The machine is overloaded or was paused. After `detect`, the other nodes fence it."
 
   - name: each check of the health, which two nodes report from minute 10 on

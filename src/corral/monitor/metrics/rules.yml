@@ -98,7 +98,7 @@ groups:
         expr: increase(corral_event_loop_stalls_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.process }} on {{ $labels.instance }} stood still for over 0.25 s"
+          summary: "{{ $labels.process }} on {{ $labels.instance }} stalled for over 0.25 s"
           description: "The machine is overloaded or was paused. After `detect`, the other nodes fence it."
 
   # The checks of `corral health`; CorralDown and CorralNoQuorum above have two more. Every node reports the whole cluster.
