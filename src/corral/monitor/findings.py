@@ -110,7 +110,9 @@ class Unchecked(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.what == "version":
-            return site.step(node, "install this version, and restart corrald", site.restart(node))
+            return site.step(
+                node, "install this version, unmount its filesystems, and restart corrald", site.restart(node)
+            )
         if self.what == "space":
             return NextStep("ask again; if the mounts have an earlier version, unmount one and mount it again")
         return site.step(node, "ask again; if this lasts, read the log", site.log(node))

@@ -48,7 +48,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         failed += [*_waits(node, state, thresholds), *_certificates(node, _condition(state), thresholds)]
     installations = {node: _condition(state).installation for node, state in snapshot.known.items()}
     local = installations[snapshot.asked].local_cluster
-    return _verdict(failed, Site(snapshot.names, snapshot.asked, installations, local))
+    mountpoints = {node: _mountpoints(state) for node, state in snapshot.known.items()}
+    return _verdict(failed, Site(snapshot.names, snapshot.asked, installations, local, mountpoints))
 
 
 def unreachable(socket: str, error: str, local_cluster: str = "") -> Verdict:
@@ -73,6 +74,11 @@ def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Si
 def _condition(state: NodeState) -> NodeCondition:
     """An earlier corrald has an empty one, which `_not_checked` reports."""
     return state.condition or NodeCondition()
+
+
+def _mountpoints(state: NodeState) -> list[str]:
+    mounts = _condition(state).mounts
+    return [each.mountpoint for each in mounts if each.state is MountState.MOUNTED and not each.namespace_pid]
 
 
 # --- the cluster -----------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """The commands that an operator runs on one cluster. They differ between a local cluster and a cluster of machines."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from shlex import join, quote
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ class Site(NamedTuple):
     asked: NodeId
     installations: Mapping[NodeId, Installation]
     local: str = ""
+    mountpoints: Mapping[NodeId, Sequence[str]] = {}
 
     def node(self, node: NodeId) -> str:
         return f"node {self.names.label(node)}" if node else "this node"
@@ -46,7 +47,12 @@ class Site(NamedTuple):
         return self._local("start", node) if self.local else "systemctl start corrald"
 
     def restart(self, node: NodeId) -> str:
-        return f"{self._local('stop', node)} && {self.start(node)}" if self.local else "systemctl restart corrald"
+        """The unmount comes first, because it fails while a program uses the mount. A restart would end the mount
+        under that program, which would then write into the directory below it."""
+        if self.local:
+            return f"{self._local('stop', node)} && {self.start(node)}"
+        mounted = self.mountpoints.get(node)
+        return (f"umount {join(mounted)} && " if mounted else "") + "systemctl restart corrald"
 
     def log(self, node: NodeId) -> str:
         return f"tail {quote(str(LocalNode.of(self.local, node).log))}" if self.local else "journalctl -e -u corrald"

@@ -29,6 +29,8 @@ from tests.support.verdicts import INSTALLATION, MOUNT, NOW, snapshot_of, state_
 GONE = NotKnown(answers.NO_LINK)
 DEAD = replace(MOUNT, state=MountState.DEAD, reason="it was killed", since=NOW)
 
+RESTART = "umount /srv/data && systemctl restart corrald"
+
 
 def on_2(**fields):
     return snapshot_of({2: state_of(2, **fields)})
@@ -86,9 +88,9 @@ FAULTS = [
     ("FILESYSTEM_NEARLY_FULL", mounted(free_bytes=100 << 20), None, "du -xhd 1 /srv/data | sort -h"),
     ("STORAGE_REFUSED", on_2(fencing={"storage": "no key"}), 2, "corral fence check"),
     ("FENCE_MAY_FAIL", on_2(condition={"fence_problems": ("no agent",)}), 2, "corral fence check"),
-    ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, "systemctl restart corrald"),
-    ("CERTIFICATE_ENDED", ends(certificate_ends=NOW), 2, "systemctl restart corrald"),
-    ("CERTIFICATE_ENDS_SOON", ends(authority_ends=NOW + 1), 2, "systemctl restart corrald"),
+    ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, RESTART),
+    ("CERTIFICATE_ENDED", ends(certificate_ends=NOW), 2, RESTART),
+    ("CERTIFICATE_ENDS_SOON", ends(authority_ends=NOW + 1), 2, RESTART),
     ("DEADLOCK", on_2(deadlocks=[StandingDeadlock("a cycle")]), 2, "corral explain"),
     ("LONG_WAIT", on_2(lock_waits=[lock_wait(5)]), 2, "corral explain"),
     ("LONG_WAIT", on_2(disk_waits=[DiskWait("data", 70, 3, 6 * SECOND)]), 2, "corral top"),
