@@ -5,7 +5,7 @@
 Both cores are saturated: by stress-ng when it is installed, else by Python loops, or by a COMMAND for each core, such
 as a campaign of the simulation that has to run anyway (it finds the number of its core in CORE). Clients take locks
 and allocate in bursts, every mount writes, syncs and reads files. Fails on any view change and on any eviction; tells
-lapses of the lease and the longest time that a corrald or a mount stood still. Exit status 0 only when nothing was
+lapses of the lease and the longest time that a corrald or a mount was stalled. Exit status 0 only when nothing was
 lost.
 """
 

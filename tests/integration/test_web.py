@@ -102,13 +102,13 @@ def test_names_are_text_and_a_deadlock_is_marked(
     assert "\"quotes' & line↵break" in shown
     assert "\\u202eright to left" in shown
     assert page.run("return document.images.length") == 0
-    assert page.run("return document.querySelectorAll('#graph .circle').length") == 0
+    assert page.run("return document.querySelectorAll('#graph .cycle').length") == 0
     one = programs.start(HOLDER, local.socket(1), "a", "b", 0, go)
     two = programs.start(HOLDER, local.socket(2), "b", "a", 0, go)
     assert (line(one), line(two)) == ("has a", "has b")
     go.touch()
     until(lambda: "DEADLOCK" in page.text("#state"), "the deadlock")
-    in_cycle = "return document.querySelectorAll('#graph .box.circle').length"
+    in_cycle = "return document.querySelectorAll('#graph .box.cycle').length"
     until(lambda: page.run(in_cycle) == 4, "two programs and two locks in the cycle")
     two.kill()
     until(lambda: "DEADLOCK" not in page.text("#state"), "the end of the deadlock")

@@ -1,4 +1,4 @@
-"""`corral cman`: membership and quorum, as this node sees them."""
+"""The commands of `corral cman` show membership and quorum, as this node sees them."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`corral demo`."""
+"""The command `corral demo` shows a local cluster that survives the failure of a node."""
 
 from pathlib import Path
 

@@ -1,5 +1,5 @@
-"""`corral dlm`: shows locks and waiting requests, purges the locks of dead clients, and replays recordings of the
-kernel's lock manager."""
+"""The command `corral dlm` shows locks and waiting requests, purges the locks of dead clients, and replays recordings
+of the kernel's lock manager."""
 
 import asyncio
 import os

@@ -1,4 +1,5 @@
-"""`corral event` and `corral watch`: publish and subscribe to events, and show the events of the cluster."""
+"""The commands `corral event` and `corral watch` publish and subscribe to events, and show the events of the
+cluster."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""`corral explain`: why does this program wait? The reasoning is in monitor/explain."""
+"""The command `corral explain` shows why a program waits. The reasoning is in monitor/explain."""
 
 import asyncio
 

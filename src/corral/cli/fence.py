@@ -1,4 +1,5 @@
-"""`corral fence`: shows the nodes that must be fenced and those that were, and records an operator's confirmation."""
+"""The command `corral fence` shows the nodes that must be fenced and those that were, and records an operator's
+confirmation."""
 
 import asyncio
 import getpass

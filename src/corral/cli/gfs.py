@@ -1,4 +1,4 @@
-"""`corral gfs`: creates, mounts and checks filesystems."""
+"""The command `corral gfs` creates, mounts and checks filesystems."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""`corral group`: process groups from the command line."""
+"""The commands of `corral group` use process groups from the command line."""
 
 import asyncio
 import os

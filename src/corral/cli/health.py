@@ -1,4 +1,5 @@
-"""`corral health`: the verdict about a cluster, with the output and the exit statuses of a Nagios plugin."""
+"""The command `corral health` prints the verdict about a cluster, with the output and the exit statuses of a Nagios
+plugin."""
 
 import asyncio
 import os

@@ -1,4 +1,5 @@
-"""`corral init`: a new cluster of several machines. It makes an archive for each, or does everything with --ssh."""
+"""The command `corral init` sets up a new cluster of several machines. It makes an archive for each, or does everything
+with --ssh."""
 
 import os
 import re

@@ -1,4 +1,5 @@
-"""`corral up`, `down`, `node`, `status`: a whole cluster on this machine, for first steps and tests."""
+"""The commands `corral up`, `down`, `node` and `status` manage a whole cluster on this machine, for first steps and
+tests."""
 
 import os
 import re
@@ -193,7 +194,7 @@ def node() -> None:
 
 
 def _chosen(directory: Path, node: str) -> tuple[LocalCluster, NodeId]:
-    """`node`: its number or its name."""
+    """Returns the local cluster and the id of a node, which is given by its number or its name."""
     cluster = existing(directory)
     try:
         return cluster, nodes.find(node, ((entry.id, entry.name) for entry in cluster.config.nodes))
@@ -202,7 +203,7 @@ def _chosen(directory: Path, node: str) -> tuple[LocalCluster, NodeId]:
 
 
 def _complete(context: click.Context, _parameter: click.Parameter, beginning: str) -> list[str]:
-    """For the shell: the nodes that a word can become."""
+    """Returns the nodes to which the shell can complete a word."""
     try:
         config = Layout(context.params.get("directory") or DIRECTORY).load()
     except ClusterError:

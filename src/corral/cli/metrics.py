@@ -1,4 +1,4 @@
-"""`corral metrics`."""
+"""The command `corral metrics` serves Prometheus metrics, and prints alert rules and a dashboard."""
 
 import sys
 from importlib import resources

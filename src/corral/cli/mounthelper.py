@@ -1,4 +1,4 @@
-"""`corral install-mount-helper`: writes the helpers of mount(8) and the resource agent for Pacemaker."""
+"""The command `corral install-mount-helper` writes the helpers of mount(8) and the resource agent for Pacemaker."""
 
 import os
 import sys

@@ -25,7 +25,8 @@ def ask_for(socket: str, text: str) -> NodeId:
 
 
 def complete(context: click.Context, _parameter: click.Parameter, beginning: str) -> list[str]:
-    """For the shell: the nodes that a word can become. None if corrald does not answer at once."""
+    """Returns the nodes to which the shell can complete a word. The list is empty if corrald does not answer at
+    once."""
     socket = context.find_root().params["socket"]
     try:
         status = MEMBERSHIP.read(asyncio.run(asyncio.wait_for(ask(socket, MEMBERSHIP.what), COMPLETE_SECONDS)))

@@ -1,4 +1,5 @@
-"""`corral status` on a node of a cluster of machines: the members, mounts and waits of all nodes, and the verdict."""
+"""The command `corral status` on a node of a cluster of machines shows the members, mounts and waits of all nodes, and
+the verdict."""
 
 import asyncio
 from collections.abc import Iterable

@@ -79,7 +79,7 @@ def styled(line: "Text") -> "Text":
 
 
 def has_screen() -> bool:
-    """Whether standard output is a terminal that can move its cursor."""
+    """Returns whether standard output is a terminal that can move its cursor."""
     console = _console(None)
     return console.is_terminal and not console.is_dumb_terminal
 

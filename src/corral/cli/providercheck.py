@@ -1,4 +1,4 @@
-"""`corral cman check-provider`: runs a program that reports a membership, as corrald would."""
+"""The command `corral cman check-provider` runs a program that reports a membership, as corrald would."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""`corral renew`: extends the certificates of a cluster."""
+"""The command `corral renew` extends the certificates of a cluster."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`corral report`: an archive for a bug report. monitor/report.py collects it."""
+"""The command `corral report` writes an archive for a bug report. monitor/report.py collects it."""
 
 import asyncio
 import os

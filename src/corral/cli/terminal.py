@@ -28,8 +28,8 @@ ESCAPE: Final = "\x1b"
 
 @final
 class Terminal:
-    """`pressed` is called with each key, `changed` when the screen must be drawn again, `ended` with a signal of
-    ENDING."""
+    """The terminal of a program that draws whole screens. `pressed` is called with each key, `changed` when the screen
+    must be drawn again, `ended` with a signal of ENDING."""
 
     def __init__(
         self, pressed: Callable[[str], None], changed: Callable[[], None], ended: Callable[[int], None]

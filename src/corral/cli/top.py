@@ -1,4 +1,4 @@
-"""`corral top`: a screen that is drawn again and again, one plain table, or a JSON document a line."""
+"""The command `corral top` shows a screen that is drawn again and again, one plain table, or a JSON document a line."""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""`corral gfs tune`: changes the owner or the identity of a filesystem that no node has mounted."""
+"""The command `corral gfs tune` changes the owner or the identity of a filesystem that no node has mounted."""
 
 from pathlib import Path
 from uuid import UUID

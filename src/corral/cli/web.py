@@ -1,4 +1,4 @@
-"""`corral web`."""
+"""The command `corral web` serves a page about the cluster for browsers."""
 
 import asyncio
 import ipaddress

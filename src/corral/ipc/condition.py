@@ -41,7 +41,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def served(self) -> bool:
-        """Whether a process serves this mount."""
+        """True if a process serves this mount."""
         return self.state in (MountState.MOUNTED, MountState.NOT_ANSWERING)
 
 

@@ -67,7 +67,8 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """`disk`: the path of a filesystem's disk. `disk_number`: the number of that block device; 0 for an image file."""
+    """A request of a participant to join a service group. `disk`: the path of a filesystem's disk. `disk_number`: the
+    number of that block device; 0 for an image file."""
 
     group: str
     level: int
@@ -179,8 +180,8 @@ class LeftGroup(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
-    """`error` is empty if the request succeeded, and `body` is the result. Otherwise `error` is one sentence with cause
-    and next step."""
+    """The answer to a request. `error` is empty if the request succeeded, and `body` is the result. Otherwise `error`
+    is one sentence with cause and next step."""
 
     id: int
     error: str
@@ -248,15 +249,16 @@ class CloseSpace(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=66)
 
 
 class ReleaseSpace(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=67):
-    """This node leaves the lockspace, for every client here, unless it is in use and `force` is too low."""
+    """A request that this node leave the lockspace, for every client here, unless it is in use and `force` is too
+    low."""
 
     space: int
     force: int
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
-    """`error` is empty if requests may be submitted. `page_slot` and `serial` are those of the lock service in the
-    page."""
+    """The answer to a request to open a lockspace. `error` is empty if requests may be submitted. `page_slot` and
+    `serial` are those of the lock service in the page."""
 
     space: int
     error: str
@@ -284,7 +286,8 @@ class SpaceGone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=83):
 
 
 class Released(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=84):
-    """`error` is empty if this node has left the lockspace. The client may use the number again."""
+    """The answer to ReleaseSpace. `error` is empty if this node has left the lockspace. The client may use the number
+    again."""
 
     space: int
     error: str
@@ -332,7 +335,7 @@ def read_apart(payload: bytes) -> tuple[SubmitBatch, list[tuple[int, int]]]:
 
 
 def in_messages(codec: Codec[Any], batch: Callable[[list[Any]], Any], items: list[Any]) -> list[bytes]:
-    """`batch(items)` encoded, in several messages if one would exceed the limit of a stream, because values and reports
+    """Encodes `batch(items)`, in several messages if one would exceed the limit of a stream, because values and reports
     differ in size. One item always fits."""
     payload = codec.encode(batch(items))
     if len(payload) <= MESSAGE_MAX or len(items) == 1:

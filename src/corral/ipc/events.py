@@ -59,7 +59,8 @@ TO_EVENTS: Codec[ToEvents] = Codec((PublishEvent, ClearEvent, Subscribe, TakeEve
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=144):
-    """`error` is empty if the request succeeded. `unknown`: it may have taken effect in spite of the error."""
+    """The answer to a request to the event service. `error` is empty if the request succeeded. `unknown`: it may have
+    taken effect in spite of the error."""
 
     request: int
     error: str

@@ -23,7 +23,8 @@ Body = Annotated[bytes, msgspec.Meta(max_length=BATCH_BYTES)]
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=96):
-    """`state`: the member takes part in state transfer. `receive`: it receives messages, not only changes."""
+    """A request to join a group. `state`: the member takes part in state transfer. `receive`: it receives messages, not
+    only changes."""
 
     member: Number
     group: Name
@@ -64,7 +65,8 @@ class GiveState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=100)
 
 
 class TakeState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
-    """`member` has taken that many bytes of the state from `donor`; `whole`: it has restored the whole state."""
+    """An acknowledgement that `member` has taken that many bytes of the state from `donor`; `whole`: it has restored
+    the whole state."""
 
     member: Number
     donor: GroupMember
@@ -81,7 +83,8 @@ TO_GROUPS: Codec[ToGroups] = Codec((JoinGroup, SendBatches, LeaveGroup, Behind, 
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """`batch`: 0, or the number of a batch that this member sent; `body` is then empty."""
+    """A message that is delivered to a member. `batch`: 0, or the number of a batch that this member sent; `body` is
+    then empty."""
 
     member: int
     sender: GroupMember
@@ -94,8 +97,8 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Only the first Changed of a member has `change.members` and `me`, the member itself. Later ones have the
-    difference."""
+    """A change of a group. Only the first Changed of a member has `change.members` and `me`, the member itself. Later
+    ones have the difference."""
 
     member: int
     change: GroupChange
@@ -114,14 +117,15 @@ class Confirmed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """There are no further items for the member."""
+    """The end of a member's stream: no further items follow."""
 
     member: int
     reason: str
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """At this place of its stream the member must take a snapshot of its state, and send it by GiveState."""
+    """A request for a snapshot. At this place of its stream the member must take a snapshot of its state, and send it
+    by GiveState."""
 
     member: int
     receiver: GroupMember
@@ -129,7 +133,8 @@ class SnapshotWanted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class StateComing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """At this place of its stream the member needs the state of its group, which `donor` sends by StatePart."""
+    """The announcement of a state transfer. At this place of its stream the member needs the state of its group, which
+    `donor` sends by StatePart."""
 
     member: int
     position: int
@@ -137,7 +142,7 @@ class StateComing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6)
 
 
 class StateAbsent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """No member has the state of the group, so the member begins with its own."""
+    """A notice that no member has the state of the group, so the member begins with its own."""
 
     member: int
     position: int
@@ -152,7 +157,8 @@ class StatePart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
 
 
 class StateTaken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """To the donor: its receiver has taken that many bytes; `whole`: all of them, or the receiver needs no more."""
+    """A notice to the donor that its receiver has taken that many bytes; `whole`: all of them, or the receiver needs no
+    more."""
 
     member: int
     receiver: GroupMember

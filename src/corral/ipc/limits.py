@@ -9,7 +9,7 @@ ID_MAX = 1 << 53
 
 
 def check_text(what: str, text: str, limit: int) -> None:
-    """`limit`: bytes in UTF-8."""
+    """Checks that a text is a str of 1 to `limit` bytes in UTF-8."""
     if not isinstance(text, str):
         raise TypeError(f"{what} is a str, not {quoted(text)}")
     length = encoded_length(text, what)

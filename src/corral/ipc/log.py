@@ -182,7 +182,8 @@ class FencingByOperator(LogEvent, frozen=True, tag="fence.operator"):
 
 
 class FencingDone(LogEvent, frozen=True, tag="fence.done"):
-    """`how` and `proof` are names from `api.fence`. `text` has the operator's words, or the agent's output."""
+    """A node was fenced. `how` and `proof` are names from `api.fence`. `text` has the operator's words, or the agent's
+    output."""
 
     node: NodeId
     incarnation: int

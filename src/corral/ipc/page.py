@@ -120,7 +120,8 @@ class PageReader:
         return word if word & MARK == self._mark else 0
 
     def end(self) -> None:
-        """From now on the owner may not act, no matter what the line has. This reader no longer keeps the mapping."""
+        """Ends the owner's right to act: from now on the owner may not act, no matter what the line has. This reader no
+        longer keeps the mapping."""
         self._mark = -1
         self._words = memoryview(bytearray(PAGE_SIZE)).cast("Q")
 

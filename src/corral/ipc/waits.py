@@ -75,7 +75,8 @@ class NodeWaits(msgspec.Struct):
 
 
 class FileDetails(msgspec.Struct):
-    """What one mount knows about an inode. `openers` are the pids that have it open; None: they were not looked for."""
+    """The details that one mount knows about an inode. `openers` are the pids that have it open; None: they were not
+    looked for."""
 
     group: str
     file: int

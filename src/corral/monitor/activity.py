@@ -170,7 +170,8 @@ class SampleNames:
         return self.program(wait.node, wait.pid, listed.program if listed else "")
 
     def program(self, node: NodeId, pid: int, reported: str = "") -> str:
-        """`reported` is the process that the lock manager knows, which may be a mount that acts for this one."""
+        """Returns the name of a program, or "" if it is not known. `reported` is the process that the lock manager
+        knows, which may be a mount that acts for this one."""
         reported_pid, name = process_of(reported)
         if name and reported_pid == pid:
             return name

@@ -19,7 +19,7 @@ from corral.monitor.verdict import CheckCode
 
 
 class HealthFinding(msgspec.Struct, frozen=True):
-    """`node` is that of the check, and 0 for a check of the whole cluster."""
+    """The finding of a failed health check. `node` is that of the check, and 0 for a check of the whole cluster."""
 
     def cause(self, site: Site, node: NodeId) -> str:
         raise NotImplementedError
@@ -60,7 +60,7 @@ class QuorumMissing(HealthFinding, frozen=True):
 
 
 class NodeAway(HealthFinding, frozen=True):
-    """`since` is in seconds since 1970, or 0. `waits_for` is set if its corrald answers."""
+    """A node is not a member. `since` is in seconds since 1970, or 0. `waits_for` is set if its corrald answers."""
 
     state: Literal["failed", "stopped", "absent"]
     since: int = 0
@@ -83,7 +83,7 @@ class NodeAway(HealthFinding, frozen=True):
 
 
 class StateNotKnown(HealthFinding, frozen=True):
-    """`reason` is the code of `snapshot.NotKnown`."""
+    """The state of a member is not known. `reason` is the code of `snapshot.NotKnown`."""
 
     reason: str
     text: str
@@ -152,7 +152,8 @@ class StorageRefusal(FenceProblem, frozen=True):
 
 
 class ConfigDifference(HealthFinding, frozen=True):
-    """`groups` are the sets of nodes that agree about this part, the largest first."""
+    """A part of cluster.toml differs between nodes. `groups` are the sets of nodes that agree about this part, the
+    largest first."""
 
     part: str
     groups: list[list[NodeId]]
@@ -221,7 +222,7 @@ class MountFault(HealthFinding, frozen=True):
 
 
 class LowSpace(HealthFinding, frozen=True):
-    """`mountpoint` is that on the node `seen_by`."""
+    """A filesystem has little free space. `mountpoint` is that on the node `seen_by`."""
 
     filesystem: str
     size_bytes: int

@@ -15,7 +15,8 @@ LIMIT_S: Final = 3.0  # for a snapshot; the previous verdict is shown for that l
 
 
 class Observation(NamedTuple):
-    """`snapshot` is None if the asked corrald does not answer, and `error` then gives the cause."""
+    """A verdict and the snapshot on which it is based. `snapshot` is None if the asked corrald does not answer, and
+    `error` then gives the cause."""
 
     verdict: Verdict
     snapshot: Snapshot | None = None

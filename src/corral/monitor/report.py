@@ -85,8 +85,8 @@ class Redacting:
 
 @final
 class BugReport:
-    """`places` has all nodes of a local cluster, or this machine as HERE. `files` are those of the archive by name, and
-    `gaps` has a sentence for each part that is missing."""
+    """Collects the files of a bug report. `places` has all nodes of a local cluster, or this machine as HERE. `files`
+    are those of the archive by name, and `gaps` has a sentence for each part that is missing."""
 
     def __init__(self, places: Mapping[NodeId, NodePlace]) -> None:
         self.files: Final[dict[str, str]] = {}

@@ -50,8 +50,8 @@ class NotKnown(msgspec.Struct, frozen=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """`asked` is the node that collected the answers. `nodes` has every configured node, in the order of the ids.
-    `groups` are the service groups of the whole cluster as the asked node knows them."""
+    """The state of the whole cluster. `asked` is the node that collected the answers. `nodes` has every configured
+    node, in the order of the ids. `groups` are the service groups of the whole cluster as the asked node knows them."""
 
     asked: NodeId
     nodes: dict[NodeId, NodeState | NotKnown]

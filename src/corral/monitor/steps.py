@@ -20,8 +20,9 @@ class NextStep(NamedTuple):
 
 
 class Site(NamedTuple):
-    """`asked` is the node on which the operator works, and 0 if that is not known. `local` is the directory of a local
-    cluster, and empty for a cluster of machines."""
+    """The facts about a cluster that causes and next steps are worded from. `asked` is the node on which the operator
+    works, and 0 if that is not known. `local` is the directory of a local cluster, and empty for a cluster of
+    machines."""
 
     names: NodeNames
     asked: NodeId

@@ -87,7 +87,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`checks` are in the order of their codes, so the worst one is the first."""
+    """The result of all health checks. `checks` are in the order of their codes, so the worst one is the first."""
 
     status: Health
     checks: tuple[HealthCheck, ...] = ()

@@ -74,10 +74,11 @@ async def begin_life(
 
 @final
 class Agreement:
-    """`report(event)` receives the events of the membership engine (StopServices, Installed, Excluded, Outdated,
-    Left, CleanlyStopped), those of the lease (LeaseExtended, LeaseLapsed), and ConnectivityChanged. `presence`: the
-    membership of another cluster, instead of heartbeats. `two_node`: of two nodes, one may continue alone.
-    `failed(error)`: the log cannot be written, so this node may make no further promise."""
+    """Runs the membership engine over the links of this node. `report(event)` receives the events of the membership
+    engine (StopServices, Installed, Excluded, Outdated, Left, CleanlyStopped), those of the lease (LeaseExtended,
+    LeaseLapsed), and ConnectivityChanged. `presence`: the membership of another cluster, instead of heartbeats.
+    `two_node`: of two nodes, one may continue alone. `failed(error)`: the log cannot be written, so this node may make
+    no further promise."""
 
     def __init__(
         self,

@@ -42,14 +42,15 @@ def config_digests(config: ClusterConfig) -> dict[str, str]:
 
 @final
 class Absences:
-    """Why the nodes outside the view are absent, as far as this node has seen it."""
+    """The reasons why the nodes outside the view are absent, as far as this node has seen them."""
 
     def __init__(self) -> None:
         self._view: View | None = None
         self.known: dict[NodeId, Absence] = {}
 
     def installed(self, view: View, left: Collection[NodeIncarnation], now: int) -> None:
-        """`left`: members that have left cleanly, perhaps before this node started."""
+        """Updates the absences for a new view. `left`: members that have left cleanly, perhaps before this node
+        started."""
         before = () if self._view is None else self._view.members
         self._view = view
         for member in sorted({*before, *left}):
@@ -92,8 +93,8 @@ class ConditionWatch:
         self._remember()
 
     async def condition(self, newest: Mapping[NodeId, Incarnation]) -> NodeCondition:
-        """`newest`: the last incarnation of each node that this node has accepted in a view. The caller adds the
-        fields about fencing and recovery."""
+        """Returns the condition of this node. `newest`: the last incarnation of each node that this node has accepted
+        in a view. The caller adds the fields about fencing and recovery."""
         mounts, error = await self._mounts.conditions()
         absences = sorted(self._absences.known.items())
         return NodeCondition(

@@ -17,8 +17,8 @@ ENTRIES_MAX: Final = 512
 
 @final
 class EventLog:
-    """`log(kind, text)` writes each entry to the log. `publish(entry)`, once set, publishes it as an event on the
-    cluster's channel. `label` names the nodes in the sentences."""
+    """The log of the events of this node. `log(kind, text)` writes each entry to the log. `publish(entry)`, once set,
+    publishes it as an event on the cluster's channel. `label` names the nodes in the sentences."""
 
     def __init__(self, now: Callable[[], Instant], log: Callable[[str, str], None], label: Label = str) -> None:
         self.publish: Callable[[LogEntry], None] | None = None

@@ -42,7 +42,8 @@ def digest_of(config: FenceConfig, cluster_uuid: str) -> bytes:
 
 @final
 class FenceWatch:
-    """Without `files`, a changed program is noticed only by the next regular check."""
+    """Checks whether fencing would work. Without `files`, a changed program is noticed only by the next regular
+    check."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class FenceWatch:
 
     @property
     def checked(self) -> bool:
-        """Whether the first check of the agents has ended."""
+        """True if the first check of the agents has ended."""
         return self._findings is not None
 
     @property

@@ -53,8 +53,9 @@ Transmit = Callable[[MemberId, int, bytes], None]
 
 @final
 class KnownMembers:
-    """Since when this node knows the newest incarnation of each node as a member. A machine that was switched off after
-    that instant has not been running that incarnation since; one that was switched off before may run it.
+    """The instants since which this node knows the newest incarnation of each node as a member. A machine that was
+    switched off after that instant has not been running that incarnation since; one that was switched off before may
+    run it.
 
     Pacemaker dates its fencings by the time of day (`wall_ns`). When that clock is set back, old fencings seem younger,
     so a duration is shortened by as much."""

@@ -46,12 +46,12 @@ class LinkEngine(Protocol):
         """The earliest instant at which services of a view of `members` may start on this node."""
 
     def echoes_end(self) -> Instant:
-        """When this node can extend no lease any more, so that it may stop cleanly."""
+        """Returns the instant from which this node can extend no lease any more, so that it may stop cleanly."""
 
 
 class Links(Protocol):
-    """`undecodable`: messages of other nodes that could not be read. `states`: the provider's own words for nodes.
-    `trouble`: why no node can be seen at all."""
+    """The links of this node to the others. `undecodable`: messages of other nodes that could not be read. `states`:
+    the provider's own words for nodes. `trouble`: why no node can be seen at all."""
 
     undecodable: int
     states: Mapping[NodeId, str]
@@ -76,10 +76,10 @@ class Links(Protocol):
     def feed(self, event: Any) -> None: ...
 
     def leaving(self) -> None:
-        """This node is about to leave the cluster."""
+        """Notes that this node is about to leave the cluster."""
 
     def fenced(self, victim: NodeIncarnation, proven: bool) -> None:
-        """`proven`: neither that incarnation nor a client of it can act any more."""
+        """Notes that a node was fenced. `proven`: neither that incarnation nor a client of it can act any more."""
 
 
 @final
@@ -188,8 +188,8 @@ Known = tuple[NodeIncarnation, tuple[NodeId, ...], Timing, QuorumRecord | None, 
 def links_of(
     world: World, comm: NativeComm, known: Known, provider: PresenceProvider | None, *, quiet: bool, flags: int
 ) -> Links:
-    """`provider`: the membership of another cluster; without it, heartbeats make the links. `known`, `quiet`, `flags`:
-    for the engine."""
+    """Creates the links of a node. `provider`: the membership of another cluster; without it, heartbeats make the
+    links. `known`, `quiet`, `flags`: for the engine."""
     if provider is None:
         return HeartbeatLinks(world, comm, HeartbeatEngine(*known, quiet=quiet, flags=flags))
     return ProvidedLinks(world, comm, PresenceEngine(*known, quiet=quiet, flags=flags), provider)

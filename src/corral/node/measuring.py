@@ -52,14 +52,15 @@ class Measuring:
 
 @final
 class RecoveryTimes:
-    """For how long services were stopped, by their level. This includes waits for a quorum and for fencing."""
+    """The times for which services were stopped, by their level. This includes waits for a quorum and for fencing."""
 
     def __init__(self) -> None:
         self._stopped: dict[str, tuple[int, Instant]] = {}  # group -> its level, and since when it has been stopped
         self._finished = [(0, 0) for _ in LEVEL_NAMES]  # number and sum of the durations
 
     def stop(self, groups: Iterable[tuple[str, int]], now: Instant) -> None:
-        """`groups`: names and levels. A group that is stopped already keeps its earlier time."""
+        """Notes that groups have stopped. `groups`: names and levels. A group that is stopped already keeps its earlier
+        time."""
         for group, level in groups:
             self._stopped.setdefault(group, (level, now))
 
@@ -70,7 +71,7 @@ class RecoveryTimes:
             self._finished[level] = number + 1, total + now - since
 
     def longest(self, now: Instant) -> int:
-        """For how long the service that was stopped first has been stopped, in nanoseconds."""
+        """Returns how long the service that was stopped first has been stopped, in nanoseconds."""
         return now - min((since for _, since in self._stopped.values()), default=now)
 
     def keep(self, groups: Collection[str]) -> None:

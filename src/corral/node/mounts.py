@@ -33,7 +33,8 @@ ENDED_MAX: Final = 100  # the oldest dead mounts beyond these are forgotten
 
 
 class KnownMount(msgspec.Struct):
-    """`shown`: it has been found in a mount table, so it counts as dead until a later look shows otherwise."""
+    """A mount that this node knows. `shown`: it has been found in a mount table, so it counts as dead until a later
+    look shows otherwise."""
 
     condition: MountCondition
     namespace: int = 0
@@ -46,7 +47,7 @@ class KnownMount(msgspec.Struct):
 
 @final
 class MountWatch:
-    """`changed()` is called when `notes` may have changed."""
+    """Watches the mounts of this node. `changed()` is called when `notes` may have changed."""
 
     def __init__(
         self,
@@ -131,7 +132,8 @@ class MountWatch:
             await self._world.sleep_until(self._world.now() + LOOK_NS)
 
     def _look(self) -> "asyncio.Task[None]":
-        """Only one look is under way, so a disk that hangs takes one thread."""
+        """Returns the task that reads the mount tables, and starts it if none runs. Only one look is under way, so a
+        disk that hangs takes one thread."""
         if self._looking is None or self._looking.done():
             self._looking = self._world.spawn(self._read_tables(), "read the mount tables")
         return self._looking

@@ -11,18 +11,19 @@ from corral.base.text import quoted
 
 @final
 class NodeNames:
-    """Of the nodes of one cluster. A name that only repeats the number, such as node3, is left out."""
+    """The names of the nodes of one cluster. A name that only repeats the number, such as node3, is left out."""
 
     def __init__(self, nodes: Iterable[tuple[NodeId, str]]) -> None:
         self._names: Final = {node: name for node, name in nodes if name not in ("", f"node{node}", str(node))}
 
     def label(self, node: NodeId) -> str:
-        """`3 (gamma)`"""
+        """Returns the number of a node with its name, such as `3 (gamma)`."""
         name = self._names.get(node)
         return str(node) if name is None else f"{node} ({name})"
 
     def member(self, member: str) -> str:
-        """`3.2 (gamma)`, for the second participant of node 3."""
+        """Returns the id of a member with the name of its node, such as `3.2 (gamma)` for the second participant of
+        node 3."""
         name = self._names.get(int(member.partition(".")[0]))
         return member if name is None else f"{member} ({name})"
 

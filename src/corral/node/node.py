@@ -95,7 +95,7 @@ EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 class NodeExit(NamedTuple):
-    """Why a node has ended. `again`: start another incarnation."""
+    """The reason why a node has ended. `again`: start another incarnation."""
 
     reason: str
     again: bool
@@ -114,14 +114,14 @@ class _Stored(NamedTuple):
 
 @final
 class Node:
-    """`machine_id` identifies this machine, for agents that can fence only processes of their own machine. `guests`:
-    the socket is open to users who may take locks and send questions, but may not fence or stop nodes.
-    `ask_to_end(process)` asks a participant to end in good order. Without it, a node that leaves kills its mounts, and
-    the data that programs wrote in the last seconds without fsync is lost. `loop_statistics` returns the delays of the
-    event loop that runs this node, which only its world can measure. `presence`: the membership of another cluster,
-    which replaces heartbeats. `files` lets fencing watch the programs of its agents and compare disks.
-    Without `mounts`, this node does not report its condition, of which `installation` is a part. `records` reads
-    its configuration and logs for a bug report."""
+    """One incarnation of a node, with its services. `machine_id` identifies this machine, for agents that can fence
+    only processes of their own machine. `guests`: the socket is open to users who may take locks and send questions,
+    but may not fence or stop nodes. `ask_to_end(process)` asks a participant to end in good order. Without it, a node
+    that leaves kills its mounts, and the data that programs wrote in the last seconds without fsync is lost.
+    `loop_statistics` returns the delays of the event loop that runs this node, which only its world can measure.
+    `presence`: the membership of another cluster, which replaces heartbeats. `files` lets fencing watch the programs of
+    its agents and compare disks. Without `mounts`, this node does not report its condition, of which `installation` is
+    a part. `records` reads its configuration and logs for a bug report."""
 
     def __init__(
         self,

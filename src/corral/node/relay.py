@@ -61,7 +61,8 @@ class _Asked(NamedTuple):
 
 @final
 class Relay:
-    """`nodes` are all configured nodes. `answer` makes the answers of this one. `dropped` counts invalid messages."""
+    """Exchanges questions and answers with the other corralds. `nodes` are all configured nodes. `answer` makes the
+    answers of this one. `dropped` counts invalid messages."""
 
     def __init__(self, world: World, comm: NativeComm, nodes: tuple[NodeId, ...], answer: Answerer) -> None:
         self.dropped = 0

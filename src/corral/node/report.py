@@ -49,7 +49,8 @@ def _parameters(config: ClusterConfig) -> Iterator[dict[str, str]]:
 
 @final
 class ReportAnswers:
-    """`answer` makes the other answers of this node. `records` is None for a node without files."""
+    """Answers the questions for a bug report. `answer` makes the other answers of this node. `records` is None for a
+    node without files."""
 
     def __init__(self, config: ClusterConfig, answer: Answerer, records: ReadRecords | None) -> None:
         self._redactor: Final = redactor_of(config)

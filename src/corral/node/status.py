@@ -288,7 +288,7 @@ class Answers:
         return None
 
     async def _deadlocks(self, _arguments: Arguments) -> Any:
-        """Those that processes of this node are in."""
+        """Returns the deadlocks that processes of this node are in."""
         found: set[str] = set()
         for local in list(self._node.supervisor.locals.values()):
             for group in sorted(local.groups):
@@ -356,7 +356,7 @@ class Answers:
 
 
 def _is_one_host(hosts: set[str]) -> bool:
-    """Whether all nodes certainly share one kernel, and with it one page cache."""
+    """Returns whether all nodes certainly share one kernel, and with it one page cache."""
     return len(hosts) == 1 or all(host.startswith("127.") or host in ("localhost", "[::1]") for host in hosts)
 
 

@@ -150,8 +150,9 @@ class Supervisor:
         hung: Callable[[str], None],
         admit: Admit = lambda use, refuse, disk: use(),
     ) -> None:
-        """`hung(sentence)`: a killed participant that must be recovered is not gone after `recover_ns`. `admit` is
-        asked before a participant joins a group that uses the shared storage."""
+        """Creates a supervisor without participants. `hung(sentence)`: a killed participant that must be recovered is
+        not gone after `recover_ns`. `admit` is asked before a participant joins a group that uses the shared
+        storage."""
         self._world = world
         self._me = me
         self._page = page
@@ -310,8 +311,9 @@ class Supervisor:
     # -- death
 
     def disconnected(self, local: Local, reason: str) -> None:
-        """Its socket closed. A participant that has nothing of its groups may simply have finished: it had asked to
-        leave them, or no round of them was ever started in it. Its process may have other work to do, and lives on."""
+        """Handles the closing of a participant's socket. A participant that has nothing of its groups may simply have
+        finished: it had asked to leave them, or no round of them was ever started in it. Its process may have other
+        work to do, and lives on."""
         local.end_reason = "its process has ended without an unmount"
         if local.begun - local.leaving:
             self.evict(local, f"its connection closed ({reason})")
@@ -403,7 +405,7 @@ class Supervisor:
     # -- checks of progress
 
     def is_stalled(self, local: Local, limit_ns: Nanoseconds) -> bool:
-        """Whether its progress counter has not changed for that long."""
+        """Returns whether the progress counter of a participant has not changed for that long."""
         unchanged = self._page.progress(local.member.serial) == local.counter
         return unchanged and self._world.now() - local.counter_since > limit_ns
 

@@ -20,9 +20,9 @@ from corral.fence.events import Start
 
 @final
 class VoteClaim:
-    """`start`: has the fencing of this node begin a round. `round_id`: the newest round that this node has begun.
-    `votes`: whether this node votes; without that, the vote of the other one is of no use. `claimed`: the other node is
-    fenced, so its vote is free."""
+    """The claim of this node to the vote of the other one. `start`: has the fencing of this node begin a round.
+    `round_id`: the newest round that this node has begun. `votes`: whether this node votes; without that, the vote of
+    the other one is of no use. `claimed`: the other node is fenced, so its vote is free."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class VoteClaim:
             self._other_ended = isinstance(change, PeerDown) and change.refused
 
     def installed(self, view: View, newest: View | None) -> None:
-        """`newest`: the newest quorate view that this node knows."""
+        """Considers a claim in a new view. `newest`: the newest quorate view that this node knows."""
         self._alone = not view.quorate and view.members == (self._me,)
         self._newest = newest
         self.consider()
@@ -71,7 +71,7 @@ class VoteClaim:
         self._start(Start(round, frozenset(), quorate=False, hold_ns=self._hold_ns()))
 
     def done(self) -> bool:
-        """Whether the round that has ended was one of this claim."""
+        """Completes the claim if the round that has ended was one of its own, and returns whether it was."""
         if not self.running:
             return False
         self.stop()
@@ -82,8 +82,9 @@ class VoteClaim:
         self.running = self._alone = False
 
     def _hold_ns(self) -> Nanoseconds:
-        """Of two nodes that only cannot reach each other, the one with the lower id wins, unless the configuration has
-        delays. A node that has just started waits for the other one, or for an operator."""
+        """Returns how long this node waits before it fences the other one. Of two nodes that only cannot reach each
+        other, the one with the lower id wins, unless the configuration has delays. A node that has just started waits
+        for the other one, or for an operator."""
         if not self._vote.served:
             return FOREVER
         decided = any(node.delay for node in self._fence.nodes.values())

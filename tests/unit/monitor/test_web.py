@@ -292,16 +292,16 @@ def graph(waits, causes, now=1000.0, made=None):
     return found, asked
 
 
-def test_a_deadlock_is_a_circle_and_its_waiters_are_outside() -> None:
+def test_a_deadlock_is_a_cycle_and_its_waiters_are_outside() -> None:
     a, b, late = wait(ONE, 11, b"b", 3 * 10**9), wait(TWO, 12, b"a"), wait(TWO, 13, b"a", 10**8)
     first = [Cause(a, [blocker(TWO, 22, 12)]), Cause(b, [blocker(ONE, 21, 11)])]
     last = [Cause(late, [blocker(ONE, 21, 11)]), *first]
     found, asked = graph({1: [a], 2: [b, late]}, {11: first, 12: first[::-1], 13: last})
     assert asked == [11, 12, 13]
-    assert [(each["name"], each["pid"], each["circle"]) for each in found["waits"]] == [
+    assert [(each["name"], each["pid"], each["cycle"]) for each in found["waits"]] == [
         ("b", 11, 1), ("a", 12, 1), ("a", 13, 0),
     ]  # fmt: skip
-    assert [each["blockers"][0]["circle"] for each in found["waits"]] == [1, 1, 0]
+    assert [each["blockers"][0]["cycle"] for each in found["waits"]] == [1, 1, 0]
     assert found["hidden"] == 0
 
 

@@ -28,7 +28,7 @@ class Target(NamedTuple):
 
 
 class Explanation(NamedTuple):
-    """`hidden` counts the waits of the target that were not followed."""
+    """The chains of waits that explain a target. `hidden` counts the waits of the target that were not followed."""
 
     chains: list[Chain]
     hidden: int

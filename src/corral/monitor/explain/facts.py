@@ -154,7 +154,7 @@ class WaitFacts:
         return min(paths.items(), key=lambda each: (each[1][:1] != "/", each[0] != node, each[0]), default=(0, ""))[1]
 
     def is_followed(self, wait: Wait) -> bool:
-        """Whether a lock manager has answered which locks block this wait."""
+        """Returns whether a lock manager has answered which locks block this wait."""
         return wait.key in self._blockers
 
     def holder_count(self, wait: Wait) -> int:
@@ -182,7 +182,7 @@ class WaitFacts:
         return member in self.participants and self.participants[member].silent
 
     def is_background(self, wait: Wait) -> bool:
-        """Whether a mount waits for a glock on its own behalf, as it does when it reads ahead."""
+        """Returns whether a mount waits for a glock on its own behalf, as it does when it reads ahead."""
         mount = self.participants.get(wait.member)
         return wait.kind == GLOCK and mount is not None and bool(mount.mountpoint) and wait.pid == mount.pid
 

@@ -59,7 +59,8 @@ class Names:
         return self._nodes.get(node) or f"node {node}"
 
     def program(self, node: NodeId, pid: int, reported: str = "") -> str:
-        """`reported` is the name that the lock manager has, which also comes from nodes of earlier versions."""
+        """Returns the name of a program, or "" if it is not known. `reported` is the name that the lock manager has,
+        which also comes from nodes of earlier versions."""
         state = self._facts.processes.get((node, pid))
         return reported or (state.name if state else "")
 
@@ -102,7 +103,8 @@ class Names:
 
 @final
 class Report:
-    """`steps` are for --json, `lines` for standard output, and `not_known` has a sentence for each gap."""
+    """An explanation, ready for output. `steps` are for --json, `lines` for standard output, and `not_known` has a
+    sentence for each gap."""
 
     def __init__(self, facts: WaitFacts, target: Target, explanation: Explanation) -> None:
         self.steps: Final[list[Entry]] = []

@@ -43,7 +43,7 @@ def flag(value: Any) -> int | None:
 
 
 def families(scrape: Scrape, seconds: float) -> Iterable[Metric]:
-    """`seconds`: the time that the answers took."""
+    """Returns the metric families of one scrape. `seconds`: the time that the answers took."""
     found, snapshot = Families(), scrape.snapshot
     found.gauge("corral_up", "1 if corrald answers.", int(snapshot is not None))
     found.gauge("corral_scrape_duration_seconds", "The time that corrald took to answer.", seconds)

@@ -14,7 +14,8 @@ STEPS_MAX: Final = 100  # series of corral_health_step, the worst first
 
 
 def health_families(verdict: Verdict, names: Mapping[NodeId, str] | None = None) -> Iterator[Metric]:
-    """`names` has the label of each node. Without corrald the other checks have not run, so they have no series."""
+    """Yields the metric families of a verdict. `names` has the label of each node. Without corrald the other checks
+    have not run, so they have no series."""
     text = "The verdict of `corral health`: 0 ok, 1 warning, 2 error, 3 not known."
     yield GaugeMetricFamily("corral_health_status", text, verdict.status.number)
     failed = Counter(check.code for check in verdict.checks)

@@ -25,7 +25,7 @@ class Families:
         self._add(GaugeMetricFamily, name, text, (value,), labels, max)
 
     def counter(self, name: str, text: str, value: Any, **labels: str) -> None:
-        """`name` without `_total`, which the library appends."""
+        """Adds a sample of a counter. `name` is given without `_total`, which the library appends."""
         self._add(CounterMetricFamily, name, text, (value,), labels)
 
     def summary(self, name: str, text: str, number: Any, total: Any, **labels: str) -> None:

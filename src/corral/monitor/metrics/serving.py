@@ -41,7 +41,7 @@ class Scraper(Collector):
             return families(found, time.monotonic() - begun)
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing, so that the registry does not ask corrald."""
+        """Describes no metrics, so that the registry does not ask corrald."""
         return ()
 
 
@@ -89,7 +89,7 @@ class Handler(WSGIRequestHandler):
     timeout = READER_S
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Nothing, because every scrape would add a line."""
+        """Logs nothing, because every scrape would add a line."""
 
 
 def serve(corrald: str, host: str, port: int) -> WSGIServer:

@@ -23,8 +23,8 @@ NO_WORK: Final = Work(notes=["the numbers of the nodes have not arrived yet"])
 
 @final
 class Follower:
-    """`changed` is called after each observation and sample. `measured` is called with the rates between two samples.
-    An exception from either of them ends `run`."""
+    """Takes snapshots and samples of a cluster. `changed` is called after each observation and sample. `measured` is
+    called with the rates between two samples. An exception from either of them ends `run`."""
 
     def __init__(
         self,

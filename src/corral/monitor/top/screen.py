@@ -126,7 +126,8 @@ def row_line(columns: Iterable[tuple[Column, int]], row: Any) -> Text:
 
 
 def draw(activity: Activity | Verdict | None, view: Choices, width: int, height: int) -> list[Text]:
-    """`height` lines of at most `width` cells. A verdict alone stands for a corrald that does not answer."""
+    """Returns one screen: `height` lines of at most `width` cells. A verdict alone stands for a corrald that does not
+    answer."""
     footer = [_filter_line(view, width)] if view.typing else [_keys(width)]
     if view.help:
         lines = [Text(cut_end(line, width)) for line in HELP.splitlines()]

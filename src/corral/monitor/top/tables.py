@@ -9,8 +9,8 @@ from corral.monitor.top.text import measurable, rate, size, span
 
 
 class Column(NamedTuple):
-    """`width` 0: all the room that is left. `keeps`: of the columns of a narrow screen, those with a high value stay.
-    `wide`: a part of the room that a screen wider than 80 cells has."""
+    """A column of a table. `width` 0: all the room that is left. `keeps`: of the columns of a narrow screen, those with
+    a high value stay. `wide`: a part of the room that a screen wider than 80 cells has."""
 
     title: str
     key: str  # the field of a row by which it sorts; empty: it does not

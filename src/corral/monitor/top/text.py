@@ -18,7 +18,7 @@ def measurable(text: str) -> str:
 
 
 def cut(text: str, width: int) -> str:
-    """At most `width` cells. Of a longer text the middle is missing, because names often differ at both ends."""
+    """Cuts a text to at most `width` cells. A longer text loses its middle, because names often differ at both ends."""
     if cell_len(text) <= width:
         return text
     if width < 2:
@@ -43,7 +43,7 @@ def wrapped(text: str, width: int, lines: int) -> list[str]:
 
 
 def cut_end(text: str, width: int) -> str:
-    """At most `width` cells from the beginning of a sentence."""
+    """Returns at most `width` cells from the beginning of a sentence."""
     return text if cell_len(text) <= width else _beginning(text, width - 1) + "…"[:width]
 
 
@@ -55,7 +55,7 @@ def fit(text: str, width: int, *, right: bool = False) -> str:
 
 
 def rate(value: float) -> str:
-    """At most five characters: 0, 0.4, 12, 9999, 12.3k, 4.5M."""
+    """Formats a rate in at most five characters: 0, 0.4, 12, 9999, 12.3k, 4.5M."""
     if value < 9.95:
         return f"{value:.1f}" if value >= 0.05 else "0"
     for unit in ("", "k", "M", "G"):

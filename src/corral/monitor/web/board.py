@@ -43,7 +43,7 @@ class Board:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the state of the cluster is recent. It is renewed seldom while no page is open."""
+        """True if the state of the cluster is recent. It is renewed seldom while no page is open."""
         return time.monotonic() - self._renewed < FRESH_S
 
     async def next(self) -> None:

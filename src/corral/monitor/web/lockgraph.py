@@ -25,8 +25,9 @@ Described = dict[str, Any]
 
 @final
 class Starts:
-    """When each wait and each lock began. The lock manager reports how long it has lasted, so the difference to the
-    present time varies a little with each answer. The first result is kept, because only changes are worth sending."""
+    """The times at which each wait and each lock began. The lock manager reports how long it has lasted, so the
+    difference to the present time varies a little with each answer. The first result is kept, because only changes are
+    worth sending."""
 
     SAME_S: Final = 1.0
 
@@ -44,7 +45,7 @@ class Starts:
         return self._seen[key]
 
     def forget_others(self) -> None:
-        """Those that were not asked for since the last call."""
+        """Forgets the starts that were not asked for since the last call."""
         self._known, self._seen = self._seen, {}
 
 
@@ -90,7 +91,7 @@ class LockGraph:
             "program": names.waiter(wait),
             "mode": mode_of(wait),
             "since": self._starts.of((wait.key, wait.pid, wait.inode), now, wait.waited_ns),
-            "circle": cycles.get(wait.key, 0),
+            "cycle": cycles.get(wait.key, 0),
             "blockers": [
                 {
                     "node": node,
@@ -99,7 +100,7 @@ class LockGraph:
                     "mode": name_mode(lock.mode) if lock else "",
                     "queued": bool(lock and lock.queued),
                     "since": lock and self._starts.of((wait.space, lock.member, lock.lock), now, lock.held_ns),
-                    "circle": _cycle_through(wait.key, lock, cycles) if lock else 0,
+                    "cycle": _cycle_through(wait.key, lock, cycles) if lock else 0,
                 }
                 for node, pid, lock in holders[:BLOCKERS_MAX]
             ],

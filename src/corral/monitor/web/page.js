@@ -125,10 +125,10 @@ const SIGNS = { good: "✓", warn: "▲", bad: "✕" };
 const KINDS = { ok: "good", warning: "warn" }; // of a status or a severity
 const kindOf = (status) => KINDS[status] ?? "bad";
 
-function circlesIn(locks) {
-  const waits = (locks?.waits ?? []).filter((wait) => wait.circle);
-  return [...new Set(waits.map((wait) => wait.circle))].map((circle) =>
-    waits.filter((wait) => wait.circle === circle).map(program),
+function cyclesIn(locks) {
+  const waits = (locks?.waits ?? []).filter((wait) => wait.cycle);
+  return [...new Set(waits.map((wait) => wait.cycle))].map((cycle) =>
+    waits.filter((wait) => wait.cycle === cycle).map(program),
   );
 }
 
@@ -146,14 +146,14 @@ function showState() {
   const { cluster, locks } = state;
   const { status, checks } = cluster.health;
   // The graph finds a deadlock earlier than the lock manager reports it.
-  const circles = checks.some((check) => check.code === "DEADLOCK") ? [] : circlesIn(locks);
+  const cycles = checks.some((check) => check.code === "DEADLOCK") ? [] : cyclesIn(locks);
   const messages = [
-    ...circles.map((circle) =>
-      message("bad", "DEADLOCK", [enumerate(circle), " wait for each other"], "end one of these programs"),
+    ...cycles.map((cycle) =>
+      message("bad", "DEADLOCK", [enumerate(cycle), " wait for each other"], "end one of these programs"),
     ),
     ...checks.map(checkMessage),
   ];
-  const worst = circles.length ? "bad" : kindOf(status);
+  const worst = cycles.length ? "bad" : kindOf(status);
   const nodes = cluster.nodes.length;
   const all = [, "The only node works.", "Both nodes work together."][nodes] ?? `All ${nodes} nodes work together.`;
   if (worst === "good") messages.push(message("good", "HEALTH_OK", all));
@@ -222,7 +222,7 @@ function showLocks() {
     ...waits.map((wait) =>
       make(
         "li",
-        { class: wait.circle ? "bad" : "" },
+        { class: wait.cycle ? "bad" : "" },
         program(wait),
         wait.since ? [" has waited ", since(wait.since)] : " waits",
         wait.mode ? ` for ${wait.mode} on ` : " for ",
@@ -232,7 +232,7 @@ function showLocks() {
         wait.blockers.map((blocker, place) => [place ? ", and by " : ". It is held by ", program(blocker)]),
         wait.others ? `, and by ${wait.others} more` : "",
         ".",
-        wait.circle ? " This is a part of a deadlock." : "",
+        wait.cycle ? " This is a part of a deadlock." : "",
       ),
     ),
   );
@@ -244,7 +244,7 @@ function graphsOf(locks) {
   const boxes = new Map();
   const arrows = new Map();
   const box = (key, made) => {
-    if (!boxes.has(key)) boxes.set(key, { key, circle: false, ...made() });
+    if (!boxes.has(key)) boxes.set(key, { key, cycle: false, ...made() });
     return boxes.get(key);
   };
   const lockBox = (lock) =>
@@ -260,23 +260,23 @@ function graphsOf(locks) {
         [one.pid ? `pid ${one.pid} on ` : "on ", name(nameOf(one.node))],
       ],
     }));
-  const arrow = (from, to, text, start, circle) => {
+  const arrow = (from, to, text, start, cycle) => {
     const key = `${from.key} > ${to.key}`;
     const found = arrows.get(key);
-    if (found && (found.circle || !circle)) return;
-    arrows.set(key, { from, to, text, start, circle });
-    if (circle) from.circle = to.circle = true;
+    if (found && (found.cycle || !cycle)) return;
+    arrows.set(key, { from, to, text, start, cycle });
+    if (cycle) from.cycle = to.cycle = true;
   };
   for (const wait of locks.waits) {
     const lock = lockBox(wait);
-    arrow(programBox(wait), lock, wait.mode ? `wants ${wait.mode}` : "waits", wait.since, wait.circle > 0);
+    arrow(programBox(wait), lock, wait.mode ? `wants ${wait.mode}` : "waits", wait.since, wait.cycle > 0);
     for (const blocker of wait.blockers)
       arrow(
         lock,
         programBox(blocker),
         blocker.mode ? `held in ${blocker.mode}` : "held",
         blocker.since,
-        blocker.circle > 0,
+        blocker.cycle > 0,
       );
   }
   for (const more of locks.more) {
@@ -298,10 +298,10 @@ function parted(boxes, arrows) {
   }
   return [...new Set(groups.values())]
     .map((group) => ({ boxes: group, arrows: arrows.filter((arrow) => groups.get(arrow.from) === group) }))
-    .sort((one, other) => other.boxes.some((box) => box.circle) - one.boxes.some((box) => box.circle));
+    .sort((one, other) => other.boxes.some((box) => box.cycle) - one.boxes.some((box) => box.cycle));
 }
 
-// Puts each box into the row behind those that point to it. An arrow that closes a circle leads back.
+// Puts each box into the row behind those that point to it. An arrow that closes a cycle leads back.
 function rank({ boxes, arrows }) {
   const after = new Map(boxes.map((box) => [box, []]));
   for (const arrow of arrows) after.get(arrow.from).push(arrow);
@@ -319,8 +319,8 @@ function rank({ boxes, arrows }) {
     open.delete(box);
     order.unshift(box);
   };
-  // Boxes in a circle come first, because an arrow into the middle of a circle would look like its beginning.
-  const first = (box) => (box.circle ? 0 : pointed.has(box) ? 2 : 1);
+  // Boxes in a cycle come first, because an arrow into the middle of a cycle would look like its beginning.
+  const first = (box) => (box.cycle ? 0 : pointed.has(box) ? 2 : 1);
   for (const box of [...boxes].sort((one, other) => first(one) - first(other))) if (!seen.has(box)) visit(box);
   for (const box of boxes) box.row = 0;
   const next = (box) =>
@@ -333,7 +333,7 @@ function rank({ boxes, arrows }) {
   const least = Math.min(...boxes.map((box) => box.row));
   const rows = [];
   for (const box of order) (rows[(box.row -= least)] ??= []).push(box);
-  // Each box near the middle of those before it, so that few arrows cross; a circle at the edge along which it closes.
+  // Each box near the middle of those before it, so that few arrows cross; a cycle at the edge along which it closes.
   for (const row of rows) {
     const middle = new Map(
       row.map((box) => {
@@ -343,7 +343,7 @@ function rank({ boxes, arrows }) {
         return [box, before.reduce((sum, place) => sum + place, 0) / (before.length || 1)];
       }),
     );
-    row.sort((one, other) => one.circle - other.circle || middle.get(one) - middle.get(other));
+    row.sort((one, other) => one.cycle - other.cycle || middle.get(one) - middle.get(other));
   }
   return rows;
 }
@@ -381,7 +381,7 @@ function drawGraph(graph, room) {
       { x: box.x, y: box.y, width: WIDTH, height: HEIGHT },
       make(
         "div",
-        { class: `box ${box.kind}${box.circle ? " circle" : ""}` },
+        { class: `box ${box.kind}${box.cycle ? " cycle" : ""}` },
         box.lines.map((line) => make("span", {}, line)),
       ),
     ),
@@ -400,7 +400,7 @@ function drawGraph(graph, room) {
   return picture;
 }
 
-function drawArrow({ from, to, back, circle, text, start }, wide, edge) {
+function drawArrow({ from, to, back, cycle, text, start }, wide, edge) {
   const side = (box, x, y) => [box.x + x * WIDTH, box.y + y * HEIGHT];
   // The curve leaves a box and enters the next one in the direction `way`, after half of the distance between them.
   const [begin, end] = back
@@ -420,11 +420,11 @@ function drawArrow({ from, to, back, circle, text, start }, wide, edge) {
   const t = wide || back ? 0.5 : to.kind === "lock" ? 0.3 : 0.7;
   const bend = [(1 - t) ** 3, 3 * t * (1 - t) ** 2, 3 * t ** 2 * (1 - t), t ** 3];
   const [x, y] = [0, 1].map((axis) => [begin, one, two, end].reduce((sum, point, n) => sum + bend[n] * point[axis], 0));
-  const label = draw("text", { x, y: y + (wide && !back ? -6 : 4), class: circle ? "circle" : "" }, text);
+  const label = draw("text", { x, y: y + (wide && !back ? -6 : 4), class: cycle ? "cycle" : "" }, text);
   if (start) label.append(" ", since(start, draw("tspan")));
   const curve = draw("path", { d: `M${begin} C${one} ${two} ${end}` });
   const head = draw("path", { class: "tip", d: `M${tip[0]} L${end} L${tip[1]}z` });
-  return { line: draw("g", { class: circle ? "circle" : "" }, curve, head), label };
+  return { line: draw("g", { class: cycle ? "cycle" : "" }, curve, head), label };
 }
 
 // --- mounts ----------------------------------------------------------------------------------------------------------

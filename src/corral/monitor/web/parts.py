@@ -120,8 +120,8 @@ class Mounts:
         self._at = 0.0
 
     def count(self, answers: Mapping[NodeId, list[ParticipantFigures] | NotKnown], now: float) -> None:
-        """`now` is the time of the question, because a node that does not answer delays the other answers. It is in
-        seconds of a clock that only rises."""
+        """Computes the traffic of each participant since the last count. `now` is the time of the question, because a
+        node that does not answer delays the other answers. It is in seconds of a clock that only rises."""
         counted = {
             (node, participant.pid): counters
             for node, participants in answers.items()

@@ -157,7 +157,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 async def serve(corrald: str, listener: socket.socket, token: str) -> None:
-    """Until SIGINT or SIGTERM."""
+    """Serves the page until SIGINT or SIGTERM."""
     watcher = Watcher(corrald)
     server = uvicorn.Server(
         uvicorn.Config(

@@ -20,7 +20,7 @@ Entry = tuple[int, log.LogEvent]  # with Unix milliseconds
 
 @final
 class Recovery:
-    """`steps`: milliseconds after the beginning, by name, in the order of the names."""
+    """One recovery on the timeline. `steps`: milliseconds after the beginning, by name, in the order of the names."""
 
     STEPS: Final = ("detected", "agreed", "fenced", "leases over", "locks recovered", "journals replayed", "resumed")
 

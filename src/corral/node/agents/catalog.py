@@ -31,20 +31,20 @@ SWITCHING: Final = frozenset(("off", "reboot"))
 
 
 class DeviceProof(NamedTuple):
-    """`proof`: None if it is not known. `why` names the device and the cause."""
+    """The proof that a device gives. `proof`: None if it is not known. `why` names the device and the cause."""
 
     proof: int | None
     why: str
 
 
 def needs_metadata(device: CibDevice) -> bool:
-    """Whether only its metadata can show what this agent does."""
+    """Returns whether only its metadata can show what this agent does."""
     listed = (POWER_SWITCHES, WATCHDOGS, UNCONFIRMED, PROGRAM_PROOF)
     return device.agent.startswith("fence_") and not any(device.agent in names for names in listed)
 
 
 def reboots_unseen(device: CibDevice) -> bool:
-    """Whether the action `reboot` of a power switch may report success while the machine still runs."""
+    """Returns whether the action `reboot` of a power switch may report success while the machine still runs."""
     if device.agent == "fence_gce":  # it waits for its reset, unless these parameters end the wait
         return bool(device.values("earlyexit") or device.values("warntimeout"))
     unseen = "cycle" in device.values("method") or "reboot" in device.values("reset_method")

@@ -24,7 +24,8 @@ HOUR_MS: Final = 3_600_000
 
 
 class CibDevice(NamedTuple):
-    """`parameters`: every value that a parameter has in some set. `conditional`: rules choose among the sets."""
+    """A fence device in Pacemaker's configuration. `parameters`: every value that a parameter has in some set.
+    `conditional`: rules choose among the sets."""
 
     name: str
     agent: str
@@ -32,7 +33,7 @@ class CibDevice(NamedTuple):
     conditional: bool = False
 
     def values(self, parameter: str) -> frozenset[str]:
-        """Its values in lower case; none if the parameter is not set."""
+        """Returns the values of a parameter in lower case; none if the parameter is not set."""
         return frozenset(value.lower() for value in self.parameters.get(parameter, ()))
 
     def may_fence(self, node: str) -> bool:
@@ -100,7 +101,7 @@ class Cib:
         )
 
     def _targets(self, level: Element, node: str) -> bool | None:
-        """Whether a level without the node's name applies to it; None if only Pacemaker can decide that."""
+        """Returns whether a level without the node's name applies to it; None if only Pacemaker can decide that."""
         pattern, attribute = level.get("target-pattern"), level.get("target-attribute")
         if pattern is not None:
             if "[:" in pattern or "\\" in pattern:  # Python reads these differently
@@ -114,7 +115,8 @@ class Cib:
         return (attribute, level.get("target-value")) in pairs
 
     def _device(self, primitive: Element) -> CibDevice | None:
-        """None for another kind of resource, and for a device that is disabled."""
+        """Returns the fence device of a resource; None for another kind of resource, and for a device that is
+        disabled."""
         template = self._by_id.get(("template", primitive.get("template", "")), primitive)
         if template.get("class") != "stonith":
             return None

@@ -46,8 +46,9 @@ class GuardedDisks:
             raise FenceError(f"{disk.path} cannot be compared with the disks that the keys guard: {error}") from None
 
     async def _guards(self, method: Method) -> list[tuple[str, list[str]]]:
-        """For each way in which the method succeeds by keys alone: the place where its disks are configured, and the
-        values of `devices`. There is none if the method also stops the machine, or closes a port of a switch."""
+        """Returns the place where the disks are configured, and the values of `devices`, for each way in which the
+        method succeeds by keys alone. There is none if the method also stops the machine, or closes a port of a
+        switch."""
         uses = [use for use in method.uses if self._config.proof_of_use(use) != NONE]
         if not uses or any(self._config.proof_of_use(use) != KEYED for use in uses):
             return []
@@ -73,7 +74,8 @@ class GuardedDisks:
         return paths
 
     async def _shared_volumes(self) -> list[str]:
-        """Without `devices`, fence_scsi guards the disks of the volume groups that are clustered or shared."""
+        """Returns the disks of the volume groups that are clustered or shared, which fence_scsi guards when it has no
+        `devices`."""
         try:
             done = await self._world.process.run(LIST_VOLUMES, b"", ANSWER_SECONDS * SECOND)
         except FileNotFoundError:

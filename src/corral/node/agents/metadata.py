@@ -37,9 +37,10 @@ class Parameter(NamedTuple):
 
 
 class Metadata(NamedTuple):
-    """`unfences`: each node that joins must run `on` (attribute `automatic`), because this agent cuts a node off from
-    the storage or the network and leaves it running. `registers`: `on` works only on that node itself (attribute
-    `on_target`), because it registers a key there, and "off" means only that this key is not registered."""
+    """The description that an agent gives of itself. `unfences`: each node that joins must run `on` (attribute
+    `automatic`), because this agent cuts a node off from the storage or the network and leaves it running. `registers`:
+    `on` works only on that node itself (attribute `on_target`), because it registers a key there, and "off" means only
+    that this key is not registered."""
 
     name: str
     parameters: dict[str, Parameter]
@@ -53,8 +54,8 @@ class Metadata(NamedTuple):
         return next((name for name in NAMING_VICTIM if name in self.parameters), "")
 
     def lacks_key(self, given: Mapping[str, str]) -> bool:
-        """Whether the configuration leaves the key of a node open. With `corosync_cmap_path` the agent derives a key
-        from the node's name through that program; otherwise `plug` is a name for the key itself (fence_mpath)."""
+        """Returns whether the configuration leaves the key of a node open. With `corosync_cmap_path` the agent derives
+        a key from the node's name through that program; otherwise `plug` is a name for the key itself (fence_mpath)."""
         if not self.registers or KEY not in self.parameters or KEY in given:
             return False
         if FOREIGN_CLUSTER in self.parameters:

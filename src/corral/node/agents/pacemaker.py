@@ -42,16 +42,16 @@ REASON_MAX: Final = 200
 
 
 class FencePlan(NamedTuple):
-    """How a node is fenced, and the proof of the success."""
+    """The action that fences a node, and the proof that its success gives."""
 
     action: str
     proof: int
 
 
 class PacemakerAgent:
-    """`name` returns the name of a node in `cluster.toml`, which must be its name in Pacemaker too. `known_ns`: for how
-    long that incarnation has been known as a member; 0 if it never was. `metadata` returns that of a program. `ended`
-    is called when a request has ended."""
+    """Fences nodes through Pacemaker. `name` returns the name of a node in `cluster.toml`, which must be its name in
+    Pacemaker too. `known_ns`: for how long that incarnation has been known as a member; 0 if it never was. `metadata`
+    returns that of a program. `ended` is called when a request has ended."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class PacemakerAgent:
         return None
 
     def works_on(self, node: NodeId) -> bool:
-        """Whether a request of this node may still make Pacemaker switch that node off."""
+        """Returns whether a request of this node may still make Pacemaker switch that node off."""
         return any(victim.node == node and not request.done() for victim, request in self._requests.items())
 
     async def close(self) -> None:
@@ -122,8 +122,8 @@ class PacemakerAgent:
         return FencePlan(action, max(self._accepted(verdict, name) for verdict in verdicts))
 
     async def guarded_disks(self, node: NodeId) -> list[list[str] | None]:
-        """For each level that bars the node only by keys, the parameters `devices` of its agents. An empty one means
-        the disks of shared volume groups. Raises FenceError."""
+        """Returns the parameters `devices` of the agents of each level that bars the node only by keys. An empty one
+        means the disks of shared volume groups. Raises FenceError."""
         cib = await self.configuration()
         found: list[list[str] | None] = []
         for level in cib.levels(self._name(node)):
@@ -220,7 +220,8 @@ def _strongest(verdicts: list[DeviceProof]) -> DeviceProof:
 
 
 def _disks_of(devices: list[CibDevice]) -> list[str] | None:
-    """None if one of the devices is a switch, which bars the node from disks that no parameter names."""
+    """Returns the parameters `devices` of these devices; None if one of the devices is a switch, which bars the node
+    from disks that no parameter names."""
     if any(device.agent not in ("fence_scsi", "fence_mpath") and not device.values("devices") for device in devices):
         return None
     return [text for device in devices for text in sorted(device.parameters.get("devices", {""}))]

@@ -19,7 +19,8 @@ from corral.node.agents.storage import uses_of
 
 
 class Findings(NamedTuple):
-    """`problems`: one sentence for each. `proofs`: those that Pacemaker's devices give, by node and device."""
+    """The result of a check of the agents. `problems`: one sentence for each. `proofs`: those that Pacemaker's devices
+    give, by node and device."""
 
     problems: list[str]
     proofs: dict[tuple[NodeId, str], int]
@@ -102,7 +103,7 @@ class Registry:
         return ProcessAgent(self._world.process, self._identities, machine_id=self._machine_id, machine=machine)
 
     def works_on(self, node: NodeId) -> bool:
-        """Whether a request that has outlived its attempt may still switch that node off."""
+        """Returns whether a request that has outlived its attempt may still switch that node off."""
         return any(agent.works_on(node) for agent in self._pacemakers())
 
     async def close(self) -> None:
@@ -183,8 +184,8 @@ class Registry:
         return []
 
     async def _check_targets(self) -> None:
-        """If a device switches two nodes off with the same parameters, it treats them as one machine: fencing one node
-        could leave it running and hit the other."""
+        """Checks that each node has its own target on a power switch. If a device switches two nodes off with the same
+        parameters, it treats them as one machine: fencing one node could leave it running and hit the other."""
         owners: dict[tuple[str, frozenset[tuple[str, str]]], NodeId] = {}
         for node in sorted(self._config.nodes):
             uses = [use for method in self._config.nodes[node].methods for use in method.uses]

@@ -192,8 +192,8 @@ class ProgramAgent:
     async def is_on(
         self, node: NodeIncarnation, metadata: Metadata | None, deadline: int = 0, device: str = ""
     ) -> bool:
-        """Whether `status` answers "on". `device`: only this one of the parameter `devices`. Raises FenceError when the
-        agent cannot report it."""
+        """Returns whether `status` answers "on". `device`: only this one of the parameter `devices`. Raises FenceError
+        when the agent cannot report it."""
         only = {"devices": device} if device else {}
         completed = await self._run("status", node, metadata, deadline or self._deadline(), only)
         if completed.status not in (STATUS_ON, STATUS_OFF):
@@ -367,7 +367,8 @@ class ProgramAgent:
 
 
 def _most_proven(metadata: Metadata | None) -> int:
-    """By the name in the metadata, because a wrapper hides the name of its program from the configuration."""
+    """Returns the strongest proof that a program can give. The name in the metadata decides, because a wrapper hides
+    the name of its program from the configuration."""
     return POWERED if metadata is None else PROGRAM_PROOF.get(program_name(metadata.name), POWERED)
 
 

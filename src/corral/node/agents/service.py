@@ -26,10 +26,10 @@ STOP_WITHIN: Final[Seconds] = 2.0  # within the engine's grace: after this time 
 
 
 class FenceAgents:
-    """`feed` receives the answers. `names` maps nodes to their names on devices (default "nodeN"). `wanted(victim)` is
-    called just before each device works: False means that the victim has rejoined in the meantime. `own_key(device)`
-    returns when this node has its own key on that device. `known_ns(victim)`: for how long it is known as a
-    member. `ended` is for the Registry."""
+    """Runs the attempts of the fence engine. `feed` receives the answers. `names` maps nodes to their names on devices
+    (default "nodeN"). `wanted(victim)` is called just before each device works: False means that the victim has
+    rejoined in the meantime. `own_key(device)` returns when this node has its own key on that device.
+    `known_ns(victim)`: for how long it is known as a member. `ended` is for the Registry."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""This node's own access to storage that fence devices guard: SCSI reservations, ports of a switch.
+"""The access of this node itself to storage that fence devices guard: SCSI reservations, ports of a switch.
 
 Such a device cuts a node off and leaves its machine running. It works only if the action `on` has given each node
 access before: `fence_scsi` registers the node's key, and from the first key on the storage refuses writes without one.
@@ -38,8 +38,9 @@ def uses_of(config: FenceConfig, node: NodeId) -> dict[str, DeviceUse]:
 
 @final
 class StorageAccess:
-    """`in_use()`: whether a process of this node uses the storage. `others()`: the other nodes that do. `left_behind`:
-    a process of an earlier incarnation of this node may still run."""
+    """The access of this node to guarded storage. `in_use()`: whether a process of this node uses the storage.
+    `others()`: the other nodes that do. `left_behind`: a process of an earlier incarnation of this node may still
+    run."""
 
     def __init__(
         self,
@@ -62,7 +63,7 @@ class StorageAccess:
 
     @property
     def guarded(self) -> bool:
-        """Whether any device guards the storage against this node."""
+        """True if any device guards the storage against this node."""
         return bool(self._uses)
 
     async def admit(self, use: Callable[[], None]) -> None:
@@ -134,7 +135,8 @@ class StorageAccess:
         assert not self._in_use(), "FENCE-8"
 
     async def _check_others(self, device: str, metadata: Metadata) -> None:
-        """With the first key the storage begins to refuse every node without one, even a node that is writing."""
+        """Checks that the other nodes that use the storage have their keys. With the first key the storage begins to
+        refuse every node without one, even a node that is writing."""
         for node in sorted(self._others()):
             use = uses_of(self._config, node).get(device)
             member = NodeIncarnation(node, 0)

@@ -39,7 +39,7 @@ LOST: Final = "corrald lost its place in the order of events, so this request ma
 
 @final
 class EventService:
-    """`connect` reaches the group service of this corrald."""
+    """The event service of one corrald. `connect` reaches the group service of this corrald."""
 
     def __init__(self, world: World, me: NodeIncarnation, connect: Connect, log: Callable[[str], None]) -> None:
         self.engine: Final = EventEngine()
@@ -227,8 +227,8 @@ class EventService:
     # --- programs ----------------------------------------------------------------------------------------------------
 
     def begin_later(self, subscription: ServedSubscription) -> None:
-        """When this node has applied all that was ordered before now. One item of the order serves all subscriptions
-        that come while it is on its way, and another one those that came after it was sent."""
+        """Begins a subscription when this node has applied all that was ordered before now. One item of the order
+        serves all subscriptions that come while it is on its way, and another one those that came after it was sent."""
         self._ahead.append(subscription)
         if len(self._ahead) == 1:
             self._order_begin()

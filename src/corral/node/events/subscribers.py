@@ -24,7 +24,7 @@ Tell = Callable[[wire.EventBatch], None]
 
 @final
 class ServedSubscription:
-    """`tell` reaches the program."""
+    """A subscription that corrald serves. `tell` reaches the program."""
 
     def __init__(
         self, number: int, channel: str, subscriber: Subscriber, tell: Callable[[wire.EventBatch], None]
@@ -39,7 +39,7 @@ class ServedSubscription:
 
     @property
     def ahead(self) -> bool:
-        """It waits, perhaps because another node was faster than this one."""
+        """True if the subscription waits to begin, perhaps because another node was faster than this one."""
         return not self.subscriber.begun and self.subscriber.after is not None
 
     @property
@@ -68,7 +68,7 @@ class ServedSubscription:
 
 @final
 class Subscribers:
-    """`run` serves them for as long as the service lives."""
+    """The subscribers on this node. `run` serves them for as long as the service lives."""
 
     def __init__(self, world: World, engine: EventEngine) -> None:
         self._world = world
@@ -115,7 +115,8 @@ class Subscribers:
         return self._offered > TURN or self._events > ROUND
 
     async def wait_turn(self) -> None:
-        """While `busy`, the next event waits, and so do publishers in the end."""
+        """Lets other tasks run, and waits for the end of a round if too many events have come. While `busy`, the next
+        event waits, and so do publishers in the end."""
         self._offered = 0
         if self._events > ROUND:
             self._served.clear()

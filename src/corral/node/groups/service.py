@@ -41,8 +41,8 @@ Transmit = Callable[[MemberId, bytes], None]
 
 @final
 class GroupService:
-    """`transmit(peer, payload)` sends to the group service of another corrald. `end_session(peer, reason)` ends the
-    session with it, after which it sends what is missing in a new view."""
+    """The group service of one corrald. `transmit(peer, payload)` sends to the group service of another corrald.
+    `end_session(peer, reason)` ends the session with it, after which it sends what is missing in a new view."""
 
     def __init__(
         self,

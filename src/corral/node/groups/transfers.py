@@ -43,8 +43,9 @@ class StateTransfer:
 
 @final
 class Transfers:
-    """`send` reaches the group service of another node, and returns whether there is a session. `give` and `answer`
-    reach members on this node; `give` returns whether the member exists."""
+    """Passes the parts of state transfers between members. `send` reaches the group service of another node, and
+    returns whether there is a session. `give` and `answer` reach members on this node; `give` returns whether the
+    member exists."""
 
     def __init__(
         self,

@@ -19,7 +19,7 @@ class StateSource(NamedTuple):
 
 @final
 class Progress:
-    """Of one transfer. `idle`: the ticks for which the donor has owed a part."""
+    """The progress of one transfer. `idle`: the ticks for which the donor has owed a part."""
 
     __slots__ = ("_complete", "_untaken", "idle")
 
