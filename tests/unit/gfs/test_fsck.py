@@ -66,7 +66,7 @@ def codes(m: Mounted, *, repair: bool = False) -> set[str]:
 
 def repaired(m: Mounted) -> None:
     """One repair is enough, and the filesystem can be used."""
-    m.check(repair=True)
+    assert [finding for finding in m.check(repair=True).findings if not finding.repaired] == []
     m.mount()
     m.touch("after")
     m.unmount_clean()
@@ -485,7 +485,8 @@ def test_random_damage_never_ends_in_a_traceback(m: Mounted, seed: int) -> None:
             rewrite(m, number, lambda block: block.__setitem__(32 + rng.randrange(300), rng.randrange(256)))
     try:
         m.check()
-        m.check(repair=True)
+        if m.check(repair=True).repaired:
+            assert m.check().clean
         m.check(repair=True)
         again = m.check(repair=True)
     except (MountRefused, OSError):

@@ -429,7 +429,9 @@ class Checker:
             await self._claim_inode(inode, state)
         except BlockDamaged as error:
             self.bad.add(number)
-            self.found("inode", number, f"inode {number} cannot be read: {error}")
+            # A repair removes its names and frees its blocks. The top of a tree has no name to remove.
+            removed = self.repair and number not in (self.superblock.master, self.superblock.root)
+            self.found("inode", number, f"inode {number} cannot be read: {error}", repaired=removed)
             return None
         known = Known(inode)
         other = self.formals.setdefault(inode.formal, number)
