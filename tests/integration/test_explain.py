@@ -171,6 +171,8 @@ def test_record_locks_of_two_nodes_are_followed_and_their_cycle_ends(local: Loca
 def test_nothing_waits(local: Local) -> None:
     done = command("--socket", local.socket(1), "explain", check=False)
     assert (done.returncode, done.stdout) == (1, "nothing waits here\n")
+    by_number = command("explain", local.dir, "2", check=False)
+    assert (by_number.returncode, by_number.stdout) == (1, "2: nothing waits here\n")
     outside = command("--socket", local.socket(1), "explain", "/", check=False)
     assert "not on a filesystem that corral mounts" in outside.stderr
     gone = command("--socket", local.socket(1), "explain", "4194304", check=False)

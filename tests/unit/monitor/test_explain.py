@@ -20,6 +20,7 @@ from corral.monitor.explain.chains import CHAIN_MAX
 from corral.monitor.explain.choice import SHOWN_MAX, Target
 from corral.monitor.explain.gathering import QUESTIONS_MAX, Gathering, ask_cluster
 from corral.monitor.explain.sentences import Report
+from corral.monitor.explain.target import check_found, find_target, without_waits
 
 NODES = {1: "alpha", 2: "beta", 3: "gamma"}
 SERVICE, MOUNT = 1, 2  # the serials of the participants of each node
@@ -144,9 +145,10 @@ class Cluster:
     def _states(self, node, pids):
         return [self.states[node, pid] for pid in pids if (node, pid) in self.states]
 
-    def explain(self, **named):
+    def explain(self, text=None, **named):
         async def report():
-            facts, target = await ask_cluster(self), Target("named" if named else None, **named)
+            facts = await ask_cluster(self)
+            target = find_target(text, facts) if text else Target("named" if named else None, **named)
             return Report(facts, target, await Gathering(self, facts).explain(target))
 
         return asyncio.run(report())
@@ -305,6 +307,86 @@ def test_the_child_of_the_flock_command_is_the_cause(cluster):
     assert cause(report) == ("holder", 2, 21)
 
 
+@pytest.mark.parametrize("inherited", [True, False])
+@pytest.mark.parametrize("target", [{}, {"pid": 12}, {"pid": 20}])
+def test_flock_commands_whose_children_wait_for_each_other_are_a_cycle(cluster, inherited, target):
+    cluster.flock((1, 12), 6, (2, 20))
+    cluster.flock((2, 22), 5, (1, 10))
+    for node, inode, pid in ((1, 5, 10), (2, 6, 20)):
+        cluster.process(node, pid + 1, parent=pid)
+        cluster.process(node, pid + 2, parent=pid + 1)
+        cluster.process(node, pid + 3, parent=pid + 1)  # the other end of a pipe
+        cluster.openers[node, inode] = list(range(pid, pid + 4)) if inherited else [pid]
+    report = cluster.explain(**target)
+    assert cause(report)[0] == "cycle"
+    assert len(report.lines) == 3
+    assert ("probably waits for its descendant pid 22" in report.lines[0]) != inherited
+
+
+@pytest.mark.parametrize("kind", ["lock", "record", "flock"])
+def test_a_sleeping_holder_waits_for_its_descendant_and_a_running_one_does_not(cluster, kind):
+    getattr(cluster, kind)((1, 10), b"x" if kind == "lock" else 5, (2, 20))
+    cluster.record((2, 22), 6, (3, 30))
+    cluster.process(2, 21, parent=20)
+    cluster.process(2, 22, parent=21)
+    assert cause(cluster.explain(pid=10)) == ("holder", 3, 30)
+    cluster.record((3, 30), 7, (1, 10))
+    assert cause(cluster.explain(pid=10))[0] == "cycle"  # not "deadlock": no request fails by itself
+    cluster.process(2, 20, "R")
+    assert cause(cluster.explain(pid=10)) == ("holder", 2, 20)
+
+
+def test_a_child_that_waits_for_the_lock_of_its_parent_is_a_cycle(cluster):
+    cluster.flock((1, 11), 5, (1, 10))
+    cluster.process(1, 11, parent=10)
+    cluster.openers[1, 5] = [10, 11]
+    assert "or a parent does not wait for its child" in cluster.explain().lines[-1]
+
+
+def test_a_second_holder_does_not_hide_a_cycle(cluster):
+    cluster.lock((1, 10), b"x", (3, 30), (2, 20))
+    cluster.record((2, 20), 5, (1, 10))
+    assert cause(cluster.explain(pid=10))[0] == "cycle"
+
+
+def test_a_process_is_shown_with_the_requests_that_it_blocks(cluster):
+    cluster.lock((1, 10), b"x", (3, 30), (2, 20))
+    cluster.flock((1, 11), 5, (2, 20))
+    cluster.record((3, 31), 6, (2, 20))
+    cluster.lock((1, 12), b"y", (3, 30))
+    cluster.process(3, 30, "T")
+    report = cluster.explain("20")
+    assert sorted(step["pid"] for step in report.steps) == [10, 11, 31]
+    assert cause(report) == ("holder", 2, 20)
+    cluster.record((2, 20), 7, (3, 32))
+    assert [step["pid"] for step in cluster.explain("20").steps][:2] == [20, 10]
+
+
+def test_a_number_names_a_process_a_node_and_a_lock(cluster):
+    cluster.lock((3, 30), b"x", (2, 20))
+    cluster.lock((1, 3), b"y", (2, 20))
+    cluster.lock((1, 10), b"3", (2, 20))
+    cluster.lock((1, 11), b"z", (2, 20))
+    assert sorted(step["pid"] for step in cluster.explain("3").steps) == [3, 10, 30]
+
+
+def test_a_target_that_names_nothing_is_told_from_one_without_waits(cluster):
+    facts = asyncio.run(ask_cluster(cluster))
+    found = [without_waits(find_target(text, facts), complete=True) for text in ("nosuch", "beta", "2")]
+    assert found[0].startswith("nosuch: no node and no file has this name")
+    assert found[1:] == ["beta: nothing waits here", "2: nothing waits here"]
+    check_found(Target("4194304", pid=4194304, node=4194304))
+    with pytest.raises(ClusterError, match="no node has this number"):
+        check_found(find_target("4194304", facts))
+
+
+def test_a_pid_of_a_local_cluster_may_wait_for_the_stalled_mount_of_any_node(cluster):
+    cluster.process(3, 30, "D", in_fuse=True)
+    cluster.stall(3, MOUNT)
+    assert not cluster.explain(pid=30).steps
+    assert cause(cluster.explain(pid=30, local=True)) == ("stalled", 3, pid_of(3, MOUNT))
+
+
 @pytest.mark.parametrize("code", [answers.OLDER_VERSION, answers.NO_ANSWER])
 def test_a_node_without_an_answer_is_not_known_but_its_lock_manager_is_asked(cluster, code):
     cluster.lock((2, 20), b"x", (3, 30))
@@ -329,7 +411,8 @@ def test_a_long_chain_and_a_crowd_are_bounded(cluster):
     for pid in range(10, 200):
         cluster.flock((1 + pid % 3, pid), pid, (1 + (pid + 1) % 3, pid + 1))
     report = cluster.explain(pid=12)
-    assert len(report.lines) == CHAIN_MAX + 1
+    assert report.steps.pop()["pid"] == 11  # the request that the process blocks
+    assert len(report.lines) == CHAIN_MAX + 2
     assert cause(report) == ("too-long", 1 + (12 + CHAIN_MAX) % 3, 12 + CHAIN_MAX)
     cluster.questions = 0
     assert cluster.explain().hidden >= 190 - SHOWN_MAX * CHAIN_MAX

@@ -3,9 +3,10 @@
 A wait may have several holders, and a holder may have several waits. All of these ways are searched, and the chain with
 the gravest end is chosen (`ENDS`). So a holder is the cause only if none of its own waits leads further.
 
-Two links are inferred, because nothing records them. A mount does not record which operation holds a glock, so any of
+Three links are inferred, because nothing records them. A mount does not record which operation holds a glock, so any of
 its waits for other glocks may be the reason why it keeps one. A process that holds a lock may wait for another one
-in another thread or task, so a cycle through such a link is not certain.
+in another thread or task. A holder that sleeps may wait for a descendant, as a shell does. A cycle through such a link
+is not certain.
 """
 
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wa
 CHAIN_MAX: Final = 16  # waits in one chain
 VISITED_MAX: Final = 256  # waits in the search for one chain
 BRANCHES_MAX: Final = 16  # holders of one lock, and waits of one holder
+ANCESTORS_MAX: Final = 16  # of a process that waits
 
 # The codes of the ends of a chain.
 DEADLOCK: Final = "deadlock"
@@ -32,11 +34,11 @@ DISK: Final = "disk"
 CLUSTER: Final = "cluster"  # the node waits for a quorum, a fence or a recovery
 NOT_KNOWN: Final = "not-known"
 TOO_LONG: Final = "too-long"
-HOLDER: Final = "holder"  # the holder waits for no lock
 CYCLE: Final = "cycle"  # a deadlock, unless another thread or task releases a lock
+HOLDER: Final = "holder"  # the holder waits for no lock
 BUSY: Final = "busy"  # the mount waits neither for another node nor for its disk
 OVER: Final = "over"  # no lock blocks the request any more
-ENDS: Final = (DEADLOCK, STALLED, STOPPED, DISK, CLUSTER, NOT_KNOWN, TOO_LONG, HOLDER, CYCLE, BUSY, OVER)
+ENDS: Final = (DEADLOCK, STALLED, STOPPED, DISK, CLUSTER, NOT_KNOWN, TOO_LONG, CYCLE, HOLDER, BUSY, OVER)
 
 # The roles in which a participant that holds nothing can be the cause.
 MASTER: Final = "master"
@@ -76,13 +78,27 @@ class Link(NamedTuple):
     following: Wait | End
     certain: bool = False
 
+    @property
+    def descendant(self) -> int:
+        """The pid of the following wait if it is only a descendant of the holder, or else 0."""
+        holder, following = self.holder, self.following
+        if holder is None or isinstance(following, End) or following.pid in (holder.pid, *holder.sharers):
+            return 0
+        return following.pid
+
+    def leads_to(self, node: NodeId, pid: int) -> bool:
+        holder = self.holder
+        return holder is not None and holder.node == node and pid in (holder.pid, *holder.sharers)
+
 
 class Step(NamedTuple):
-    """A wait, the holder through which the chain continues, and all holders with whether they wait themselves."""
+    """A wait, the holder through which the chain continues, and all holders with whether they wait themselves.
+    `descendant` is the pid with which the chain continues if the holder itself waits for no lock."""
 
     wait: Wait
     holder: Holder | None
     holders: dict[Holder, bool]
+    descendant: int = 0
 
 
 class Chain(NamedTuple):
@@ -99,19 +115,27 @@ class Tracer:
         self._facts: Final = facts
         self._links: Final[dict[Wait, list[Link]]] = {}
 
-    def follow(self, wait: Wait) -> Chain:
-        return self._search(wait, {}, set()) or Chain((), End(OVER))
+    def follow(self, wait: Wait, through: tuple[NodeId, int] | None = None) -> Chain:
+        """Returns the chain of a wait. `through` chooses one of its holders, by node and pid."""
+        return self._search(wait, {}, set(), through) or Chain((), End(OVER))
 
-    def _search(self, wait: Wait, path: dict[Wait, bool], visited: set[Wait]) -> Chain | None:
+    def links(self, wait: Wait) -> list[Link]:
+        if wait not in self._links:
+            self._links[wait] = list(self._links_of(wait))
+        return self._links[wait]
+
+    def _search(
+        self, wait: Wait, path: dict[Wait, bool], visited: set[Wait], through: tuple[NodeId, int] | None = None
+    ) -> Chain | None:
         """Searches depth first. `path` has the waits that led here, each with whether its link is certain. Returns None
         if every way leads to a wait that was searched before."""
         visited.add(wait)
-        if wait not in self._links:
-            self._links[wait] = list(self._links_of(wait))
-        links, chains = self._links[wait], []
+        links = self.links(wait)
+        chains: dict[Holder | None, list[Chain]] = {}
         holders = {link.holder: False for link in links if link.holder}
         holders |= {link.holder: True for link in links if link.holder and isinstance(link.following, Wait)}
-        for holder, following, certain in links:
+        for link in (link for link in links if through is None or link.leads_to(*through)):
+            holder, following, certain = link
             here = path | {wait: certain}
             rest: Chain | None = None
             if isinstance(following, End):
@@ -123,8 +147,9 @@ class Tracer:
             elif following not in visited:
                 rest = self._search(following, here, visited)
             if rest is not None:
-                chains.append(Chain((Step(wait, holder, holders), *rest.steps), rest.end))
-        return min(chains, key=lambda chain: ENDS.index(chain.end.code), default=None)
+                step = Step(wait, holder, holders, 0 if wait.kind == GLOCK else link.descendant)
+                chains.setdefault(holder, []).append(Chain((step, *rest.steps), rest.end))
+        return min(map(_likeliest, chains.values()), key=_rank, default=None)
 
     # --- from a wait to its holders ----------------------------------------------------------------------------------
 
@@ -199,13 +224,14 @@ class Tracer:
                 yield from self._open_file_links(wait, holder)
             else:
                 for each in self._in_process(holder.node, holder.pid, self.waits_of(holder.node, holder.pid)):
-                    yield Link(holder, each, isinstance(each, Wait) and each.kind == RECORD)
+                    yield Link(holder, each, isinstance(each, Wait) and (each.kind, each.pid) == (RECORD, holder.pid))
         if not holders:
             yield Link(None, self._suspended(wait.space, wait.node) or End(OVER))
 
     def _open_file_links(self, wait: Wait, holder: Holder) -> Iterator[Link]:
         """The lock of an open file stays while any process has a descriptor of it. The kernel shows only which
-        processes have the file open, so those that wait for this lock, and their parents, are left out."""
+        processes have the file open, so those that wait for this lock, and their parents, are left out. If one of the
+        others waits, the lock stays until that wait has ended, so the rest of them are not the cause."""
         facts, node = self._facts, holder.node
         openers = facts.openers_of(wait.space, node, wait.inode) if holder.pid else []
         parents = {pid: state.parent for pid in openers if (state := facts.process(node, pid))}
@@ -217,8 +243,14 @@ class Tracer:
         elif others:
             holder = holder._replace(pid=others[0], taker=holder.pid, sharers=tuple(others[1:]))
         family = (holder.pid, *holder.sharers)
-        for pid in sorted(family, key=lambda pid: pid in map(parents.get, family)):  # a parent waits for its child
-            yield from (Link(holder, each) for each in self._in_process(node, pid, self.waits_of(node, pid)))
+        ordered = sorted(family, key=lambda pid: pid in map(parents.get, family))  # a parent waits for its child
+        reasons = dict.fromkeys(
+            each for pid in ordered for each in self._in_process(node, pid, self.waits_of(node, pid))
+        )
+        any_waits = any(isinstance(each, Wait) for each in reasons)
+        for each in reasons:
+            if not (any_waits and isinstance(each, End) and each.code in (HOLDER, NOT_KNOWN)):
+                yield Link(holder, each)
 
     # --- from a holder to its waits ----------------------------------------------------------------------------------
 
@@ -231,6 +263,8 @@ class Tracer:
         state = facts.process(node, pid)
         if state is not None and state.state in "Tt":
             return [End(STOPPED, node, pid)]
+        if not waits and state is not None and state.state == "S":
+            waits = [each for each in self.waits if each.node == node and self._is_below(each, pid)]
         if waits:
             return list(waits[:BRANCHES_MAX])
         known = state is not None or (node, pid) in facts.ended
@@ -238,6 +272,16 @@ class Tracer:
             None if state and state.state != "S" else self._stalled_service(node)
         )
         return [hidden or End(HOLDER if known else NOT_KNOWN, node, pid)]
+
+    def _is_below(self, wait: Wait, ancestor: int) -> bool:
+        """Returns whether the program that waits is a descendant of this process of its node."""
+        pid = 0 if self._facts.is_background(wait) else wait.pid
+        for _ in range(ANCESTORS_MAX):
+            if pid <= 1 or pid == ancestor or (state := self._facts.process(wait.node, pid)) is None:
+                break
+            if (pid := state.parent) == ancestor:
+                return True
+        return False
 
     def _stalled_service(self, node: NodeId) -> End | None:
         """A stalled lock service cannot report which of its clients wait for it."""
@@ -299,10 +343,22 @@ class Tracer:
         return End(CLUSTER, node) if membership is not None and membership.waits_for else None
 
 
+def _rank(chain: Chain) -> int:
+    return ENDS.index(chain.end.code)
+
+
+def _likeliest(chains: list[Chain]) -> Chain:
+    """Chooses among the ways through one holder. Only one of them needs to be the reason why it keeps the lock, so a
+    way to a process that waits for nothing is preferred to a cycle that is not certain."""
+    if any(chain.end.code == HOLDER for chain in chains):
+        chains = [chain for chain in chains if chain.end.code != CYCLE]
+    return min(chains, key=_rank)
+
+
 def _cycle(path: dict[Wait, bool], first: Wait) -> End:
     """Ends a path that has returned to its wait `first`. Mounts take glocks in order, so their cycles only seem so."""
     cycle = list(path.items())[list(path).index(first) :]
-    if first.kind not in (LOCK, FLOCK, RECORD):
+    if not any(wait.kind in (LOCK, FLOCK, RECORD) for wait, _ in cycle):
         return End(BUSY, first.node, 0, first.space, first.member, PEER)
     return End(DEADLOCK if all(certain for _, certain in cycle) else CYCLE, role=first.kind)
 

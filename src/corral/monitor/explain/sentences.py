@@ -224,6 +224,8 @@ class Report:
         if holder.sharers:
             text += f", perhaps together with {', '.join(names.pid(node, pid) for pid in holder.sharers)}"
         text += ", which waits itself" if step.wait.kind == GLOCK and step.holders[holder] else ""
+        if step.descendant:
+            text += f", which probably waits for its descendant {names.pid(node, step.descendant)}"
         text += ", for which an earlier request waits" if holder.queued else ""
         more = max(len(step.holders), self._facts.holder_count(step.wait)) - 1
         return text + (f", and {more} more" if more else "")
@@ -236,9 +238,10 @@ class Report:
         reported = next(
             (step.holder.name for step in chain.steps[-1:] if step.holder and step.holder.pid == end.pid), ""
         )
+        who = self._names.process(end.node, end.pid, reported)
         return {
             "code": end.code,
-            "text": self._sentence(end, self._names.process(end.node, end.pid, reported), state.state if state else ""),
+            "text": self._sentence(chain, who, state.state if state else ""),
             "node": end.node or None,
             "pid": end.pid or None,
             "program": self._names.program(end.node, end.pid, reported) or None,
@@ -256,7 +259,8 @@ class Report:
             return {"node": end.node, "pid": end.pid, "filesystem": end.space, "writes": mount.writes, "waited": waited}
         return {"node": end.node, "pid": end.pid} if end.node else {}
 
-    def _sentence(self, end: End, who: str, state: str) -> str:
+    def _sentence(self, chain: Chain, who: str, state: str) -> str:
+        end = chain.end
         node, does = self._names.node(end.node), STATES.get(state, f"has the state {state}")
         role = f", {ROLES[end.role]}," if end.role in ROLES else ""
         stack = f"/proc/{end.pid}/task/*/stack there shows for what"
@@ -264,6 +268,8 @@ class Report:
         match end.code:
             case chains.DEADLOCK | chains.CYCLE:
                 unless = ", unless another thread or task releases a lock" if end.code == chains.CYCLE else ""
+                if unless and any(step.descendant for step in chain.steps):
+                    unless += " or a parent does not wait for its child"
                 fails = end.code == chains.DEADLOCK and end.role == RECORD
                 step = "one of them will fail" if fails else "end one of them"
                 return f"these processes wait for each other: a deadlock{unless}; {step}"

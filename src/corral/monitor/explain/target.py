@@ -20,11 +20,13 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
     """Raises ClusterError for a path that is not on a mount of this cluster, and for a number that is no pid."""
     if text is None:
         return Target()
+    nodes = facts.memberships[facts.asked].nodes
     if text.isdecimal():
         if len(text) > len(str(PID_MAX)) or not 0 < int(text) <= PID_MAX:
             raise ClusterError(f"no process {text} runs on this node, because Linux has no such pid")
-        return Target(text, pid=int(text))
-    for node in facts.memberships[facts.asked].nodes:
+        number = int(text)
+        return Target(text, number, number if any(each.id == number for each in nodes) else 0, os.fsencode(text))
+    for node in nodes:
         if text == (node.name or f"node {node.id}"):
             return Target(text, node=node.id)
     ours = [mounted for mounted in mounts() if mounted.type == SUBTYPE]
@@ -48,10 +50,22 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
 
 def check_found(target: Target) -> None:
     """Raises ClusterError if a target for which no wait is known does not exist, or could not be examined."""
-    if target.pid and not Path(f"/proc/{target.pid}").exists():
-        raise ClusterError(f"no process {target.pid} runs on this node, and none with this pid waits on another one")
+    if target.pid and not target.node and not Path(f"/proc/{target.pid}").exists():
+        raise ClusterError(
+            f"no process {target.pid} runs on this node, none with this pid waits or blocks a request on another one, "
+            "and no node has this number"
+        )
     if target.prober:
         raise ClusterError(f"the filesystem of {target.text} does not answer; the log of its mount has more")
+
+
+def without_waits(target: Target, *, complete: bool) -> str:
+    """Returns the sentence for a target for which no wait is known. `complete`: every node has answered."""
+    if target.lock and not target.pid:  # any text can be the name of a lock
+        waits = "nothing waits" if complete else "no wait is known"
+        return f"{target.text}: no node and no file has this name, and {waits} for a lock of this name"
+    subject = "" if target.text is None else f"{target.text}: "
+    return subject + ("nothing waits here" if complete else "no wait is known")
 
 
 def _file(text: str, path: str, mounted: MountEntry, facts: WaitFacts) -> Target:
