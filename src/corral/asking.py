@@ -111,7 +111,7 @@ class Corrald:
         try:
             client = await self.client()
         except ClusterError as error:
-            raise NotMember(str(error)) from None
+            raise NotMember(str(error)) from error
         return await client.ask(what, **arguments)
 
     async def ask_all(self, questions: Questions) -> dict[str, Any]:

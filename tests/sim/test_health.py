@@ -27,14 +27,14 @@ class Kernel:
         self.servers = {}  # the process of each place
         self.expected = ()
         self.notes = b""
-        self.hangs = False
+        self.hangs = self.read_only = False
         self.alive = lambda process: True
 
     async def look(self, pids, places):
         if self.hangs:
             await asyncio.Event().wait()
         mounts = [
-            KernelMount(place, "/dev/sdb", server=process.pid if self.alive(process) else 0)
+            KernelMount(place, "/dev/sdb", self.read_only, server=process.pid if self.alive(process) else 0)
             for place, process in self.servers.items()
         ]
         return MountTables(tuple(mounts), self.expected)
@@ -67,7 +67,7 @@ class Mounting(Cluster):
 
     def attached(self, number):
         async def report(_what, _arguments):
-            return {"size_bytes": 100, "free_bytes": 40}
+            return {"size_bytes": 100, "free_bytes": 40, "damaged_blocks": 2}
 
         async def main(world):
             behaviour, self.behaviour = self.behaviour, None  # a boot of the machine starts no mount
@@ -176,7 +176,7 @@ async def test_a_mount_that_dies_with_its_corrald_is_dead_until_it_is_unmounted(
 async def test_an_unmount_is_no_finding_unless_fstab_requires_the_mount(cluster):
     await cluster.mount()
     cluster.kernel.servers.clear()
-    assert await cluster.states() == []
+    assert await cluster.states() == ["detached"]
     cluster.process.spawn(cluster.space.close(), "leave")
     await cluster.passes(1)
     cluster.process.kill()
@@ -185,6 +185,24 @@ async def test_an_unmount_is_no_finding_unless_fstab_requires_the_mount(cluster)
     assert await cluster.states() == ["missing"]
     await cluster.mount("never mounts")
     assert await cluster.states() == ["starting"]
+
+
+@story
+async def test_a_detached_mount_that_stalls_does_not_answer(cluster):
+    await cluster.mount()
+    cluster.kernel.servers.clear()
+    cluster.kernel.expected = (Expected("/srv", "/dev/sdb", True, True),)
+    assert await cluster.states() == ["missing", "detached"]
+    cluster.process.pause()
+    assert await cluster.states() == ["missing", "not answering"]
+
+
+@story
+async def test_a_mount_has_its_damage_and_follows_a_remount(cluster):
+    await cluster.mount()
+    for cluster.kernel.read_only in (False, True, False):
+        (mount,) = (await cluster.condition()).mounts
+        assert (mount.read_only, mount.damaged_blocks) == (cluster.kernel.read_only, 2)
 
 
 @story

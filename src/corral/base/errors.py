@@ -10,6 +10,10 @@ class ClusterError(Exception):
     """An operation that the cluster could not do. The message gives the reason and the next step."""
 
 
+class AccessDenied(ClusterError):
+    """The user of the calling process may not use this socket or this local cluster."""
+
+
 class Busy(ClusterError):
     """A bounded queue is full: try again later."""
 

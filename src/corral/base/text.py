@@ -9,6 +9,8 @@ result is for people; programs get the exact text with --json.
 """
 
 import re
+import shlex
+from collections.abc import Iterable
 from typing import Final
 
 from corral.base.limits import QUOTED_MAX
@@ -32,6 +34,23 @@ def escape(character: str) -> str:
     if "\udc80" <= character <= "\udcff":
         return f"\\x{ord(character) - 0xDC00:02x}"
     return character.encode("unicode_escape").decode("ascii")
+
+
+def shell_word(word: str) -> str:
+    """Quotes a word of a command that is shown to an operator. A word that `printable` would change gets the form
+    $'...' of bash, ksh and zsh, in which the shell turns the escapes back into the bytes."""
+    if not _UNSAFE.search(word):
+        return shlex.quote(word)
+
+    def octal(found: re.Match[str]) -> str:
+        errors = "surrogateescape" if "\udc80" <= found[0] <= "\udcff" else "replace"
+        return "".join(f"\\{byte:03o}" for byte in found[0].encode(errors=errors))
+
+    return "$'" + _UNSAFE.sub(octal, word.replace("\\", "\\\\").replace("'", "\\'")) + "'"
+
+
+def shell_words(words: Iterable[str]) -> str:
+    return " ".join(map(shell_word, words))
 
 
 def encodable(text: str) -> str:

@@ -18,7 +18,6 @@ from corral.localcluster.layout import Layout
 from corral.monitor.health import DEFAULTS, Thresholds, unreachable, verdict_of
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.verdict import Health, Verdict
-from corral.real.installation import local_node_of
 
 
 class Plugin(click.Command):
@@ -57,8 +56,7 @@ def health(context: click.Context, /, directory: Path, as_json: bool, **threshol
         sockets = [str(layout.node(node).socket) for node in layout.load().node_ids] if is_local else [socket]
         verdict = verdict_of(asyncio.run(_best_snapshot(sockets)), Thresholds(**thresholds))
     except (ClusterError, OSError) as error:
-        local = local_node_of(socket)
-        verdict = unreachable(socket, str(error), str(layout.root if is_local else local.cluster if local else ""))
+        verdict = unreachable(socket, error, str(layout.root) if is_local else "")
     _print(verdict, as_json=as_json)
     raise SystemExit(verdict.status.number)
 

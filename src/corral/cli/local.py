@@ -3,7 +3,6 @@ tests."""
 
 import os
 import re
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -12,6 +11,7 @@ from click.core import ParameterSource
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
 from corral.base.time import from_seconds, to_seconds
 from corral.base.words import count, yes
 from corral.cli import nodes, nodestatus
@@ -78,7 +78,7 @@ def existing(directory: Path) -> LocalCluster:
 def up(nodes: int, directory: Path, mount: bool, size: int, detect: float, over: str) -> None:
     """Start a cluster on this machine in the background. Returns when its services run. May be called again."""
     layout = Layout(directory.absolute())
-    named = shlex.quote(str(directory))
+    named = shell_word(str(directory))
     source = click.get_current_context().get_parameter_source
     if layout.config.exists():
         config = layout.load()

@@ -45,7 +45,7 @@ def _document(snapshot: Snapshot, own: Iterable[MountCondition]) -> dict[str, An
         "mounts": [
             {"path": each.mountpoint, "device": each.device, "served": each.served}
             for each in own
-            if each.state not in (MountState.STARTING, MountState.MISSING)
+            if each.state not in (MountState.STARTING, MountState.MISSING, MountState.DETACHED)
         ],
         "remedy": remedy_for(snapshot.membership),
         "health": verdict_of(snapshot),
@@ -87,7 +87,8 @@ def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition
         if found is None:
             rows.append((names.label(node), "not known", "", "", ""))
         for each in found or ():
-            rows.append((names.label(node), each.state, _space(each), each.mountpoint, each.device))
+            state = f"{each.state} (ro)" if each.read_only and each.served else each.state
+            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device))
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
         print_table("", ("node", "mount", "free", "mountpoint", "device"), rows)
@@ -110,5 +111,7 @@ def _from_mount_table(state: NodeState) -> tuple[MountCondition, ...]:
         if each.type == SUBTYPE and (server is None or server.pid in pids):
             dead = server is None and is_dead(each.path, hidden=True)
             condition = MountState.DEAD if dead else MountState.MOUNTED
-            found.append(MountCondition(state=condition, mountpoint=each.path, device=each.source))
+            found.append(
+                MountCondition(state=condition, mountpoint=each.path, device=each.source, read_only=each.read_only)
+            )
     return tuple(found)

@@ -26,7 +26,7 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
 from corral.participant.endpoint import native_endpoint
-from corral.participant.mount import NativeMount
+from corral.participant.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real.certificate import load_certificate
 from corral.real.fork import FORKED
@@ -83,7 +83,7 @@ class Opening:
                 self._world,
                 self._participant,
                 self._disk,
-                VolumeOptions(withdrawn=self._withdrawn),
+                VolumeOptions(withdrawn=self._withdrawn, damaged=log_damage),
                 gives_up=False,  # corrald would kill the program
             )
             self._filesystem = await self._native.open_for_program()

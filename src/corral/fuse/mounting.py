@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from corral.base.errors import ClusterError
+from corral.base.text import shell_word
 from corral.fuse.control import open_control, write_control
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at
 from corral.fuse.negotiation import FuseLimits
@@ -143,7 +144,7 @@ def check_mountpoint(path: str, options: Options) -> str:
     try:
         mode = os.lstat(path).st_mode
     except FileNotFoundError:
-        raise MountError(f"the mountpoint {path} does not exist; make it with: mkdir -p {path}") from None
+        raise MountError(f"the mountpoint {path} does not exist; make it with: mkdir -p {shell_word(path)}") from None
     except OSError as error:
         raise MountError(f"the mountpoint {path} cannot be accessed ({error.strerror}); choose another") from None
     if not stat.S_ISDIR(mode):

@@ -43,7 +43,8 @@ class VolumeOptions:
     """The options of a mount. `commit_ns`: the longest time until an acknowledged change of names is durable without
     fsync. `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is.
     It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
-    keep the names of much used directories for a moment (kernel/keptnames.py)."""
+    keep the names of much used directories for a moment (kernel/keptnames.py). `damaged(description)` is called once
+    for each of the first DAMAGED_MAX damaged blocks."""
 
     def __init__(
         self,
@@ -53,12 +54,14 @@ class VolumeOptions:
         withdrawn: Callable[[str], None] | None = None,
         read_only: bool = False,
         keep_names: bool = True,
+        damaged: Callable[[str], None] | None = None,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
         self.withdrawn = withdrawn
         self.read_only = read_only
         self.keep_names = keep_names
+        self.damaged = damaged
 
 
 @final
@@ -167,8 +170,10 @@ class Volume:
     def damage(self, error: BlockDamaged, what: str) -> OSError:
         """The error for an operation that needs a damaged block. The block is counted, and named in the statistics."""
         self.counts["damaged"] += 1
-        if len(self.damaged) < DAMAGED_MAX:
-            self.damaged.setdefault(error.number, f"{what}: {error}")
+        if len(self.damaged) < DAMAGED_MAX and error.number not in self.damaged:
+            self.damaged[error.number] = f"{what}: {error}"
+            if self.options.damaged is not None:
+                self.options.damaged(f"{what}: {error}")
         return OSError(EIO, f"{what}: {error}")
 
     # --- blocks ------------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount
 class MountState(StrEnum):
     STARTING = "starting"
     MOUNTED = "mounted"
+    DETACHED = "detached"  # it is unmounted, and its process still serves open files or writes its last changes
     NOT_ANSWERING = "not answering"  # its process exists, and is stalled
     DEAD = "dead"  # its process has ended, and programs get errors at the mountpoint
     WITHDRAWN = "withdrawn"  # like DEAD, but the mount itself has given up
@@ -30,6 +31,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     device: str = ""
     filesystem: str = ""  # its name; empty if no process has reported it
     options: str = ""  # for `corral gfs mount -o`
+    read_only: bool = False  # as the kernel's table has it now
     pid: int = 0  # of the process that serves it, or has served it
     in_fstab: bool = False
     namespace_pid: int = 0  # a process of its mount namespace, if that is not the namespace of corrald
@@ -38,11 +40,12 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int | None = None
     free_bytes: int | None = None  # without the changes of other nodes in the last 30 s
     waited_seconds: float = 0  # by its oldest waiting operation
+    damaged_blocks: int = 0  # different ones that it has read; it counts up to 1000
 
     @property
     def served(self) -> bool:
         """True if a process serves this mount."""
-        return self.state in (MountState.MOUNTED, MountState.NOT_ANSWERING)
+        return self.state in (MountState.MOUNTED, MountState.DETACHED, MountState.NOT_ANSWERING)
 
 
 class MountReport(msgspec.Struct, frozen=True):
@@ -51,6 +54,7 @@ class MountReport(msgspec.Struct, frozen=True):
     size_bytes: int | None = None
     free_bytes: int | None = None
     waited_seconds: float = 0
+    damaged_blocks: int = 0
 
 
 class Absence(msgspec.Struct, frozen=True):
@@ -85,5 +89,6 @@ class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     absences: tuple[Absence, ...] = ()
     # A digest for each part of cluster.toml. [fence] has passwords, so only the result of its comparison is reported.
     config_digests: dict[str, str] = {}
+    two_node: bool = False  # this node continues alone when the other one leaves
     fence_problems: tuple[str, ...] = ()  # those of the fence agents on this node
     stopped_seconds: float = 0  # for how long a service of this node has been stopped for a recovery

@@ -7,15 +7,14 @@ A client passes its end to `connect` as the handler. A server is the handler its
 in `broken`, which comes from the event loop. An end may stop within any `send`, where freeing them would not be safe.
 """
 
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Generic, TypeVar, final
 
-from corral.base.errors import ClusterError, PeerError
+from corral.base.errors import AccessDenied, ClusterError, PeerError
 from corral.base.limits import SENTENCE_MAX
-from corral.base.text import shortened
+from corral.base.text import shell_word, shortened
 from corral.base.world import Connection, ConnectionHandler, World
 from corral.wire.codec import Codec
 
@@ -150,7 +149,8 @@ async def connect(world: World, socket: str, handler: ConnectionHandler, service
             step = f"start it ({_start(socket)}), or name another socket with --socket or CORRAL_SOCKET"
         else:
             step = f"read the log of corrald, or start corrald if it has ended ({_start(socket)})"
-        raise ClusterError(f"no {service} answers at {socket} ({cause}); {step}") from None
+        kind = AccessDenied if isinstance(error, PermissionError) else ClusterError
+        raise kind(f"no {service} answers at {socket} ({cause}); {step}") from None
 
 
 def _start(socket: str) -> str:
@@ -158,5 +158,5 @@ def _start(socket: str) -> str:
     node = Path(socket).absolute().parent
     with suppress(OSError):
         if node.name.startswith("node") and (node.parent / "cluster.toml").exists():
-            return f"corral node start {node.name.removeprefix('node')} --dir {shlex.quote(str(node.parent))}"
+            return f"corral node start {node.name.removeprefix('node')} --dir {shell_word(str(node.parent))}"
     return "systemctl start corrald"

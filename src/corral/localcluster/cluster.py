@@ -18,6 +18,7 @@ from corral.asking import answer_to, ask, is_served
 from corral.base.causes import WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
 from corral.base.words import count
 from corral.base.world import ProcessId
 from corral.ipc.answers import MEMBERSHIP
@@ -27,6 +28,7 @@ from corral.localcluster.status import LocalStatus, local_status
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
 from corral.node.config import ClusterConfig
+from corral.real.procstat import fields_of
 
 READY_SECONDS: Final = 60.0
 READY_SECONDS_EACH: Final = 5.0  # in addition, for each node that starts at the same time
@@ -114,6 +116,10 @@ class LocalCluster:
     def resume(self, node: NodeId, only: str | None = None) -> bool:
         return self._signal(node, only or "corrald", signal.SIGCONT)
 
+    def _is_paused(self, node: NodeId) -> bool:
+        corrald = self.corrald(node)
+        return corrald is not None and fields_of(corrald.pid)[:1] == [b"T"]
+
     def _signal(self, node: NodeId, only: str | None, number: signal.Signals) -> bool:
         chosen = self._chosen(node, only)
         for process in chosen:
@@ -190,6 +196,9 @@ class LocalCluster:
         """The words that continue "waiting for", and their cause if a corrald has reported them."""
         for node in wanted:
             files = self.files(node)
+            if self._is_paused(node):  # the wait goes on, because a fence may end that process
+                resume = f"corral node resume {node} --dir {shell_word(str(self.layout.root))}"
+                return f"node {node}, which is paused; `{resume}` continues it", None
             if not files.socket.exists():
                 return f"node {node} to open its socket", None
             try:

@@ -8,7 +8,6 @@ DIR/disk.img       the shared disk         DIR/underlay/           another clust
 import os
 import pwd
 import random
-import shlex
 import shutil
 import socket
 import uuid
@@ -18,8 +17,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from corral.api.fence_config import process_fencing
-from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.errors import AccessDenied, ClusterError, ConfigurationError
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
 from corral.base.time import Seconds, from_seconds
 from corral.deploy.firststate import first_states
 from corral.localcluster.underlay import Underlay
@@ -94,12 +94,12 @@ class Layout(NamedTuple):
     def load(self) -> ClusterConfig:
         if not self.config.exists():
             raise ClusterError(
-                f"there is no cluster in {self.root}; `corral up --dir {shlex.quote(str(self.root))}` creates one"
+                f"there is no cluster in {self.root}; `corral up --dir {shell_word(str(self.root))}` creates one"
             )
         owner = self.config.stat().st_uid
         if os.geteuid() not in (0, owner):
             # The caller could neither signal nor query its processes, and silence would look like success.
-            raise ClusterError(
+            raise AccessDenied(
                 f"the cluster in {self.root} belongs to {_name(owner)}; run this command as that user or as root"
             )
         return load(self.config)

@@ -2,12 +2,12 @@
 others. The processes and mounts are found on this machine."""
 
 import asyncio
-import shlex
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
 from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
@@ -60,7 +60,7 @@ def _entry(
         remedy = remedy_for(state.membership)
     elif running:
         entry["error"] = state.detail
-    start = f"corral node start {node} --dir {shlex.quote(str(layout.root))}"
+    start = f"corral node start {node} --dir {shell_word(str(layout.root))}"
     if not running:
         remedy = f"start it with: {start}"
     elif entry["dead_mount"]:

@@ -4,13 +4,14 @@ The fields of these classes are the `fields` of `corral health --json` (docs/gui
 """
 
 import datetime
-from shlex import quote
 from typing import Literal
 
 import msgspec
 
 from corral.base.causes import unpacked
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
+from corral.base.words import count
 from corral.ipc.answers import PackedCause
 from corral.ipc.condition import MountCondition, MountState
 from corral.monitor.remedies import remedy_of
@@ -34,13 +35,18 @@ class HealthFinding(msgspec.Struct, frozen=True):
 class CorraldUnreachable(HealthFinding, frozen=True):
     socket: str
     error: str
+    denied: bool = False  # the user may not ask it
 
     def cause(self, site: Site, node: NodeId) -> str:
         return f"the state of the cluster is not known: {self.error}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.denied:
+            who = "as the owner of the cluster's directory" if site.local else "as a member of the socket's group"
+            return NextStep(f"ask again as root, or {who}")
         if site.local:
-            return NextStep("start the nodes that do not run", f"corral up --dir {quote(site.local)}")
+            mount = " --mount" if site.local_filesystem else ""
+            return NextStep("start the nodes that do not run", f"corral up --dir {shell_word(site.local)}{mount}")
         return NextStep("see whether corrald runs, and why it has ended", "systemctl status corrald")
 
 
@@ -79,6 +85,8 @@ class NodeAway(HealthFinding, frozen=True):
         if self.waits_for is not None:
             return site.step(node, "if it does not join soon, look at its links", site.corral(node, "cman", "status"))
         text = f"find the cause with `{site.log(node)}`, then start it" if self.state == "failed" else "start it"
+        if site.local and self.state != "stopped":
+            text = f"if it is paused, run `{site.resume(node)}` first; {text}"
         return site.step(node, text, site.start(node))
 
 
@@ -110,9 +118,8 @@ class Unchecked(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.what == "version":
-            return site.step(
-                node, "install this version, unmount its filesystems, and restart corrald", site.restart(node)
-            )
+            text = "install this version, unmount its filesystems, and restart corrald"
+            return site.with_restart(node, site.step(node, text, ""))
         if self.what == "space":
             return NextStep("ask again; if the mounts have an earlier version, unmount one and mount it again")
         return site.step(node, "ask again; if this lasts, read the log", site.log(node))
@@ -159,13 +166,18 @@ class ConfigDifference(HealthFinding, frozen=True):
     groups: list[list[NodeId]]
 
     def cause(self, site: Site, node: NodeId) -> str:
-        sides = " and ".join(f"node {', '.join(map(site.names.label, group))}" for group in self.groups)
-        return f"{self.part} in cluster.toml differs between {sides}"
+        return f"{self.part} in cluster.toml differs between {' and '.join(map(site.nodes, self.groups))}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        other = self.groups[-1][0]
-        text = "give all nodes the same file, and restart corrald where it has changed, one node at a time"
-        return site.step(other, text, site.restart(other))
+        """Only the operator knows which version is right, so there is no command."""
+        nodes = sorted(each for group in self.groups for each in group)
+        cases = ", or ".join(
+            f"on {site.nodes(each for each in nodes if each not in group)} to keep the version of {site.nodes(group)}"
+            for group in self.groups
+        )
+        text = f"give all nodes the same file; then unmount and restart corrald, one node at a time, {cases}"
+        first = next(filter(None, map(site.before_restart, nodes)), "")
+        return NextStep(text + _clause("; ", first))
 
 
 class CertificateEnd(HealthFinding, frozen=True):
@@ -181,12 +193,15 @@ class CertificateEnd(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if site.local:
-            return NextStep("renew it, and restart", f"corral renew {quote(site.local)} && {site.restart(node)}")
-        return NextStep(
+            renew = f"corral renew {shell_word(site.local)}"
+            if first := site.before_restart(node):
+                return NextStep(f"renew it with `{renew}`, and restart {site.node(node)}; {first}")
+            return site.with_restart(node, NextStep("renew it, and restart", renew))
+        text = (
             f"run `corral renew DIRECTORY` for the directory of `corral init`, copy pki/ca.crt and pki/node-{node}.crt "
-            f"to {site.installations[node].certificates} on {site.node(node)}, and restart corrald there",
-            site.restart(node),
+            f"to {site.installations[node].certificates} on {site.node(node)}, and restart corrald there"
         )
+        return site.with_restart(node, NextStep(text))
 
 
 # --- mounts and filesystems ------------------------------------------------------------------------------------------
@@ -221,6 +236,21 @@ class MountFault(HealthFinding, frozen=True):
         return site.step(node, texts.get(mount.state, "mount it again"), site.mount(node, mount))
 
 
+class Damage(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        mount = self.mount
+        return (
+            f"filesystem {mount.filesystem} is damaged: the mount {mount.mountpoint} on {site.node(node)} has read "
+            f"{count(mount.damaged_blocks, 'damaged block')}, and programs get errors for the files that need them"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "check it after you have unmounted it on every node, and then repair it with --repair"
+        return site.step(node, text, f"corral gfs fsck {shell_word(self.mount.device)}")
+
+
 class LowSpace(HealthFinding, frozen=True):
     """A filesystem has little free space. `mountpoint` is that on the node `seen_by`."""
 
@@ -236,7 +266,7 @@ class LowSpace(HealthFinding, frozen=True):
         return f"filesystem {self.filesystem} is {used} % full: {free:,} of {size:,} MiB are free"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        command = f"du -xhd 1 {quote(self.mountpoint)} | sort -h"
+        command = f"du -xhd 1 {shell_word(self.mountpoint)} | sort -h"
         return site.step(self.seen_by, "delete files; this lists the largest directories last", command)
 
 

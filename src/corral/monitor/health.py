@@ -8,9 +8,10 @@ from typing import Final, NamedTuple
 
 from corral.api.cman import LOCKSPACE_PREFIX
 from corral.base import causes
+from corral.base.errors import AccessDenied
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
-from corral.ipc.answers import NodeState
+from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState
 from corral.ipc.condition import Absence, Installation, MountCondition, MountState, NodeCondition
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
@@ -18,6 +19,7 @@ from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
 from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
 from corral.node.names import NodeNames
+from corral.real.installation import has_filesystem, local_node_of
 
 FULL_PERCENT: Final = 99
 DAY: Final = 24 * 3600
@@ -39,6 +41,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_quorum(snapshot),
         *_nodes(snapshot),
         *_configurations(snapshot),
+        *_damage(snapshot),
         *_space(snapshot, thresholds),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_deadlocks(snapshot),
@@ -49,13 +52,22 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     installations = {node: _condition(state).installation for node, state in snapshot.known.items()}
     local = installations[snapshot.asked].local_cluster
     mountpoints = {node: _mountpoints(state) for node, state in snapshot.known.items()}
-    return _verdict(failed, Site(snapshot.names, snapshot.asked, installations, local, mountpoints))
+    return _verdict(failed, Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot)))
 
 
-def unreachable(socket: str, error: str, local_cluster: str = "") -> Verdict:
-    """The verdict when no snapshot could be taken. `local_cluster`: the directory of `corral up`, if it is one."""
-    site = Site(NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster)
-    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, findings.CorraldUnreachable(socket, error))], site)
+def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:
+    """The verdict when no snapshot could be taken. `local_cluster`: the directory of `corral up`; by default that of
+    the socket, if it has one. No corrald tells the facts, so this function alone looks at files."""
+    if not local_cluster and (node := local_node_of(socket)):
+        local_cluster = str(node.cluster)
+    errors = (error, error.__cause__) if isinstance(error, Exception) else ()
+    denied = any(isinstance(each, AccessDenied | PermissionError) for each in errors)
+    finding = findings.CorraldUnreachable(socket, str(error), denied)
+    site = Site(
+        NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster,
+        local_filesystem=bool(local_cluster) and has_filesystem(local_cluster),
+    )  # fmt: skip
+    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, finding)], site)
 
 
 def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Site) -> Verdict:
@@ -79,6 +91,20 @@ def _condition(state: NodeState) -> NodeCondition:
 def _mountpoints(state: NodeState) -> list[str]:
     mounts = _condition(state).mounts
     return [each.mountpoint for each in mounts if each.state is MountState.MOUNTED and not each.namespace_pid]
+
+
+def _needed(snapshot: Snapshot) -> dict[NodeId, list[NodeId]]:
+    """The nodes whose restart would cost the quorum, each with the nodes that are absent. A silent member counts as
+    absent, because it may have failed."""
+    silent = {node for node, why in snapshot.not_known.items() if why.code in (NO_ANSWER, NO_LINK)}
+    configured = {each.id for state in snapshot.known.values() for each in state.membership.nodes}
+    alone = {node for node, state in snapshot.known.items() if _condition(state).two_node}
+    needed = {}
+    for node, state in snapshot.known.items():
+        others = set(state.membership.members) - silent - {node}
+        if state.membership.quorate and 2 * len(others) <= len(configured) and not others & alone:
+            needed[node] = sorted(configured - others - {node})
+    return needed
 
 
 # --- the cluster -----------------------------------------------------------------------------------------------------
@@ -151,6 +177,14 @@ def _fence_tables(snapshot: Snapshot) -> dict[NodeId, NodeId]:
             if each.table == "same" and each.node in compared:
                 found.setdefault(each.node, found[node])
     return dict(sorted(found.items()))
+
+
+def _damage(snapshot: Snapshot) -> Failed:
+    """One check for each filesystem, on the node that has met the most damaged blocks."""
+    mounts = [(node, mount) for node, state in snapshot.known.items() for mount in _condition(state).mounts]
+    mounts.sort(key=lambda each: (each[1].damaged_blocks, each[0] == snapshot.asked))
+    for node, mount in {mount.filesystem: (node, mount) for node, mount in mounts if mount.damaged_blocks}.values():
+        yield CheckCode.FILESYSTEM_DAMAGED, node, findings.Damage(mount)
 
 
 def _space(snapshot: Snapshot, thresholds: Thresholds) -> Failed:

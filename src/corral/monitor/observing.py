@@ -8,7 +8,6 @@ from corral.base.errors import ClusterError
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.snapshot import Snapshot, take_snapshot
 from corral.monitor.verdict import Verdict
-from corral.real.installation import local_node_of
 
 PERIOD_S: Final = 1.0  # between the beginnings of two snapshots while an operator looks
 LIMIT_S: Final = 3.0  # for a snapshot; the previous verdict is shown for that long when the asked corrald stalls
@@ -35,6 +34,5 @@ async def observe(corrald: Corrald, socket: str) -> Observation:
     except (ClusterError, TimeoutError) as error:
         corrald.disconnect()
         cause = str(error) or f"corrald has not answered for {LIMIT_S:g} s: it is stopped, or the machine is overloaded"
-        local = local_node_of(socket)
-        return Observation(unreachable(socket, cause, str(local.cluster) if local else ""), error=cause)
+        return Observation(unreachable(socket, error if str(error) else cause), error=cause)
     return Observation(verdict_of(snapshot), snapshot)

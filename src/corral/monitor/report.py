@@ -37,7 +37,6 @@ from corral.monitor.snapshot import OWN_LIMIT_S, NotKnown, ask_nodes, take_snaps
 from corral.monitor.verdict import Verdict
 from corral.node.config import load
 from corral.node.names import NodeNames
-from corral.real.installation import local_node_of
 
 TOP: Final = "corral-report"  # the directory in the archive
 CONTENTS: Final = (
@@ -123,8 +122,7 @@ class BugReport:
         except (ClusterError, TimeoutError) as error:
             cause = str(error) or "it has stopped answering"
             self.gaps.append(f"corrald at {socket} has not given its part: {cause}")
-            local = local_node_of(socket)
-            verdict = verdict or unreachable(socket, cause, str(local.cluster) if local else "")
+            verdict = verdict or unreachable(socket, error if str(error) else cause)
         finally:
             await corrald.close()
         return verdict

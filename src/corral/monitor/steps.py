@@ -1,11 +1,11 @@
 """The commands that an operator runs on one cluster. They differ between a local cluster and a cluster of machines."""
 
 import os
-from collections.abc import Mapping, Sequence
-from shlex import join, quote
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from corral.base.ids import NodeId
+from corral.base.text import shell_word, shell_words
 from corral.ipc.condition import Installation, MountCondition
 from corral.node.names import NodeNames
 from corral.real.installation import DEFAULT_SOCKET, LocalNode
@@ -22,16 +22,21 @@ class NextStep(NamedTuple):
 class Site(NamedTuple):
     """The facts about a cluster that causes and next steps are worded from. `asked` is the node on which the operator
     works, and 0 if that is not known. `local` is the directory of a local cluster, and empty for a cluster of
-    machines."""
+    machines. `needed` has the nodes without which the quorum would be lost, each with the absent nodes."""
 
     names: NodeNames
     asked: NodeId
     installations: Mapping[NodeId, Installation]
     local: str = ""
     mountpoints: Mapping[NodeId, Sequence[str]] = {}
+    needed: Mapping[NodeId, Sequence[NodeId]] = {}
+    local_filesystem: bool = False
 
     def node(self, node: NodeId) -> str:
         return f"node {self.names.label(node)}" if node else "this node"
+
+    def nodes(self, nodes: Iterable[NodeId]) -> str:
+        return f"node {', '.join(map(self.names.label, nodes))}"
 
     def step(self, node: NodeId, text: str, command: str) -> NextStep:
         """A step whose command must run on that node. Any shell reaches all nodes of a local cluster."""
@@ -42,26 +47,45 @@ class Site(NamedTuple):
         socket = self.installations.get(node, Installation()).socket
         if self.local:
             socket = str(LocalNode.of(self.local, node).socket)
-        return join(["corral", *(["--socket", socket] if socket not in ("", DEFAULT_SOCKET) else []), *words])
+        return shell_words(["corral", *(["--socket", socket] if socket not in ("", DEFAULT_SOCKET) else []), *words])
 
     def start(self, node: NodeId) -> str:
         return self._local("start", node) if self.local else "systemctl start corrald"
 
-    def restart(self, node: NodeId) -> str:
+    def resume(self, node: NodeId) -> str:
+        return self._local("resume", node)
+
+    def before_restart(self, node: NodeId) -> str:
+        """What must be done first, because a restart of that node would cost the quorum; empty if it would not."""
+        if node not in self.needed:
+            return ""
+        if absent := self.needed[node]:
+            return f"a restart would cost the quorum now, so first bring back {self.nodes(absent)}"
+        return "a restart costs the quorum of this cluster, so first end the programs that use it"
+
+    def with_restart(self, node: NodeId, step: NextStep) -> NextStep:
+        """Appends the restart of that node to the command of the step, unless it would cost the quorum."""
+        if first := self.before_restart(node):
+            return NextStep(f"{step.text}; {first}")
+        return NextStep(step.text, " && ".join(filter(None, (step.command, self._restart(node)))))
+
+    def _restart(self, node: NodeId) -> str:
         """The unmount comes first, because it fails while a program uses the mount. A restart would end the mount
         under that program, which would then write into the directory below it."""
         if self.local:
             return f"{self._local('stop', node)} && {self.start(node)}"
         mounted = self.mountpoints.get(node)
-        return (f"umount {join(mounted)} && " if mounted else "") + "systemctl restart corrald"
+        return (f"umount {shell_words(mounted)} && " if mounted else "") + "systemctl restart corrald"
 
     def log(self, node: NodeId) -> str:
-        return f"tail {quote(str(LocalNode.of(self.local, node).log))}" if self.local else "journalctl -e -u corrald"
+        return (
+            f"tail {shell_word(str(LocalNode.of(self.local, node).log))}" if self.local else "journalctl -e -u corrald"
+        )
 
     def mount(self, node: NodeId, mount: MountCondition) -> str:
         """The new mount replaces a dead one, so no `umount` comes first."""
         if mount.in_fstab:
-            return f"mount {quote(mount.mountpoint)}"
+            return f"mount {shell_word(mount.mountpoint)}"
         if self._is_own_directory(node, mount) and not mount.namespace_pid:
             return f"{self.start(node)} --mount"
         options = ["-o", mount.options] if mount.options else []
@@ -72,4 +96,4 @@ class Site(NamedTuple):
         return bool(self.local) and mount.mountpoint == os.fspath(LocalNode.of(self.local, node).mountpoint)
 
     def _local(self, verb: str, node: NodeId) -> str:
-        return f"corral node {verb} {node} --dir {quote(self.local)}"
+        return f"corral node {verb} {node} --dir {shell_word(self.local)}"

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shlex
 import shutil
 import signal
 import subprocess
@@ -15,6 +14,7 @@ from typing import Final
 from corral.asking import answer_to
 from corral.base.causes import Unknown, WaitCause, unpacked
 from corral.base.errors import ClusterError
+from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at, namespaces_with
@@ -195,5 +195,5 @@ def refuse_used(mountpoint: Path) -> None:
     """Raises ClusterError if a filesystem is already mounted there."""
     if mounted_at(str(mountpoint)) is not None and not is_dead(str(mountpoint)):
         raise ClusterError(
-            f"{mountpoint} is a mountpoint already; unmount it with: umount {shlex.quote(str(mountpoint))}"
+            f"{mountpoint} is a mountpoint already; unmount it with: umount {shell_word(str(mountpoint))}"
         )

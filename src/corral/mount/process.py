@@ -31,7 +31,7 @@ from corral.mount.report import MountReporter
 from corral.mount.result import MountResult
 from corral.participant.endpoint import native_endpoint
 from corral.participant.localmount import LocalMount, ReadingMount
-from corral.participant.mount import NativeMount
+from corral.participant.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
@@ -103,7 +103,9 @@ def _volume_options(options: MountOptions, withdrawn: "asyncio.Future[str]") -> 
         if not withdrawn.done():
             withdrawn.set_result(reason)
 
-    return VolumeOptions(withdrawn=withdraw, read_only=options.read_only, keep_names=options.keep_names)
+    return VolumeOptions(
+        withdrawn=withdraw, damaged=log_damage, read_only=options.read_only, keep_names=options.keep_names
+    )
 
 
 async def _serve(
@@ -171,7 +173,9 @@ def _report(mounted: Mount, mountpoint: str, world: RealWorld, native: NativeMou
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
     assert native.filesystem is not None
-    participant.answers[MOUNT_REPORT] = MountReporter(world, native.filesystem, mounted.session)
+    participant.answers[MOUNT_REPORT] = MountReporter(
+        world, native.filesystem, session, native.filesystem.volume.damaged
+    )
     participant.figures["loop"] = world.loop_figures
 
 

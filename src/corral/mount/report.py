@@ -1,6 +1,7 @@
-"""Answers corrald's question about this mount: its space, and its longest wait."""
+"""Answers corrald's question about this mount: its space, its longest wait, and the damage that it has met."""
 
 import asyncio
+from collections.abc import Sized
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -21,9 +22,10 @@ READ_SECONDS: Final = 0.25  # for which an answer waits for the space
 @final
 class MountReporter:
     """The space is read only on demand, by one task at a time. Its lock usually is cached. If it is not, the answer has
-    the space of the last reading."""
+    the space of the last reading. `damaged` has the damaged blocks, and grows."""
 
-    def __init__(self, world: World, filesystem: Filesystem, session: Session) -> None:
+    def __init__(self, world: World, filesystem: Filesystem, session: Session, damaged: Sized) -> None:
+        self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
         self._session = session
@@ -53,5 +55,6 @@ class MountReporter:
     def _report(self) -> MountReport:
         usage, waited = self._usage, max((each.waited_ns for each in self._session.waiting()), default=0) / SECOND
         if usage is None:
-            return MountReport(waited_seconds=waited)
-        return MountReport(usage.blocks * usage.block_size, usage.blocks_available * usage.block_size, waited)
+            return MountReport(None, None, waited, len(self._damaged))
+        size, free = usage.blocks * usage.block_size, usage.blocks_available * usage.block_size
+        return MountReport(size, free, waited, len(self._damaged))

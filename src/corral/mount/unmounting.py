@@ -8,13 +8,13 @@ one of them remains there is no end to wait for, as with other filesystems.
 
 import math
 import os
-import shlex
 import signal
 import subprocess
 from pathlib import Path
 from typing import Final
 
 from corral.base.errors import ClusterError
+from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import MountError, abort_and_detach, is_dead, unmount
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts, namespaces_with
@@ -82,7 +82,7 @@ def _force(mounted: MountEntry, server: ProcessId | None, error: MountError, *, 
         if not lazy:
             raise ClusterError(
                 f"{error}. -f is refused, because it would end the other mounts of this filesystem too: unmount them "
-                f"first, or detach this one with: umount -l {shlex.quote(mounted.path)}"
+                f"first, or detach this one with: umount -l {shell_word(mounted.path)}"
             )
         unmount(mounted.path, lazy=True)
         return

@@ -78,6 +78,7 @@ class ConditionWatch:
         self._host: Final = host
         self._installation: Final = installation
         self._digests: Final = config_digests(config)
+        self._two_node: Final = config.cman.two_node
         self._absences: Final = Absences()
         self._mounts: Final = MountWatch(world, supervisor, inquiries, host, config.detect_ns, self._remember)
         self._remembered: bytes | None = None  # None until the notes of the earlier corrald are read
@@ -104,6 +105,7 @@ class ConditionWatch:
             mounts_error=error or ("" if self._recalling.done() else "the disk with the state has not answered yet"),
             absences=tuple(each for node, each in absences if each.incarnation >= newest.get(node, 0)),
             config_digests=self._digests,
+            two_node=self._two_node,
         )
 
     async def _recall(self) -> None:

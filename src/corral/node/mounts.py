@@ -1,6 +1,6 @@
 """Knows the mounts of this node, also those whose process has ended.
 
-    attached -> starting -> mounted <-> not answering
+    attached -> starting -> mounted, or detached after an unmount <-> not answering
                                |  its process ends
                                v
               still in a mount table without a server?   yes: dead or withdrawn    no: forgotten
@@ -218,9 +218,13 @@ class MountWatch:
 
     def _conditions(self, reports: dict[MemberId, MountReport | None]) -> Iterable[MountCondition]:
         found = {place: known.condition for place, known in self._ended.items() if known.shown}
+        detached = []  # they have no place, so another mount may have their mountpoint
         for member, (_, known) in self._living.items():
-            if member not in self._detached and (known.shown or known.place not in found):
-                found[known.place] = _reported(known.condition, reports.get(member, MountReport()))
+            report = reports.get(member, MountReport())
+            if member in self._detached:
+                detached.append(_reported(replace(known.condition, state=MountState.DETACHED), report))
+            elif known.shown or known.place not in found:
+                found[known.place] = _reported(known.condition, report)
         in_table = {each.place for each in self._tables.mounts}
         for each in self._tables.expected:
             place = Place(0, each.path)
@@ -230,7 +234,7 @@ class MountWatch:
                 found[place] = MountCondition(
                     state=MountState.MISSING, mountpoint=each.path, device=each.device, in_fstab=True
                 )
-        return found.values()
+        return [*found.values(), *detached]
 
 
 def _name_filesystem(local: Local, known: KnownMount) -> None:
@@ -249,7 +253,8 @@ def _at(condition: MountCondition, entry: KernelMount) -> MountCondition:
         condition,
         mountpoint=entry.place.path,
         device=condition.device or entry.device,
-        options=condition.options or ("ro" if entry.read_only else ""),
+        options=condition.options or ("ro" if entry.read_only and not condition.device else ""),
+        read_only=entry.read_only,
         namespace_pid=entry.visitor,
     )
 

@@ -23,7 +23,6 @@ Errors in a round
 
 import asyncio
 import logging
-import shlex
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import suppress
 from errno import EIO
@@ -36,6 +35,7 @@ from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
 from corral.base.errors import Busy, ClusterError
 from corral.base.ids import MemberId
+from corral.base.text import shell_word
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.base.world import Disk, World
@@ -64,6 +64,11 @@ log = logging.getLogger("corral.files")
 UNMOUNTABLE: Final = (MountRefused, JournalDamaged, BlockDamaged, OSError)
 
 
+def log_damage(description: str) -> None:
+    """Implements `VolumeOptions.damaged`."""
+    log.error("damaged block: %s; unmount the filesystem on every node and run `corral gfs fsck`", description)
+
+
 def group_of(name: str) -> str:
     return FILESYSTEM_PREFIX + name
 
@@ -80,7 +85,7 @@ def _name_in_use(name: str, other: OtherValueSize) -> str:
     size = "" if other.value_size == VALUE_SIZE else f" --value-size {other.value_size}"
     return (
         f"a program has opened a lockspace {name} on node {other.node}, and a filesystem needs the lockspace of its "
-        f"name; end that program, run `corral dlm release {shlex.quote(name)}{size}` on that node, and mount again"
+        f"name; end that program, run `corral dlm release {shell_word(name)}{size}` on that node, and mount again"
     )
 
 

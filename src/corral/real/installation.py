@@ -29,3 +29,8 @@ def local_node_of(socket: str) -> LocalNode | None:
     number = re.fullmatch(r"node([0-9]{1,4})", path.parent.name)
     found = None if number is None else LocalNode.of(path.parent.parent, int(number[1]))
     return found if found and found.socket == path and os.path.exists(found.cluster / "cluster.toml") else None
+
+
+def has_filesystem(cluster: str) -> bool:
+    """Returns whether `corral up --mount` has made a filesystem in the directory of that local cluster."""
+    return os.path.exists(os.path.join(cluster, "disk.img"))

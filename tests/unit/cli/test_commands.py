@@ -386,7 +386,7 @@ def test_a_cluster_is_up_once_its_lock_services_answer(made, monkeypatch):
     made.node(1).socket.touch()
     monkeypatch.setattr(localcluster, "answer_to", ask)
     monkeypatch.setattr(localcluster, "is_served", is_served)
-    monkeypatch.setattr(LocalCluster, "corrald", lambda _self, _node: True)
+    monkeypatch.setattr(LocalCluster, "corrald", lambda _self, _node: ProcessId(os.getpid(), 1, ""))
     LocalCluster(made, made.load(), said.append).wait_ready([1])
     assert said == ["waiting for the lock service of node 1"]
 

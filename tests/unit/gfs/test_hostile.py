@@ -9,11 +9,12 @@ from tests.support.gfs.world import MemoryDisk, World
 
 from corral.base.time import SECOND
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
-from corral.gfs.volume import VolumeOptions
+from corral.gfs.volume import DAMAGED_MAX, VolumeOptions
 
 BLOCK = fmt.BLOCK
 
@@ -330,3 +331,14 @@ def test_a_mount_whose_disk_fails_at_its_end_has_lost_changes(images: tuple[byte
     m.disk.fail_writes = lambda _offset: True
     m.run(m.fs.destroy())
     assert m.fs.lost_changes
+
+
+def test_each_damaged_block_is_reported_once_up_to_a_limit(images: tuple[bytes, bytes]) -> None:
+    m = on(images[0])
+    m.mount()
+    logged: list[str] = []
+    m.volume.options.damaged = logged.append
+    for number in (7, *range(2 * DAMAGED_MAX)):
+        m.volume.damage(BlockDamaged(number, "is wrong"), "inode")
+    assert logged[0] == "inode: block 7: is wrong"
+    assert len(logged) == len(set(logged)) == DAMAGED_MAX

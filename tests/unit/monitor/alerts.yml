@@ -186,6 +186,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="FENCE_BLOCKED",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="NODE_FAILED",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="STORAGE_REFUSED",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_DAMAGED",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_DEAD",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_WITHDRAWN",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_NOT_ANSWERING",severity="error"}', values: 0x10 1x70}
@@ -249,6 +250,14 @@ tests:
           - exp_labels: {severity: page, cluster: home, code: MOUNT_DEAD}
             exp_annotations:
               summary: Programs get errors at a dead mount of cluster home
+              description: *health
+      - {eval_time: 11m, alertname: CorralFilesystemNeedsCheck}
+      - eval_time: 75m
+        alertname: CorralFilesystemNeedsCheck
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: FILESYSTEM_DAMAGED}
+            exp_annotations:
+              summary: A mount of cluster home has read damaged blocks
               description: *health
       - {eval_time: 11m, alertname: CorralMountWithdrawn}
       - eval_time: 75m

@@ -1,7 +1,9 @@
 """The verdict about snapshots with one fault each, its metrics, and `corral health` without a cluster."""
 
 import json
+import os
 import re
+import subprocess
 from pathlib import Path
 
 import msgspec
@@ -11,18 +13,22 @@ from msgspec.structs import replace
 
 from corral.api.dlm import EX, WaitInfo
 from corral.base import causes
+from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
+from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import Absence, MountState
-from corral.localcluster.layout import Layout
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
 from corral.monitor import metrics
 from corral.monitor.health import Thresholds, unreachable, verdict_of
 from corral.monitor.metrics.health import health_families
 from corral.monitor.snapshot import NotKnown
 from corral.monitor.verdict import CheckCode, Health, Verdict
+from corral.mount import processes
 from corral.real.installation import LocalNode, local_node_of
 from tests.support.verdicts import INSTALLATION, MOUNT, NOW, snapshot_of, state_of
 
@@ -84,11 +90,13 @@ FAULTS = [
     ("MOUNT_WITHDRAWN", mounted(DEAD, state=MountState.WITHDRAWN), 2, "corral gfs mount /dev/sdb /srv/data"),
     ("MOUNT_NOT_ANSWERING", mounted(state=MountState.NOT_ANSWERING), 2, "kill -CONT 70"),
     ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True), 2, "mount /srv/data"),
+    ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True, mountpoint="/a\nb"), 2, r"mount $'/a\012b'"),
+    ("FILESYSTEM_DAMAGED", mounted(damaged_blocks=1), 2, "corral gfs fsck /dev/sdb"),
     ("FILESYSTEM_FULL", mounted(free_bytes=0), None, "du -xhd 1 /srv/data | sort -h"),
     ("FILESYSTEM_NEARLY_FULL", mounted(free_bytes=100 << 20), None, "du -xhd 1 /srv/data | sort -h"),
     ("STORAGE_REFUSED", on_2(fencing={"storage": "no key"}), 2, "corral fence check"),
     ("FENCE_MAY_FAIL", on_2(condition={"fence_problems": ("no agent",)}), 2, "corral fence check"),
-    ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, RESTART),
+    ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, ""),
     ("CERTIFICATE_ENDED", ends(certificate_ends=NOW), 2, RESTART),
     ("CERTIFICATE_ENDS_SOON", ends(authority_ends=NOW + 1), 2, RESTART),
     ("DEADLOCK", on_2(deadlocks=[StandingDeadlock("a cycle")]), 2, "corral explain"),
@@ -178,6 +186,78 @@ def test_a_fence_table_that_differs_names_the_odd_node_also_when_that_one_is_ask
     assert (check.code, check.node, check.fields.part, check.fields.groups) == (
         "CONFIG_DIFFERS", 1, "[fence]", [[2, 3], [1]]
     )  # fmt: skip
+
+
+def test_a_difference_of_the_configuration_names_the_restarts_for_each_version():
+    (check,) = verdict_of(on_2(condition={"config_digests": {"[cman]": "11"}})).checks
+    assert "on node 2 (beta) to keep the version of node 1 (alpha), 3 (gamma), or " in check.next_step
+    assert check.next_step.endswith("on node 1 (alpha), 3 (gamma) to keep the version of node 2 (beta)")
+
+
+@pytest.mark.parametrize("local", ["", "/tmp/c"])
+@pytest.mark.parametrize("members", [(1, 2), (1, 2, 3)], ids=["absent", "silent"])
+def test_no_step_restarts_a_node_that_the_quorum_needs(local, members):
+    here = state_of(1, members, condition={"installation": replace(INSTALLATION, local_cluster=local)})
+    for state in (
+        state_of(2, members, condition={"config_digests": {"[cman]": "11"}}),
+        state_of(2, members, condition={"installation": replace(INSTALLATION, certificate_ends=NOW + 1)}),
+        replace(state_of(2, members), condition=None),
+    ):
+        check = verdict_of(snapshot_of({1: here, 2: state, 3: GONE})).checks[-1]
+        assert check.command == ""
+        assert check.next_step.endswith("would cost the quorum now, so first bring back node 3 (gamma)")
+
+
+@pytest.mark.parametrize(("two_node", "command"), [(True, RESTART), (False, "")])
+def test_one_of_two_nodes_restarts_only_if_the_other_continues_alone(two_node, command):
+    pair = {"nodes": state_of(1).membership.nodes[:2]}
+    condition = {"two_node": two_node, "installation": replace(INSTALLATION, certificate_ends=NOW + 1)}
+    snapshot = replace(
+        snapshot_of(), nodes={node: state_of(node, (1, 2), pair, condition=condition) for node in (1, 2)}
+    )
+    assert [check.command for check in verdict_of(snapshot).checks] == [command, command]
+
+
+def test_a_detached_mount_is_no_finding():
+    assert failed(mounted(state=MountState.DETACHED)) == []
+
+
+@pytest.mark.parametrize("word", ["/a b", "/a'b\n1\\n$HOME", "\x1b[31m\u202eä\x85", "/\udcff7"])
+def test_a_shell_reads_a_printed_word_as_it_was(word):
+    command = printable(f"printf %s {shell_word(word)}")
+    assert subprocess.check_output(["bash", "-c", command]) == os.fsencode(word)
+
+
+def test_a_local_cluster_that_is_down_is_started_with_its_mounts(tmp_path):
+    assert unreachable("", "no answer", str(tmp_path)).checks[0].command == f"corral up --dir {tmp_path}"
+    Layout(tmp_path).disk.touch()
+    assert unreachable("", "no answer", str(tmp_path)).checks[0].command == f"corral up --dir {tmp_path} --mount"
+
+
+def test_a_user_without_permission_is_not_told_to_start_anything(monkeypatch, tmp_path):
+    def refuse(*_arguments):
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr("socket.socket.connect", refuse)
+    done = CliRunner().invoke(main, ["--socket", str(tmp_path / "socket"), "health", "--json"])
+    (check,) = json.loads(done.output)["checks"]
+    assert (check["fields"]["denied"], check["command"]) == (True, "")
+
+
+def test_the_wait_for_a_paused_node_names_the_command_that_continues_it(tmp_path):
+    layout, said = Layout(tmp_path), []
+    cluster = LocalCluster(layout, make(layout, 1), said.append)
+    files = layout.node(1)
+    files.pid.parent.mkdir(exist_ok=True)
+    process = processes.spawn(["sleep", "600"], log=files.log, pid_file=files.pid)
+    try:
+        cluster.pause(1)
+        os.waitpid(process.pid, os.WUNTRACED)
+        with pytest.raises(ClusterError, match="paused"):
+            cluster.wait_ready([1], 0)
+    finally:
+        processes.kill([process])
+    assert said == [f"waiting for node 1, which is paused; `corral node resume 1 --dir {tmp_path}` continues it"]
 
 
 def test_a_local_cluster_has_its_own_commands():

@@ -44,7 +44,8 @@ def add_cluster(found: Families, snapshot: Snapshot, files: dict[NodeId, list[Mo
 
 def _mounts(found: Families, node: str, condition: NodeCondition) -> None:
     mounts: dict[str, MountCondition] = {}  # two mount namespaces may have the same path
-    for mount in sorted(condition.mounts, key=lambda each: (each.state is MountState.MOUNTED, each.mountpoint)):
+    rank = {MountState.MOUNTED: 1, MountState.DETACHED: 2}  # faults come first
+    for mount in sorted(condition.mounts, key=lambda each: (rank.get(each.state, 0), each.mountpoint)):
         mounts.setdefault(mount.mountpoint, mount)
     text = f"Mount points of the node, also dead and missing ones. At most {MOUNTS_MAX} have series of their own."
     found.gauge("corral_cluster_mounts", text, None if condition.mounts_error else len(mounts), node=node)

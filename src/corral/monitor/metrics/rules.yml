@@ -139,6 +139,14 @@ groups:
           summary: Programs get errors at a dead mount of cluster {{ $labels.cluster }}
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralFilesystemNeedsCheck
+        expr: cluster:corral_health_check:max{code="FILESYSTEM_DAMAGED"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} has read damaged blocks
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralMountWithdrawn
         expr: cluster:corral_health_check:max{code="MOUNT_WITHDRAWN"} > 0
         for: 1m

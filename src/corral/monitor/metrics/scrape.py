@@ -18,7 +18,6 @@ from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.ownmounts import mounts_of
 from corral.monitor.snapshot import LIMIT_S, NotKnown, Snapshot, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
-from corral.real.installation import local_node_of
 
 T = TypeVar("T")
 
@@ -53,8 +52,7 @@ async def scrape(socket: str) -> Scrape:
             statistics, figures, files = await counters
         return Scrape(verdict_of(snapshot), _mounts(socket, snapshot), snapshot, statistics, figures, files)
     except ClusterError as error:
-        local = local_node_of(socket)
-        return Scrape(unreachable(socket, str(error), str(local.cluster) if local else ""), _mounts(socket, None))
+        return Scrape(unreachable(socket, error), _mounts(socket, None))
     finally:
         await corrald.close()
 
@@ -70,5 +68,5 @@ def _mounts(socket: str, snapshot: Snapshot | None) -> list[tuple[str, bool]]:
     if snapshot is None or snapshot.here.condition is None:
         pids = [] if snapshot is None else [each.pid for each in snapshot.here.participants]
         return [(mount["path"], mount["served"]) for mount in mounts_of(socket, pids)]
-    absent = MountState.STARTING, MountState.MISSING
+    absent = MountState.STARTING, MountState.MISSING, MountState.DETACHED
     return [(each.mountpoint, each.served) for each in snapshot.here.condition.mounts if each.state not in absent]
