@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar, final
 
-from corral.base.errors import ClusterError, NotMember
+from corral.base.errors import ClusterError, NoAnswer, NotMember
 from corral.client.corrald import CorraldClient, answers
 from corral.ipc.answers import Question
 from corral.real.world import RealWorld
@@ -62,7 +62,7 @@ async def ask_all(client: CorraldClient, questions: Questions, found: dict[str, 
 
 def silence(seconds: float) -> ClusterError:
     """The error for a corrald that has not answered in that time."""
-    return ClusterError(f"corrald has not answered for {seconds:g} s: it is stopped, or the machine is overloaded")
+    return NoAnswer(f"corrald has not answered for {seconds:g} s: it is stopped, or the machine is overloaded")
 
 
 @final

@@ -14,6 +14,10 @@ class AccessDenied(ClusterError):
     """The user of the calling process may not use this socket or this local cluster."""
 
 
+class NoAnswer(ClusterError):
+    """corrald exists, but has not answered in time."""
+
+
 class Busy(ClusterError):
     """A bounded queue is full: try again later."""
 

@@ -6,6 +6,7 @@ with the default socket. The process of a mount is recognized by its name, so no
 
 import asyncio
 import os
+import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -103,11 +104,11 @@ class RealHostMounts:
             text = os.fsdecode(self._fstab.read_bytes())
         except FileNotFoundError:
             text = ""
-        for line in text.split("\n"):
+        for line in text.replace("\r\n", "\n").split("\n"):
             fields = [unescape(field) for field in line.replace("\t", " ").split(" ") if field]
             if len(fields) < 3 or fields[0].startswith("#") or fields[2] not in TYPES or "\0" in line:
                 continue
-            options = fields[3].split(",") if fields[3:] else []
+            options = _options(fields[3]) if fields[3:] else []
             if self._uses_this_corrald(options):
                 path = _canonical(fields[1], mounted)
                 yield Expected(encodable(path), encodable(fields[0]), True, not ON_DEMAND.intersection(options))
@@ -119,6 +120,11 @@ class RealHostMounts:
         if values.get("lockproto") == "lock_nolock" or "norecovery" in values:
             return False
         return os.path.realpath(values.get("socket") or DEFAULT_SOCKET) == os.path.realpath(self._socket)
+
+
+def _options(field: str) -> list[str]:
+    """Splits at the commas outside of double quotes, and removes the quotes."""
+    return [option.replace('"', "") for option in re.findall(r'(?:"[^"]*"|[^,])+', field)]
 
 
 def _canonical(path: str, mounted: Collection[str]) -> str:

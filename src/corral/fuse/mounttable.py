@@ -44,7 +44,10 @@ def _mountinfo(line: str) -> MountEntry | None:
 
 
 def unescape(text: str) -> str:
-    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), text)
+    """Each octal escape stands for one byte, so a character of UTF-8 may have several."""
+    data = text.encode(errors="surrogateescape")
+    data = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8) & 0xFF]), data)
+    return data.decode(errors="surrogateescape")
 
 
 def mounted_at(path: str) -> MountEntry | None:

@@ -5,7 +5,7 @@ import asyncio
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from corral.base.errors import ClusterError
+from corral.base.errors import ClusterError, NoAnswer
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
@@ -33,7 +33,12 @@ def local_status(layout: Layout, config: ClusterConfig, mounts: Mounts, running:
     answered = [each for each in found.values() if isinstance(each, Snapshot)]
     best = max(answered, key=lambda each: (each.membership.active, each.membership.quorate), default=None)
     snapshot = None if best is None else Snapshot(best.asked, states, best.groups)
-    verdict = unreachable("", "no node answers", str(layout.root)) if snapshot is None else verdict_of(snapshot)
+    if snapshot is not None:
+        verdict = verdict_of(snapshot)
+    elif running:
+        verdict = unreachable(str(layout.node(min(running)).socket), NoAnswer("no node answers"), str(layout.root))
+    else:
+        verdict = unreachable("", "no node answers", str(layout.root))
     nodes = {str(node): _entry(layout, mounts, node, state, running=node in running) for node, state in states.items()}
     document = {"cluster": config.name, "directory": str(layout.root), "nodes": nodes, "health": plain(verdict)}
     return LocalStatus(snapshot, document)

@@ -17,6 +17,7 @@ from corral.ipc.condition import MountCondition, MountState
 from corral.monitor.remedies import remedy_of
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
+from corral.real.installation import local_node_of
 
 
 class HealthFinding(msgspec.Struct, frozen=True):
@@ -36,6 +37,7 @@ class CorraldUnreachable(HealthFinding, frozen=True):
     socket: str
     error: str
     denied: bool = False  # the user may not ask it
+    silent: bool = False  # it runs
 
     def cause(self, site: Site, node: NodeId) -> str:
         return f"the state of the cluster is not known: {self.error}"
@@ -44,6 +46,10 @@ class CorraldUnreachable(HealthFinding, frozen=True):
         if self.denied:
             who = "as the owner of the cluster's directory" if site.local else "as a member of the socket's group"
             return NextStep(f"ask again as root, or {who}")
+        if self.silent and (local := local_node_of(self.socket)):
+            return NextStep("corrald runs; if it is paused, continue it", site.resume(local.node))
+        if self.silent:
+            return NextStep("corrald runs; see whether it is stopped or overloaded", "systemctl status corrald")
         if site.local:
             mount = " --mount" if site.local_filesystem else ""
             return NextStep("start the nodes that do not run", f"corral up --dir {shell_word(site.local)}{mount}")

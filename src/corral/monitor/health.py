@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from corral.api.cman import LOCKSPACE_PREFIX
 from corral.base import causes
-from corral.base.errors import AccessDenied
+from corral.base.errors import AccessDenied, NoAnswer
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState
@@ -62,7 +62,9 @@ def unreachable(socket: str, error: str | Exception, local_cluster: str = "") ->
         local_cluster = str(node.cluster)
     errors = (error, error.__cause__) if isinstance(error, Exception) else ()
     denied = any(isinstance(each, AccessDenied | PermissionError) for each in errors)
-    finding = findings.CorraldUnreachable(socket, str(error), denied)
+    finding = findings.CorraldUnreachable(
+        socket, str(error), denied, any(isinstance(each, NoAnswer) for each in errors)
+    )
     site = Site(
         NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster,
         local_filesystem=bool(local_cluster) and has_filesystem(local_cluster),

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final, NamedTuple
 
-from corral.asking import Corrald
+from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.snapshot import Snapshot, take_snapshot
@@ -33,6 +33,6 @@ async def observe(corrald: Corrald, socket: str) -> Observation:
             snapshot = await take_snapshot(corrald)
     except (ClusterError, TimeoutError) as error:
         corrald.disconnect()
-        cause = str(error) or f"corrald has not answered for {LIMIT_S:g} s: it is stopped, or the machine is overloaded"
-        return Observation(unreachable(socket, error if str(error) else cause), error=cause)
+        cause = error if isinstance(error, ClusterError) else silence(LIMIT_S)
+        return Observation(unreachable(socket, cause), error=str(cause))
     return Observation(verdict_of(snapshot), snapshot)

@@ -1,5 +1,6 @@
 """The verdict about snapshots with one fault each, its metrics, and `corral health` without a cluster."""
 
+import asyncio
 import json
 import os
 import re
@@ -12,12 +13,14 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from corral.api.dlm import EX, WaitInfo
+from corral.asking import silence
 from corral.base import causes
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
+from corral.corrald.hostmounts import RealHostMounts
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import Absence, MountState
@@ -232,6 +235,23 @@ def test_a_local_cluster_that_is_down_is_started_with_its_mounts(tmp_path):
     assert unreachable("", "no answer", str(tmp_path)).checks[0].command == f"corral up --dir {tmp_path}"
     Layout(tmp_path).disk.touch()
     assert unreachable("", "no answer", str(tmp_path)).checks[0].command == f"corral up --dir {tmp_path} --mount"
+
+
+def test_a_local_corrald_that_is_silent_is_continued_and_not_started(tmp_path):
+    layout = Layout(tmp_path.resolve())
+    layout.config.touch()
+    (check,) = unreachable(str(layout.node(2).socket), silence(1)).checks
+    assert check.command == f"corral node resume 2 --dir {layout.root}"
+
+
+def test_fstab_is_read_as_mount_reads_it(tmp_path):
+    fstab = tmp_path / "fstab"
+    fstab.write_bytes(b'/dev/a /b\\303\\244r corral socket="/s,1",ro\n/dev/b /crlf corral socket="/s,1"\r\n')
+
+    async def look():
+        return await RealHostMounts("/s,1", tmp_path / "notes", fstab).look((), ())
+
+    assert [each.path for each in asyncio.run(look()).expected] == ["/bär", "/crlf"]
 
 
 def test_a_user_without_permission_is_not_told_to_start_anything(monkeypatch, tmp_path):
