@@ -15,10 +15,19 @@ from corral.base.world import ProcessState
 from corral.dlm.space import directory_of
 from corral.gfs.locking.glock import FLOCK, INODE, JOURNAL, lock_name
 from corral.ipc import answers
-from corral.ipc.waits import FileDetails, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, RequestWait
+from corral.ipc.waits import (
+    LISTED_MAX,
+    FileDetails,
+    FlockUse,
+    MountWaits,
+    NodeDetails,
+    NodeWaits,
+    ParticipantWaits,
+    RequestWait,
+)
 from corral.monitor.explain.chains import CHAIN_MAX
 from corral.monitor.explain.choice import SHOWN_MAX, Target
-from corral.monitor.explain.gathering import QUESTIONS_MAX, Gathering, ask_cluster
+from corral.monitor.explain.gathering import PAGE_MAX, PAGES_MAX, QUESTIONS_MAX, Gathering, ask_cluster
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
 
@@ -125,7 +134,7 @@ class Cluster:
             ]
         if what == "waits":
             self.participants[member(node, MOUNT)].mounts = {"gfs:data": self.mounts[node]}
-            here = [each for key, each in self.participants.items() if key.node == node]
+            here = [self._cut(each) for key, each in self.participants.items() if key.node == node]
             pids = [each.pid for each in here] + [request.pid for request in self.mounts[node].requests]
             return NodeWaits(here, self._states(node, pids))
         if what == "waits.details":
@@ -136,8 +145,14 @@ class Cluster:
         if what == "lock.explain":
             return [self.causes[arguments["wait"][1]]]
         if what == "lock.waits":
-            return self.participants[MemberId(*arguments["member"])].locks.get(arguments["group"], [])
+            waits = self.participants[MemberId(*arguments["member"])].locks.get(arguments["group"], [])
+            return [wait for wait in waits if wait.lock > arguments["after"]][: arguments["limit"]]
         return {"file.waits": self.records.get(node, []), "participants": []}[what]
+
+    def _cut(self, participant):
+        locks = {group: waits[:LISTED_MAX] for group, waits in participant.locks.items()}
+        omitted = sum(len(waits[LISTED_MAX:PAGE_MAX]) for waits in participant.locks.values())
+        return msgspec.structs.replace(participant, locks=locks, omitted=omitted)
 
     def _member(self, node, serial):
         return answers.ServiceMember(member=f"{node}.{serial}", incarnation=1, slot=0, pid=pid_of(node, serial))
@@ -368,6 +383,44 @@ def test_a_number_names_a_process_a_node_and_a_lock(cluster):
     cluster.lock((1, 10), b"3", (2, 20))
     cluster.lock((1, 11), b"z", (2, 20))
     assert sorted(step["pid"] for step in cluster.explain("3").steps) == [3, 10, 30]
+
+
+@pytest.mark.parametrize("name", ["12345678", "beta"])
+def test_a_lock_may_have_the_name_of_a_node_or_a_large_number(cluster, name):
+    cluster.lock((1, 10), name.encode(), (3, 30))
+    assert cause(cluster.explain(name)) == ("holder", 3, 30)
+
+
+@pytest.mark.parametrize(("pages", "end"), [(1, ("stopped", 2, 20)), (PAGES_MAX, ("not-known", 1, 10))])
+def test_a_wait_behind_a_crowd_is_found_or_reported_as_not_known(cluster, pages, end):
+    for number in range(pages * PAGE_MAX + 100):
+        cluster.lock((1, 11), b"k%d" % number, (2, 21))
+    cluster.lock((1, 10), b"root", (2, 20))
+    cluster.lock((3, 30), b"middle", (1, 10))
+    cluster.process(2, 20, "T")
+    report = cluster.explain(lock=b"middle")
+    assert cause(report) == end
+    assert bool(report.not_known) == (pages == PAGES_MAX)
+
+
+def test_the_last_of_many_holders_is_examined(cluster):
+    cluster.lock((1, 10), b"x", *((2, pid) for pid in range(20, 61)))
+    cluster.process(2, 60, "T")
+    assert cause(cluster.explain()) == ("stopped", 2, 60)
+    cluster.lock((1, 11), b"y", *((2, pid) for pid in range(100, 356)))
+    assert cluster.explain(pid=11).not_known[0].startswith("only 256 holders of 'y'")
+
+
+@pytest.mark.parametrize("state", "ST")
+def test_unrelated_processes_that_have_the_file_open_are_only_candidates(cluster, state):
+    cluster.flock((1, 10), 5, (2, 22))
+    del cluster.states[2, 22]
+    cluster.process(2, 20, state)
+    cluster.process(2, 21)
+    cluster.openers[2, 5] = [20, 21]
+    report = cluster.explain()
+    assert cause(report) == ("not-known", 2, None)
+    assert f'pid 20 "p20" (state {state}), pid 21 "p21" (state S)' in report.lines[-1]
 
 
 def test_a_target_that_names_nothing_is_told_from_one_without_waits(cluster):

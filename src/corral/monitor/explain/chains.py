@@ -23,7 +23,8 @@ from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wa
 
 CHAIN_MAX: Final = 16  # waits in one chain
 VISITED_MAX: Final = 256  # waits in the search for one chain
-BRANCHES_MAX: Final = 16  # holders of one lock, and waits of one holder
+BRANCHES_MAX: Final = 16  # waits of one holder
+HOLDERS_MAX: Final = 256  # of one lock; the lock manager reports no more
 ANCESTORS_MAX: Final = 16  # of a process that waits
 
 # The codes of the ends of a chain.
@@ -47,10 +48,13 @@ PEER: Final = "peer"  # another member of the lockspace
 SERVER: Final = "server"  # a mount on the node of a process that waits for FUSE
 SERVICE: Final = "service"  # the lock service on the node of a holder
 
+CUT: Final = "cut"  # in place of a role: the node has more waits than were read
+
 
 class Holder(NamedTuple):
     """A process with a lock that blocks a wait. `pid` is 0 if it is not known. `taker` took the lock of an open file
-    and has closed it or ended since. `sharers` have the file open too, and may have inherited the lock."""
+    and has closed it or ended since. `sharers` have the file open too, and may have inherited the lock. If
+    they are unrelated processes, any of them may be the only holder, and `pid` is 0."""
 
     node: NodeId
     pid: int
@@ -69,6 +73,7 @@ class End(NamedTuple):
     space: str = ""
     member: MemberId | None = None
     role: str = ""
+    candidates: tuple[int, ...] = ()  # the pids of which at least one holds the lock
 
 
 class Link(NamedTuple):
@@ -114,6 +119,14 @@ class Tracer:
         self.waits: Final = facts.waits()
         self._facts: Final = facts
         self._links: Final[dict[Wait, list[Link]]] = {}
+        self._by_process: Final[dict[tuple[NodeId, int], list[Wait]]] = {}
+        self._by_key: Final[dict[tuple[str, MemberId, int], list[Wait]]] = {}
+        self._by_file: Final[dict[tuple[str, NodeId, int], list[Wait]]] = {}
+        self._below: Final[dict[NodeId, dict[int, list[Wait]]]] = {}
+        for wait in self.waits:
+            self._by_process.setdefault((wait.node, wait.pid), []).append(wait)
+            self._by_key.setdefault(wait.key, []).append(wait)
+            self._by_file.setdefault((wait.space, wait.node, wait.inode), []).append(wait)
 
     def follow(self, wait: Wait, through: tuple[NodeId, int] | None = None) -> Chain:
         """Returns the chain of a wait. `through` chooses one of its holders, by node and pid."""
@@ -168,7 +181,7 @@ class Tracer:
             yield from self._record_links(wait)
         else:
             blockers = self._facts.blockers_of(wait)
-            for blocker in sorted(blockers, key=lambda each: (each.held_ns >= 0, not each.waits))[:BRANCHES_MAX]:
+            for blocker in sorted(blockers, key=lambda each: (each.held_ns >= 0, not each.waits))[:HOLDERS_MAX]:
                 yield from self._lock_links(wait, blocker)
             if not blockers:
                 yield Link(None, self._undecided(wait))
@@ -205,8 +218,7 @@ class Tracer:
             yield from self._open_file_links(wait, holder._replace(pid=use.pid if use else 0, name=""))
         else:
             # The lock manager knows the waits of the holding task. That task may also depend on others of its process.
-            keys = {(wait.space, member, lock) for lock in blocker.waits}
-            own = [each for each in self.waits if each.key in keys]
+            own = [each for lock in blocker.waits for each in self._by_key.get((wait.space, member, lock), ())]
             same = wait.space, wait.resource
             others = [each for each in self.waits_of(member.node, pid) if (each.space, each.resource) != same]
             yield from (Link(holder, each, bool(own)) for each in self._in_process(member.node, pid, own or others))
@@ -214,7 +226,7 @@ class Tracer:
     def _record_links(self, wait: Wait) -> Iterator[Link]:
         facts = self._facts
         record = facts.record_of(wait)
-        holders = [Holder(each.node, each.pid) for each in record.holders[:BRANCHES_MAX]]
+        holders = [Holder(each.node, each.pid) for each in record.holders[:HOLDERS_MAX]]
         unnamed = [node for node in record.nodes if node not in {each.node for each in record.holders}]
         holders += [Holder(node, record.blocker if node == wait.node else 0) for node in unnamed]
         for holder in holders:
@@ -235,27 +247,31 @@ class Tracer:
         facts, node = self._facts, holder.node
         openers = facts.openers_of(wait.space, node, wait.inode) if holder.pid else []
         parents = {pid: state.parent for pid in openers if (state := facts.process(node, pid))}
-        same = [each for each in self.waits if (each.space, each.node, each.inode) == (wait.space, node, wait.inode)]
+        same = self._by_file.get((wait.space, node, wait.inode), [])
         waiting = {each.pid for each in same if each.kind == wait.kind}
         others = [pid for pid in parents if pid not in {holder.pid, *waiting, *map(parents.get, waiting)}]
         if holder.pid in openers:
             holder = holder._replace(sharers=tuple(pid for pid in others if _descends(pid, holder.pid, parents)))
+        elif sum(parents[pid] not in others for pid in others) > 1:
+            holder = holder._replace(pid=0, taker=holder.pid, sharers=tuple(others))
         elif others:
             holder = holder._replace(pid=others[0], taker=holder.pid, sharers=tuple(others[1:]))
-        family = (holder.pid, *holder.sharers)
+        candidates = () if holder.pid else holder.sharers
+        family = candidates or (holder.pid, *holder.sharers)
         ordered = sorted(family, key=lambda pid: pid in map(parents.get, family))  # a parent waits for its child
         reasons = dict.fromkeys(
             each for pid in ordered for each in self._in_process(node, pid, self.waits_of(node, pid))
         )
         any_waits = any(isinstance(each, Wait) for each in reasons)
-        for each in reasons:
-            if not (any_waits and isinstance(each, End) and each.code in (HOLDER, NOT_KNOWN)):
-                yield Link(holder, each)
+        dropped = (HOLDER, NOT_KNOWN, STOPPED) if candidates else (HOLDER, NOT_KNOWN) if any_waits else ()
+        yield from (Link(holder, each) for each in reasons if isinstance(each, Wait) or each.code not in dropped)
+        if candidates and not any_waits:
+            yield Link(holder, End(NOT_KNOWN, node, candidates=candidates))
 
     # --- from a holder to its waits ----------------------------------------------------------------------------------
 
     def waits_of(self, node: NodeId, pid: int) -> list[Wait]:
-        return [wait for wait in self.waits if pid and (wait.node, wait.pid) == (node, pid)]
+        return self._by_process.get((node, pid), []) if pid else []
 
     def _in_process(self, node: NodeId, pid: int, waits: list[Wait]) -> list[Wait | End]:
         """Lists the reasons why a process may keep its lock. A stopped one would keep it even if its waits ended."""
@@ -264,24 +280,29 @@ class Tracer:
         if state is not None and state.state in "Tt":
             return [End(STOPPED, node, pid)]
         if not waits and state is not None and state.state == "S":
-            waits = [each for each in self.waits if each.node == node and self._is_below(each, pid)]
+            waits = self._waits_below(node).get(pid, [])
         if waits:
             return list(waits[:BRANCHES_MAX])
         known = state is not None or (node, pid) in facts.ended
         hidden = self.stalled_server(node, pid) or (
             None if state and state.state != "S" else self._stalled_service(node)
         )
+        if hidden is None and known and facts.is_cut(node):
+            return [End(NOT_KNOWN, node, pid, role=CUT)]
         return [hidden or End(HOLDER if known else NOT_KNOWN, node, pid)]
 
-    def _is_below(self, wait: Wait, ancestor: int) -> bool:
-        """Returns whether the program that waits is a descendant of this process of its node."""
-        pid = 0 if self._facts.is_background(wait) else wait.pid
-        for _ in range(ANCESTORS_MAX):
-            if pid <= 1 or pid == ancestor or (state := self._facts.process(wait.node, pid)) is None:
-                break
-            if (pid := state.parent) == ancestor:
-                return True
-        return False
+    def _waits_below(self, node: NodeId) -> dict[int, list[Wait]]:
+        """Lists the waits of the programs of a node by the pids of their ancestors."""
+        if node not in self._below:
+            below = self._below[node] = {}
+            for wait in (each for each in self.waits if each.node == node and not self._facts.is_background(each)):
+                pid = wait.pid
+                for _ in range(ANCESTORS_MAX):
+                    if pid <= 1 or (state := self._facts.process(node, pid)) is None:
+                        break
+                    pid = state.parent
+                    below.setdefault(pid, []).append(wait)
+        return self._below[node]
 
     def _stalled_service(self, node: NodeId) -> End | None:
         """A stalled lock service cannot report which of its clients wait for it."""

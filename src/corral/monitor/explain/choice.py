@@ -59,8 +59,7 @@ def explain(facts: WaitFacts, target: Target) -> Explanation:
             shown.update(step.wait for step in chain.steps)
     ended = {(chain.end.code, chain.end.member) for chain in chains}
     chains += [Chain((), end) for end in _troubles(tracer, facts, target) if (end.code, end.member) not in ended]
-    omitted = sum(each.omitted for each in facts.participants.values()) if target.text is None else 0
-    return Explanation(chains, len(set(waits) - shown) + omitted)
+    return Explanation(chains, len(set(waits) - shown))
 
 
 def _chosen(tracer: Tracer, facts: WaitFacts, target: Target) -> list[Wait]:
@@ -92,7 +91,8 @@ def _chosen(tracer: Tracer, facts: WaitFacts, target: Target) -> list[Wait]:
 def _blocked(tracer: Tracer, facts: WaitFacts, pid: int, chosen: list[Wait]) -> dict[Wait, tuple[NodeId, int]]:
     """Finds the further waits that the process with this pid blocks, each with the node and the pid of that process.
     It is the process that waits, or else the one of the asked node, or else one of another node."""
-    searched = _varied([wait for wait in tracer.waits if wait not in chosen], facts, SEARCHED_MAX)
+    known = set(chosen)
+    searched = _varied([wait for wait in tracer.waits if wait not in known], facts, SEARCHED_MAX)
     nodes = [wait.node for wait in chosen if wait.pid == pid][:1] or [facts.asked, *_nodes(facts)]
     for node in nodes:
         if found := [wait for wait in searched if any(link.leads_to(node, pid) for link in tracer.links(wait))]:

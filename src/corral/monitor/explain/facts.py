@@ -15,7 +15,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.world import ProcessState
 from corral.gfs.locking.glock import FLOCK as FLOCK_KIND
 from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState
-from corral.ipc.waits import FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
+from corral.ipc.waits import LISTED_MAX, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
 from corral.monitor.snapshot import NotKnown
 
 # The kinds of waits.
@@ -79,6 +79,7 @@ class WaitFacts:
         self.no_details: Final[dict[NodeId, NotKnown]] = {}
         self.locks: Final[dict[tuple[str, MemberId, int], WaitInfo]] = {}  # by `Wait.key`
         self.unanswered: Final[dict[tuple[str, MemberId, int], tuple[NodeId, NotKnown]]] = {}  # by `Wait.key`
+        self.cut: Final[set[tuple[str, MemberId]]] = set()  # lists of waits, by service group, that may be incomplete
         self.wanted = Wanted({}, {}, {}, {})
         self.requested: Final[set[object]] = set()  # the keys of `wanted` for which a question was sent
         self._blockers: Final[dict[tuple[str, MemberId, int], list[BlockerInfo]]] = {}
@@ -94,9 +95,13 @@ class WaitFacts:
             self.participants[participant.member] = participant
             for group, waits in participant.locks.items():
                 self.add_locks(group.removeprefix(LOCKSPACE_PREFIX), waits)
+                if participant.omitted and len(waits) >= LISTED_MAX:
+                    self.cut.add((group, participant.member))
             for group, mount in participant.mounts.items():
                 space = group.removeprefix(FILESYSTEM_PREFIX)
                 self.add_records(space, node, mount.records)
+                if max(len(mount.requests), len(mount.records), len(mount.flocks)) >= LISTED_MAX:
+                    self.cut.add((group, participant.member))
                 for inode, path in mount.paths.items():
                     self._paths.setdefault((space, inode), {})[node] = path
 
@@ -164,6 +169,10 @@ class WaitFacts:
     def why_not_known(self, node: NodeId) -> NotKnown:
         failed = (why for asked, why in self.unanswered.values() if asked == node)
         return self.no_details.get(node) or next(failed, NotKnown(NO_ANSWER))
+
+    def is_cut(self, node: NodeId) -> bool:
+        """Returns whether a node has more waits than were read."""
+        return any(member.node == node for _, member in self.cut)
 
     def is_filesystem(self, space: str) -> bool:
         return FILESYSTEM_PREFIX + space in self.groups

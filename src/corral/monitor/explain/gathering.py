@@ -30,6 +30,7 @@ ROUNDS_MAX: Final = 48  # a link between two kinds of locks takes up to three
 AT_ONCE: Final = 24  # questions; corrald accepts 32 for one node
 QUESTIONS_MAX: Final = 384  # for the chains of one explanation
 LISTS_MAX: Final = 128  # further lists of the waits of one member
+PAGES_MAX: Final = 8  # of one such list
 LIMIT_S: Final = 2.5  # for one answer; participants have shorter limits
 PHASE_S: Final = 10.0  # for the further lists, for the chains and for the paths, each
 
@@ -76,7 +77,7 @@ class Gathering:
 
     async def explain(self, target: Target) -> Explanation:
         facts = self._facts
-        await self.list_waits(complete=target.text is not None)
+        await self.list_waits(complete=True)
         await self.complete(lambda: explain(facts, target))
         found = explain(facts, target)
         await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
@@ -131,7 +132,7 @@ class Gathering:
         facts = self._facts
         for group in sorted(facts.groups):
             for member in facts.members_of(group):
-                cut = complete and member in facts.participants and facts.participants[member].omitted
+                cut = complete and (group, member) in facts.cut
                 if group.startswith(LOCKSPACE_PREFIX) and (cut or member.node in facts.not_known):
                     yield self._locks(group, member)
                 elif group.startswith(FILESYSTEM_PREFIX) and member.node == facts.asked in facts.not_known:
@@ -161,10 +162,19 @@ class Gathering:
         return next((each for each in reached if not facts.is_stalled(each)), None)
 
     async def _locks(self, group: str, member: MemberId) -> None:
-        if (asker := self._asker(group, member)) is not None:
-            arguments = {"group": group, "participant": asker.serial, "member": member, "limit": PAGE_MAX}
-            if isinstance(waits := await self.ask(asker.node, answers.LOCK_WAITS, **arguments), list):
-                self._facts.add_locks(group.removeprefix(LOCKSPACE_PREFIX), waits)
+        facts, after = self._facts, -1
+        if (asker := self._asker(group, member)) is None:
+            return
+        arguments = {"group": group, "participant": asker.serial, "member": member, "limit": PAGE_MAX}
+        for _ in range(PAGES_MAX):
+            if not isinstance(waits := await self.ask(asker.node, answers.LOCK_WAITS, after=after, **arguments), list):
+                return
+            facts.add_locks(group.removeprefix(LOCKSPACE_PREFIX), waits)
+            if len(waits) < PAGE_MAX:
+                facts.cut.discard((group, member))
+                return
+            facts.cut.add((group, member))
+            after = max(wait.lock for wait in waits)
 
     async def _causes(self, key: tuple[str, MemberId, int]) -> None:
         facts, (space, member, _) = self._facts, key

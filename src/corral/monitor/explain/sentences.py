@@ -160,6 +160,13 @@ class Report:
         for node, why in sorted(facts.not_known.items()):
             if self._target.node in (0, node):
                 yield f"the waits on {names.node(node)} may be incomplete, because its state is {why}"
+        for node in sorted({member.node for _, member in facts.cut}):
+            yield f"the waits on {names.node(node)} are incomplete, because it has more than can be listed"
+        steps = (step for chain in explanation.chains for step in chain.steps)
+        for lock in dict.fromkeys(
+            names.lock(s.wait) for s in steps if facts.holder_count(s.wait) >= chains.HOLDERS_MAX
+        ):
+            yield f"only {chains.HOLDERS_MAX} holders of {lock} were examined, so another one may be the cause"
         named = {chain.end.member for chain in explanation.chains}
         for member, each in sorted(facts.participants.items()):
             if each.silent and member not in named:
@@ -222,7 +229,8 @@ class Report:
         text += f" since {_time(holder.held_ns)}" if holder.held_ns >= 0 else ""
         text += f" ({names.pid(node, holder.taker)} took it and passed the descriptor on)" if holder.taker else ""
         if holder.sharers:
-            text += f", perhaps together with {', '.join(names.pid(node, pid) for pid in holder.sharers)}"
+            sharers = ", ".join(names.pid(node, pid) for pid in holder.sharers)
+            text += f", perhaps together with {sharers}" if holder.pid else f", which is one of {sharers}"
         text += ", which waits itself" if step.wait.kind == GLOCK and step.holders[holder] else ""
         if step.descendant:
             text += f", which probably waits for its descendant {names.pid(node, step.descendant)}"
@@ -291,6 +299,14 @@ class Report:
                 return f"{node} waits for {fields['waits_for']}" + f"; what to do: {fields['remedy']}" * bool(
                     fields["remedy"]
                 )
+            case chains.NOT_KNOWN if end.candidates:
+                listed = ", ".join(self._candidate(end.node, pid) for pid in end.candidates)
+                return (
+                    f"the holder on {node} is not known; these processes have the file open, and at least one of them "
+                    f"has inherited the lock: {listed}; look for the one that has run the command that took it"
+                )
+            case chains.NOT_KNOWN if end.role == chains.CUT:
+                return f"whether {who} waits is not known, because {node} has more waits than can be listed"
             case chains.NOT_KNOWN:
                 subject = f"the state of {node}{role}" if not end.pid else f"the state of {who}"
                 return f"{subject} is {self._facts.why_not_known(end.node)}; run `corral explain` as root on {node}"
@@ -301,6 +317,9 @@ class Report:
             case chains.BUSY:
                 return f"{who} waits neither for another node nor for its disk; if this lasts, see its log"
         return "no lock blocks it any more; ask again"
+
+    def _candidate(self, node: NodeId, pid: int) -> str:
+        return f"{self._names.pid(node, pid)} (state {self._facts.processes[node, pid].state})"
 
     def _disk(self, end: End, who: str) -> str:
         assert end.member is not None, "only a mount waits for a disk"

@@ -17,18 +17,18 @@ PID_MAX: Final = 1 << 22  # the limit of Linux
 
 
 def find_target(text: str | None, facts: WaitFacts) -> Target:
-    """Raises ClusterError for a path that is not on a mount of this cluster, and for a number that is no pid."""
+    """Raises ClusterError for a path that is not on a mount of this cluster."""
     if text is None:
         return Target()
     nodes = facts.memberships[facts.asked].nodes
     if text.isdecimal():
         if len(text) > len(str(PID_MAX)) or not 0 < int(text) <= PID_MAX:
-            raise ClusterError(f"no process {text} runs on this node, because Linux has no such pid")
+            return Target(text, lock=os.fsencode(text))
         number = int(text)
         return Target(text, number, number if any(each.id == number for each in nodes) else 0, os.fsencode(text))
     for node in nodes:
         if text == (node.name or f"node {node.id}"):
-            return Target(text, node=node.id)
+            return Target(text, node=node.id, lock=os.fsencode(text))
     ours = [mounted for mounted in mounts() if mounted.type == SUBTYPE]
     path = os.path.abspath(text)
     above = [mounted for mounted in ours if Path(path).is_relative_to(mounted.path)]
@@ -55,13 +55,15 @@ def check_found(target: Target) -> None:
             f"no process {target.pid} runs on this node, none with this pid waits or blocks a request on another one, "
             "and no node has this number"
         )
+    if target.text and target.text.isdecimal() and not target.pid:
+        raise ClusterError(f"no process {target.text} runs on this node, because Linux has no such pid")
     if target.prober:
         raise ClusterError(f"the filesystem of {target.text} does not answer; the log of its mount has more")
 
 
 def without_waits(target: Target, *, complete: bool) -> str:
     """Returns the sentence for a target for which no wait is known. `complete`: every node has answered."""
-    if target.lock and not target.pid:  # any text can be the name of a lock
+    if target.lock and not (target.pid or target.node):  # any text can be the name of a lock
         waits = "nothing waits" if complete else "no wait is known"
         return f"{target.text}: no node and no file has this name, and {waits} for a lock of this name"
     subject = "" if target.text is None else f"{target.text}: "
