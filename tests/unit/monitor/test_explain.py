@@ -30,6 +30,7 @@ from corral.monitor.explain.choice import SHOWN_MAX, Target
 from corral.monitor.explain.gathering import PAGE_MAX, PAGES_MAX, QUESTIONS_MAX, Gathering, ask_cluster
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
+from corral.mount.openers import OPENERS_MAX
 
 NODES = {1: "alpha", 2: "beta", 3: "gamma"}
 SERVICE, MOUNT = 1, 2  # the serials of the participants of each node
@@ -401,6 +402,7 @@ def test_a_wait_behind_a_crowd_is_found_or_reported_as_not_known(cluster, pages,
     report = cluster.explain(lock=b"middle")
     assert cause(report) == end
     assert bool(report.not_known) == (pages == PAGES_MAX)
+    assert 30 in [step["pid"] for step in cluster.explain(pid=10).steps]
 
 
 def test_the_last_of_many_holders_is_examined(cluster):
@@ -421,6 +423,15 @@ def test_unrelated_processes_that_have_the_file_open_are_only_candidates(cluster
     report = cluster.explain()
     assert cause(report) == ("not-known", 2, None)
     assert f'pid 20 "p20" (state {state}), pid 21 "p21" (state S)' in report.lines[-1]
+
+
+def test_a_holder_that_is_missing_in_a_full_list_of_openers_keeps_its_flock(cluster):
+    cluster.flock((1, 10), 5, (2, 20))
+    cluster.process(2, 20, "T")
+    cluster.openers[2, 5] = list(range(100, 100 + OPENERS_MAX))
+    for pid in cluster.openers[2, 5]:
+        cluster.process(2, pid)
+    assert cause(cluster.explain()) == ("stopped", 2, 20)
 
 
 def test_a_target_that_names_nothing_is_told_from_one_without_waits(cluster):

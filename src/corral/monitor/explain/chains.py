@@ -20,6 +20,7 @@ from corral.dlm.space import directory_of
 from corral.ipc.control import ParticipantKind
 from corral.ipc.waits import LOCKING, process_of
 from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
+from corral.mount.openers import OPENERS_MAX
 
 CHAIN_MAX: Final = 16  # waits in one chain
 VISITED_MAX: Final = 256  # waits in the search for one chain
@@ -250,7 +251,8 @@ class Tracer:
         same = self._by_file.get((wait.space, node, wait.inode), [])
         waiting = {each.pid for each in same if each.kind == wait.kind}
         others = [pid for pid in parents if pid not in {holder.pid, *waiting, *map(parents.get, waiting)}]
-        if holder.pid in openers:
+        # A process that took the lock and still runs may be missing only because the list was cut.
+        if holder.pid in openers or (len(openers) >= OPENERS_MAX and facts.process(node, holder.pid)):
             holder = holder._replace(sharers=tuple(pid for pid in others if _descends(pid, holder.pid, parents)))
         elif sum(parents[pid] not in others for pid in others) > 1:
             holder = holder._replace(pid=0, taker=holder.pid, sharers=tuple(others))

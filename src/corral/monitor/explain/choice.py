@@ -92,7 +92,9 @@ def _blocked(tracer: Tracer, facts: WaitFacts, pid: int, chosen: list[Wait]) -> 
     """Finds the further waits that the process with this pid blocks, each with the node and the pid of that process.
     It is the process that waits, or else the one of the asked node, or else one of another node."""
     known = set(chosen)
-    searched = _varied([wait for wait in tracer.waits if wait not in known], facts, SEARCHED_MAX)
+    others = [wait for wait in tracer.waits if wait not in known]
+    longest = {(wait.node, wait.pid): wait for wait in reversed(others)}  # so that one process cannot fill the search
+    searched = _varied(others, facts, SEARCHED_MAX, set(others) - set(longest.values()))
     nodes = [wait.node for wait in chosen if wait.pid == pid][:1] or [facts.asked, *_nodes(facts)]
     for node in nodes:
         if found := [wait for wait in searched if any(link.leads_to(node, pid) for link in tracer.links(wait))]:
