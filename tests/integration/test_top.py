@@ -110,7 +110,7 @@ def sessions() -> Iterator[list[Session]]:
 def test_the_terminal_is_as_before_after_each_end(sessions: list[Session], end: str | int, status: int) -> None:
     session = Session("-m", "corral.cli.main")
     sessions.append(session)
-    session.until(b"no corrald answers at /nonexistent/socket")
+    session.until(b"/nonexistent/socket")
     assert not session.restored
     session.press(b"?")
     session.until(b"any key: back")
