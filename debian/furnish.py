@@ -9,11 +9,10 @@ from pathlib import Path
 import manpages
 from click.shell_completion import get_completion_class
 
-from corral.cli import mounthelper
 from corral.cli.main import main as corral
 from corral.corrald.main import parser
 from corral.deploy import units as unit
-from corral.mount import resourceagent
+from corral.mount import helpers, resourceagent
 
 DEBIAN = Path(__file__).parent
 COMPLETIONS = {
@@ -39,13 +38,13 @@ def furnish(root: Path) -> None:
         completion = get_completion_class(shell)
         assert completion is not None
         write(root / place, completion(corral, {}, "corral", "_CORRAL_COMPLETE").source())
-    for name, text in mounthelper.helpers(f"{unit.PACKAGE}/bin/corral").items():
+    for name, text in helpers.helpers(f"{unit.PACKAGE}/bin/corral").items():
         write(root / "usr/sbin" / name, text, 0o755)
     write(root / "usr/lib/ocf/resource.d" / resourceagent.PLACE, resourceagent.SCRIPT, 0o755)
     pages = manpages.of_commands(corral, "corral") | {"corrald.8": manpages.of_parser(parser())}
     for name, text in pages.items():
         write(root / "usr/share/man" / f"man{name[-1]}" / name, text)
-    for name in mounthelper.ACTIONS:
+    for name in helpers.ACTIONS:
         command = "corral-gfs-umount" if name.startswith("umount") else "corral-gfs-mount"
         write(root / "usr/share/man/man8" / f"{name}.8", f".so man1/{command}.1\n")
 

@@ -146,6 +146,7 @@ def test_a_purge_leaves_only_what_the_operator_made(machine: Machine, before: se
     state = {"/etc/corral/cluster.toml", "/etc/corral/pki/ca.crt", "/var/lib/corral/cman.store"}
     machine.run("tar -C / -xzkf home/alpha.tar.gz || true; touch /var/lib/corral/disk.img")
     machine.run("mkdir /var/lib/corral-web; touch /var/lib/corral-web/token /var/lib/corral/mount-srv.log.1")
+    machine.run("touch /var/lib/corral/notes.json")
     assert re.search("stop.* corrald", machine.asked("remove corral"))
     assert state <= machine.files()
     assert not (machine.root / "usr/lib/corral").exists()
