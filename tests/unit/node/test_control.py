@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from corral.base.ids import MemberId
+from corral.base.world import Credentials
 from corral.ipc.control import (
     CLIENT,
     FROM_CORRALD,
@@ -27,7 +28,7 @@ class Line:
     """A connection of the process with that uid."""
 
     def __init__(self, uid):
-        self.credentials = SimpleNamespace(pid=77, uid=uid)
+        self.credentials = Credentials(77, uid, uid)
         self.pending = 0
         self.sent = []
 
