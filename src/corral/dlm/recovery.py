@@ -70,9 +70,8 @@ class Recovery:
         self.stage = IDLE
         self._names_from: set[MemberId] = set()
         self._locks_from: set[MemberId] = set()
-        self._masterless: dict[
-            bytes, list[LockEntry]
-        ] = {}  # names to claim, with the local locks that are granted, if any
+        # Names to claim, with the local locks that are granted, if any.
+        self._masterless: dict[bytes, list[LockEntry]] = {}
         self._unanswered: set[bytes] = set()
         self._early: list[tuple[MemberId, Claim]] = []  # claims that came before this directory share was complete
         self._building: dict[bytes, Resource] = {}  # names of which this member becomes the master

@@ -10,7 +10,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -27,6 +27,7 @@ from corral.localcluster.mounts import Mounts
 from corral.localcluster.status import LocalStatus, local_status
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
+from corral.mount.control import Progress
 from corral.node.config import ClusterConfig
 from corral.real.procstat import fields_of
 
@@ -38,7 +39,6 @@ POLL_SECONDS: Final = 0.05
 SPARE_JOURNALS: Final = 3
 SIZE_EACH_JOURNAL: Final = 8 << 20  # of an image for each journal, which takes an eighth of that
 
-Progress = Callable[[str], None]
 
 __all__ = ["LocalCluster", "ask"]
 
