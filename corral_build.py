@@ -111,6 +111,7 @@ COMPILED = (
     "corral/gfs/ops/reading.py",
     "corral/gfs/ops/references.py",
     "corral/gfs/ops/renames.py",
+    "corral/gfs/ops/thin.py",
     "corral/gfs/ops/reserve.py",
     "corral/gfs/placement.py",
     "corral/gfs/room.py",

@@ -6,6 +6,7 @@ import pytest
 
 from corral.base.time import SECOND
 from corral.gfs.locking.features import FREEZE, GROW, Claim, Features, Unsupported
+from corral.gfs.ops.superblocks import REFUSAL_VALID
 from tests.support.nodes.by_hand import MountsByHand, run
 from tests.support.plants.beside import caught_by
 
@@ -36,6 +37,34 @@ def test_a_mount_learns_which_nodes_lack_a_feature() -> None:
         assert await cluster.on(1, features(cluster, 1).lacking("of a later version")) == [1, 3]
 
     run(body)
+
+
+async def enable(cluster: MountsByHand, number: int) -> bool:
+    filesystem = cluster.mounted[number]
+    with await filesystem.volume.changes.enter():
+        return await filesystem.content.thin.enable()
+
+
+def test_unwritten_extents_begin_when_the_last_earlier_version_has_left() -> None:
+    async def body(cluster: MountsByHand) -> None:
+        cluster.earlier.add(2)
+        await cluster.mount(1, 2, 3)
+        assert not await cluster.on(1, enable(cluster, 1)), "GFS-42"
+        await cluster.unmount(2)
+        await cluster.sleep(REFUSAL_VALID)
+        assert await cluster.on(1, enable(cluster, 1))
+        await cluster.on(3, cluster.mounted[3].volume.learn_size())
+        assert cluster.mounted[3].content.thin.enabled
+
+    run(body)
+
+
+@caught_by("GFS-42", test_unwritten_extents_begin_when_the_last_earlier_version_has_left)
+def test_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def everybody(self: Features, _feature: str) -> Any:
+        return self._mounts
+
+    monkeypatch.setattr(Features, "_supporting", everybody)
 
 
 def test_an_earlier_version_waits_for_a_claim_while_the_others_work() -> None:

@@ -22,6 +22,7 @@ from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
 FREEING_WAIT: Final = SECOND  # how long a full filesystem waits for files that are being freed
+RUN_TRIES: Final = 8  # groups that one search for a long run examines
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
 
 
@@ -127,6 +128,24 @@ class Allocation:
         if damaged:
             raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")
         raise OSError(ENOSPC, "no space left in the filesystem")
+
+    async def space_for_run(self, count: int, spare: int, goal: int, inode: Inode) -> "HeldGroups | None":
+        """Holds a group with a free run of `count` blocks and `spare` more blocks. Returns None if the next few groups
+        have no such run."""
+        volume, need, tries = self.volume, count + spare, RUN_TRIES
+        if not volume.knows_size:
+            await volume.learn_size()
+        for rgrp in self._candidates(goal):
+            if rgrp.counted and rgrp.glock.state == EX and rgrp.available < need:
+                continue
+            if await self.hold_sound(rgrp):
+                if rgrp.available >= need and rgrp.has_run(count):
+                    return HeldGroups(volume, self, [rgrp], inode)
+                volume.locks.drop(rgrp.glock, EX)
+            tries -= 1
+            if not tries:
+                break
+        return None
 
     async def space_of(self, numbers: Sequence[int], inode: Inode | None) -> "HeldGroups":
         """Holds the groups of these blocks, to free them or to change their state."""

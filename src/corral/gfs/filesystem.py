@@ -14,7 +14,7 @@ Which part does what:
     creation     formal numbers and free blocks for new inodes
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
-    content      write, truncate, seek; its parts `reading` and `freeing` read and free blocks
+    content      write, truncate, seek; its parts are `reading`, `freeing` and `thin` (unwritten extents)
     files        open, close, attributes, fsync
     references   frees an inode after its last name and its last close
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
@@ -87,7 +87,8 @@ class GfsFilesystem:
         self.allocation = Allocation(volume, self.totals)
         self.creation = Creation(volume)
         self.handles = Handles(volume.inodes)
-        self.content = Content(volume, self.allocation, self.handles)
+        self.superblocks = Superblocks(volume)
+        self.content = Content(volume, self.allocation, self.handles, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
         self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume))
         self.renames = Renames(self.names)
@@ -96,7 +97,6 @@ class GfsFilesystem:
         self.records = RecordLocks(world, volume.locks, slot)
         self.flocks = Flocks(world, lockspace)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
-        self.superblocks = Superblocks(volume)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
         self.grower = Grower(self.superblocks)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)

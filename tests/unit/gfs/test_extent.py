@@ -62,6 +62,52 @@ def mapping(tree: ExtentTree) -> dict[int, int]:
     return {logical + at: physical + at for logical, physical, count in tree.extents() for at in range(count)}
 
 
+def test_random_conversions_and_holes(monkeypatch: pytest.MonkeyPatch) -> None:
+    small_nodes(monkeypatch)
+    rng = Random(3)
+    tree, blocks = ExtentTree(7, Glock(INODE, 7)), Blocks()
+    model: dict[int, bool] = {}  # block -> is written; its place is always 1000 + block
+    for step in range(3000):
+        first = rng.randrange(300)
+        logical, physical, count, written = tree.find(first)
+        assert (bool(physical), written) == (first in model, model.get(first, False))
+        end = min(logical + count, first + rng.randrange(1, 12))
+        assert tree.place(first, end - first) == (1000 + first if written else 0)
+        assert tree.place(first, logical + count - first + 1) == 0
+        before, nodes, emptying = blocks.next, set(blocks.nodes), step // 500 % 2
+        if not physical:
+            if not emptying:
+                tree.insert(blocks, first, 1000 + first, end - first, False)
+                model.update(dict.fromkeys(range(first, end), False))
+        elif rng.random() < 0.6 and not emptying:
+            cost = tree.cost(first, (first > logical) + (end < logical + count))
+            tree.convert(blocks, first, end, not written)
+            assert blocks.next - before <= cost
+            model.update(dict.fromkeys(range(first, end), not written))
+            if tree.begins_leaf(first) and tree.can_join(first):
+                tree.join(blocks, first)
+        else:
+            if logical < first and end < logical + count:
+                cost = tree.cost(first, 1)
+                tree.divide(blocks, first)
+                assert blocks.next - before == cost
+            emptied = tree.emptied(first)
+            tree.remove(blocks, first, end)
+            assert nodes - set(blocks.nodes) <= set(emptied)
+            for block in range(first, end):
+                del model[block]
+        assert {node.number for node in tree.nodes()} == set(blocks.nodes)
+        if step % 50 == 0:
+            tree = root_of(tree)
+            assert not tree.height or tree.place(first, 1) == 0
+            World().run(tree.load_sound(blocks.read, []))
+            assert not tree.wrong_entries
+            assert mapping(tree) == {block: 1000 + block for block in model}
+            readable = {at + n for at, physical, count in tree.runs(0, 400) if physical for n in range(count)}
+            assert readable == {block for block, written in model.items() if written}
+            blocks.nodes = {node.number: node for node in tree.nodes()}
+
+
 @pytest.mark.parametrize("limits", [(160, 168), (4, 5)])
 def test_random_growth_and_shrinking(limits: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ROOT_ITEMS", limits[0])

@@ -3,8 +3,10 @@
 A node is read when a range of the file needs it, and stays in memory while this node has the file. So after a
 hand-over, a block costs one read for each level of the tree. Only loading awaits. Lookups and changes are plain
 functions, which need their range loaded. Only the nodes changed are journaled. Items of a level-0 node are (logical,
-physical, count), above it (logical, ExtentNode). The flags of an extent on the disk are always 0, because this version
-knows none.
+physical, count), above it (logical, ExtentNode).
+
+An unwritten extent has blocks, but reads as zeros. In an item, its physical block has the bit MARK, so it never seems
+to continue a written extent. No method returns that bit.
 
 Invariant GFS-10: extents are in order and do not overlap; no extent is empty.
 """
@@ -19,6 +21,8 @@ from corral.gfs.locking.glock import Glock
 
 COUNT_MAX: Final = (1 << 32) - 1
 END: Final = 1 << 51  # no extent reaches this block of a file, so the range from here on leads to the last extent
+MARK: Final = 1 << 60
+_NUMBER: Final = MARK - 1
 _LAST: Final = (1 << 64,)  # sorts after any item that begins at the same block
 
 Extent = tuple[int, int, int]  # logical, physical, count
@@ -54,10 +58,13 @@ class ExtentNode(Meta):
         return block
 
 
+NodePath = list[tuple[ExtentNode | None, list[Any]]]  # the nodes from the root (None) to a leaf, with their items
+
+
 def pack_items(block: bytearray, at: int, level: int, items: list[Any]) -> None:
     if level == 0:
-        for item in items:
-            EXTENT.pack_into(block, at, *item, 0)
+        for logical, physical, count in items:
+            EXTENT.pack_into(block, at, logical, physical & _NUMBER, count, fmt.UNWRITTEN if physical & MARK else 0)
             at += EXTENT.size
     else:
         for logical, child in items:
@@ -71,10 +78,12 @@ def parse_extents(block: bytes | bytearray, at: int, count: int, number: int) ->
     end = 0
     for index in range(count):
         logical, physical, length, flags = EXTENT.unpack_from(block, at + index * EXTENT.size)
-        if logical < end or not length or logical + length > END or flags:
+        if logical < end or not length or logical + length > END or flags & ~fmt.UNWRITTEN:
             raise BlockDamaged(number, f"extent {index} is empty, out of order or of an unknown kind")
+        if physical >= MARK:
+            raise BlockDamaged(number, "extent lies outside the filesystem")
         end = logical + length
-        items.append((logical, physical, length))
+        items.append((logical, physical | MARK if flags else physical, length))
     return items
 
 
@@ -164,14 +173,22 @@ class ExtentTree:
             return [(logical, ExtentNode(child, self.glock, self.inode, level - 1, None)) for logical, child in entries]
         extents = parse_extents(block, at, count, number)
         for _, physical, length in extents:
-            if physical <= fmt.SUPERBLOCK_AT or physical + length > self._blocks:
+            if not fmt.SUPERBLOCK_AT < physical & _NUMBER <= self._blocks - length:
                 raise BlockDamaged(number, "extent lies outside the filesystem")
         return extents
 
     # --- looking up --------------------------------------------------------------------------------------------------
 
     def runs(self, first: int, count: int) -> list[Extent]:
-        """Returns the runs that cover the blocks [first, first + count). A hole has the physical block 0."""
+        """Returns the runs that cover the blocks [first, first + count). A hole has the physical block 0, and so has
+        an unwritten extent. Each of them is a run of its own."""
+        return self._runs(first, count, False)
+
+    def places(self, first: int, count: int) -> list[Extent]:
+        """Returns the same runs as `runs`, but the unwritten ones have their physical blocks."""
+        return self._runs(first, count, True)
+
+    def _runs(self, first: int, count: int, unwritten: bool) -> list[Extent]:
         out: list[Extent] = []
         end = first + count
         at = first
@@ -181,24 +198,54 @@ class ExtentTree:
                 at = logical
             skip = at - logical
             take = min(length - skip, end - at)
-            out.append((at, physical + skip, take))
+            out.append((at, (physical & _NUMBER) + skip if unwritten or physical < MARK else 0, take))
             at += take
         if at < end:
             out.append((at, 0, end - at))
         return out
+
+    def place(self, block: int, count: int) -> int:
+        """Returns the physical block of `block` if one written extent has the blocks [block, block + count) and is
+        loaded. Otherwise returns 0."""
+        items, level = self.root, self.height
+        while level:
+            node: ExtentNode = items[_index(items, block)][1]
+            if node.content is None:
+                return 0
+            items = node.content
+            level -= 1
+        if not items:
+            return 0
+        extent: Extent = items[_index(items, block)]
+        logical, physical, length = extent
+        if block < logical or block + count > logical + length or physical >= MARK:
+            return 0
+        return physical + block - logical
+
+    def find(self, block: int) -> tuple[int, int, int, bool]:
+        """Returns the extent that has this block as (logical, physical, count, is written). In a hole, it returns the
+        rest of the hole with the physical block 0. A hole ends at `leaf_end` at the latest."""
+        items, end = self._leaf(block)
+        if items:
+            index = _index(items, block)
+            extent: Extent = items[index]
+            logical, physical, count = extent
+            if block < logical:
+                end = logical
+            elif block < logical + count:
+                return logical, physical & _NUMBER, count, physical < MARK
+            elif index + 1 < len(items):
+                end = items[index + 1][0]
+        return block, 0, end - block, False
 
     def leaf_end(self, block: int) -> int:
         """The end of the range that is loaded together with this block."""
         return self._leaf(block)[1]
 
     def run_end(self, block: int) -> tuple[bool, int]:
-        """Returns whether a block is mapped, and the end of its extent or hole. A hole ends at `leaf_end` at the
-        latest."""
-        items, end = self._leaf(block)
-        index = bisect_right(items, (block, *_LAST))
-        if index and items[index - 1][0] + items[index - 1][2] > block:
-            return True, items[index - 1][0] + items[index - 1][2]
-        return False, items[index][0] if index < len(items) else end
+        """Returns whether a block is written, and the end of its extent or hole, as `find` sees them."""
+        logical, _, count, written = self.find(block)
+        return written, logical + count
 
     def _leaf(self, block: int) -> tuple[list[Any], int]:
         items, end = self.root, END
@@ -210,7 +257,11 @@ class ExtentTree:
         return items, end
 
     def extents(self) -> list[Extent]:
-        return _overlapping(self.root, self.height, 0, END)
+        """All extents, written or not."""
+        return [_plain(item) for item in _overlapping(self.root, self.height, 0, END)]
+
+    def written(self) -> list[Extent]:
+        return [item for item in _overlapping(self.root, self.height, 0, END) if item[1] < MARK]
 
     def nodes(self) -> list[ExtentNode]:
         """All nodes below the dinode."""
@@ -227,7 +278,7 @@ class ExtentTree:
         items: list[Any] | None = self.root
         for _ in range(self.height):
             items = items[-1][1].content if items else None
-        return items[-1] if items else None
+        return _plain(items[-1]) if items else None
 
     def last_path(self) -> list[int]:
         """Blocks of the nodes that lead to the last extent."""
@@ -247,35 +298,149 @@ class ExtentTree:
         """The most blocks that one `insert` may need for nodes."""
         return self.height + 2
 
-    def insert(self, blocks: BlockSource, logical: int, physical: int, count: int) -> None:
+    def insert(self, blocks: BlockSource, logical: int, physical: int, count: int, written: bool = True) -> None:
         """Maps a range that was a hole. The range is loaded. The caller journals the dinode."""
         last = self.last
-        path: list[tuple[ExtentNode | None, list[Any]]] = [(None, self.root)]
-        items, level = self.root, self.height
-        while level:
-            node = items[_index(items, logical)][1]
-            items = node.items
-            path.append((node, items))
-            level -= 1
+        if not written:
+            physical |= MARK
+        path = self._path(logical)
+        node, items = path[-1]
         index = bisect_right(items, (logical, *_LAST))
-        node = path[-1][0]
         if node is not None:
             blocks.add(node)
         if index:
             before = items[index - 1]
             assert before[0] + before[2] <= logical, "GFS-10"
-            if (
-                before[0] + before[2] == logical
-                and before[1] + before[2] == physical
-                and before[2] + count <= COUNT_MAX
-            ):
+            if _continues(before, (logical, physical, count)):
                 items[index - 1] = (before[0], before[1], before[2] + count)
                 return
         assert index == len(items) or logical + count <= items[index][0], "GFS-10"
         items.insert(index, (logical, physical, count))
         self._split(blocks, path, grows=last is not None and logical > last[0])
 
-    def _split(self, blocks: BlockSource, path: list[tuple[ExtentNode | None, list[Any]]], *, grows: bool) -> None:
+    def _path(self, block: int) -> NodePath:
+        path: NodePath = [(None, self.root)]
+        items = self.root
+        for _ in range(self.height):
+            node: ExtentNode = items[_index(items, block)][1]
+            items = node.items
+            path.append((node, items))
+        return path
+
+    def cost(self, block: int, added: int) -> int:
+        """Returns the number of new nodes that `added` more extents in the leaf of this block need."""
+        if not added:
+            return 0
+        cost = 0
+        for node, items in reversed(self._path(block)):
+            if len(items) + added <= (ROOT_ITEMS if node is None else NODE_ITEMS):
+                break
+            cost += 1
+            added = 1
+        return cost
+
+    def emptied(self, block: int) -> list[int]:
+        """Returns the nodes that are freed if the extent of this block is removed."""
+        numbers: list[int] = []
+        for node, items in reversed(self._path(block)):
+            if node is None or len(items) > 1:
+                break
+            numbers.append(node.number)
+        return numbers
+
+    def convert(self, blocks: BlockSource, first: int, end: int, written: bool) -> None:
+        """Makes the blocks [first, end) of one extent written or unwritten, and merges them with their neighbours in
+        the leaf. Each end of the range that lies inside the extent may add an extent (`cost`)."""
+        path = self._path(first)
+        items = path[-1][1]
+        index = _index(items, first)
+        extent: Extent = items[index]
+        logical, physical, count = extent
+        assert logical <= first < end <= logical + count, "GFS-10"
+        place = (physical & _NUMBER) + first - logical
+        middle: Extent = (first, place if written else place | MARK, end - first)
+        low, high = index, index + 1
+        before: list[Any] = []
+        behind: list[Any] = []
+        if first > logical:
+            before.append((logical, physical, first - logical))
+        elif low and _continues(items[low - 1], middle):
+            low -= 1
+            middle = (items[low][0], items[low][1], items[low][2] + middle[2])
+        if end < logical + count:
+            behind.append((end, physical + end - logical, logical + count - end))
+        elif high < len(items) and _continues(middle, items[high]):
+            middle = (middle[0], middle[1], middle[2] + items[high][2])
+            high += 1
+        self._replace(blocks, path, low, high, [*before, middle, *behind])
+
+    def divide(self, blocks: BlockSource, block: int) -> None:
+        """Makes two extents of one. The second begins at `block`."""
+        path = self._path(block)
+        index = _index(path[-1][1], block)
+        logical, physical, count = path[-1][1][index]
+        kept = block - logical
+        assert 0 < kept < count, "GFS-10"
+        self._replace(
+            blocks, path, index, index + 1, [(logical, physical, kept), (block, physical + kept, count - kept)]
+        )
+
+    def remove(self, blocks: BlockSource, first: int, end: int) -> None:
+        """Makes a hole of the blocks [first, end) at the start or the end of one extent. The caller frees them.
+        Afterwards the hole may belong to a leaf that is not loaded."""
+        path = self._path(first)
+        index = _index(path[-1][1], first)
+        logical, physical, count = path[-1][1][index]
+        assert logical <= first < end <= logical + count, "GFS-10"
+        rest: list[Any] = []
+        if first > logical:
+            assert end == logical + count, "GFS-10"
+            rest.append((logical, physical, first - logical))
+        elif end < logical + count:
+            rest.append((end, physical + end - logical, logical + count - end))
+        self._replace(blocks, path, index, index + 1, rest)
+
+    def begins_leaf(self, block: int) -> bool:
+        """Returns whether this block is the first one of a leaf that has another leaf before it."""
+        return self.height > 0 and block > 0 and self._leaf(block - 1)[1] == block
+
+    def can_join(self, block: int) -> bool:
+        """Returns whether the first extent of a leaf, at `block`, continues the last extent of the leaf before."""
+        return _continues(self._leaf(block - 1)[0][-1], self._leaf(block)[0][0])
+
+    def join(self, blocks: BlockSource, block: int) -> None:
+        """Merges the two extents for which `can_join` is true."""
+        count = self._leaf(block)[0][0][2]
+        node, items = self._path(block - 1)[-1]
+        assert node is not None
+        self.remove(blocks, block, block + count)
+        items[-1] = (items[-1][0], items[-1][1], items[-1][2] + count)
+        blocks.add(node)
+
+    def _replace(self, blocks: BlockSource, path: NodePath, low: int, high: int, extents: list[Any]) -> None:
+        """Replaces the items [low, high) of a leaf, and restores the rules of the tree."""
+        items = path[-1][1]
+        begin = items[0][0]
+        items[low:high] = extents
+        depth = len(path) - 1
+        while depth and not path[depth][1]:
+            empty, parent = path[depth][0], path[depth - 1][1]
+            assert empty is not None
+            blocks.free_block(empty)
+            del parent[_position(parent, empty)]
+            depth -= 1
+        if not self.root:
+            self.height = 0
+            return
+        changed = path[depth][0]
+        if changed is not None:
+            blocks.add(changed)
+        if not items or items[0][0] != begin:
+            _correct_entries(blocks, path[: depth + 1])
+        if len(extents) > high - low:
+            self._split(blocks, path, grows=False)
+
+    def _split(self, blocks: BlockSource, path: NodePath, *, grows: bool) -> None:
         """Restores the item limits from the leaf upwards. `grows`: the new extent is the last one of the file."""
         for depth in range(len(path) - 1, 0, -1):
             node, items = path[depth]
@@ -290,8 +455,7 @@ class ExtentTree:
             blocks.add(node)
             blocks.add(other)
             parent_node, parent = path[depth - 1]
-            at = next(index for index, item in enumerate(parent) if item[1] is node)
-            parent.insert(at + 1, (other.items[0][0], other))
+            parent.insert(_position(parent, node) + 1, (other.items[0][0], other))
             if parent_node is not None:
                 blocks.add(parent_node)
         if len(self.root) > ROOT_ITEMS:
@@ -305,37 +469,47 @@ class ExtentTree:
     def trim(self, blocks: BlockSource, end: int) -> tuple[int, int]:
         """Takes the part of the last extent at or after block `end` away: (physical, count), or (0, 0). The last
         extent is loaded. The one before it may not be."""
-        path: list[tuple[ExtentNode | None, list[Any]]] = [(None, self.root)]
-        items, level = self.root, self.height
-        while level:
-            node = items[-1][1]
-            items = node.items
-            path.append((node, items))
-            level -= 1
-        if not items or items[-1][0] + items[-1][2] <= end:
+        last = self.last
+        if last is None or last[0] + last[2] <= end:
             return 0, 0
-        logical, physical, count = items[-1]
+        logical, physical, count = last
         keep = max(0, end - logical)
-        if keep:
-            items[-1] = (logical, physical, keep)
-            if path[-1][0] is not None:
-                blocks.add(path[-1][0])
-            return physical + keep, count - keep
-        del items[-1]
-        self._shrink(blocks, path)
-        return physical, count
+        self.remove(blocks, logical + keep, logical + count)
+        return physical + keep, count - keep
 
-    def _shrink(self, blocks: BlockSource, path: list[tuple[ExtentNode | None, list[Any]]]) -> None:
-        for depth in range(len(path) - 1, 0, -1):
-            node, items = path[depth]
-            assert node is not None
-            if items:
-                blocks.add(node)
-                return
-            blocks.free_block(node)
-            del path[depth - 1][1][-1]
-        if not self.root:
-            self.height = 0
+
+def _plain(item: Extent) -> Extent:
+    return item[0], item[1] & _NUMBER, item[2]
+
+
+def _continues(before: Extent, extent: Extent) -> bool:
+    """Returns whether two items can be one extent."""
+    count = before[2]
+    return before[0] + count == extent[0] and before[1] + count == extent[1] and count + extent[2] <= COUNT_MAX
+
+
+def _position(entries: list[Any], node: ExtentNode) -> int:
+    index = len(entries) - 1
+    while entries[index][1] is not node:
+        index -= 1
+    return index
+
+
+def _correct_entries(blocks: BlockSource, path: NodePath) -> None:
+    """Lets the index entries above the last node of `path` name its first block again. If an entry named a block in a
+    hole, a new extent of the node before could reach beyond it, where no lookup would find it."""
+    for depth in range(len(path) - 1, 0, -1):
+        node, items = path[depth]
+        assert node is not None
+        above, entries = path[depth - 1]
+        index = _position(entries, node)
+        if entries[index][0] == items[0][0]:
+            return
+        entries[index] = (items[0][0], node)
+        if above is not None:
+            blocks.add(above)
+        if index:
+            return
 
 
 def _end_of(node: ExtentNode) -> int:
@@ -345,9 +519,18 @@ def _end_of(node: ExtentNode) -> int:
 
 
 def _index(items: list[Any], block: int) -> int:
-    """Returns the position of the index entry that is responsible for a block. The first entry is also responsible for
+    """Returns the position of the item that is responsible for a block. The first item is also responsible for
     all blocks before it."""
-    return bisect_right(items, block, 1, key=_logical) - 1
+    low, high = 1, len(items)
+    while low < high:
+        middle = (low + high) >> 1
+        item: tuple[Any, ...] = items[middle]
+        logical: int = item[0]
+        if block < logical:
+            high = middle
+        else:
+            low = middle + 1
+    return low - 1
 
 
 def _children(items: list[Any], first: int, end: int) -> list[ExtentNode]:
@@ -380,10 +563,6 @@ def _overlapping(items: list[Any], level: int, first: int, end: int) -> list[Ext
         found.append(items[index])
         index += 1
     return found
-
-
-def _logical(item: Any) -> int:
-    return int(item[0])
 
 
 class ExtentOwner(Meta):

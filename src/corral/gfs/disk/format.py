@@ -89,6 +89,8 @@ FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of ver
 UNDER_REPAIR: Final = 0x2  # INCOMPATIBLE: fsck changes the filesystem, so only fsck may use it
 GROWN: Final = 0x4  # INCOMPATIBLE: resource groups follow those of the rindex (grown.py)
 SLOT_DIRECTORIES: Final = 0x8  # INCOMPATIBLE: a chain of directories continues the master directory (system.py)
+UNWRITTEN_EXTENTS: Final = 0x10  # INCOMPATIBLE: extents may have the flag UNWRITTEN
+FEATURES_KNOWN: Final = FEATURES_INCOMPATIBLE | GROWN | SLOT_DIRECTORIES | UNWRITTEN_EXTENTS
 
 
 class BlockDamaged(Exception):

@@ -209,6 +209,10 @@ class Rgrp(Meta):
         """Blocks that can be given out now."""
         return self.free - self.pending
 
+    def has_run(self, count: int) -> bool:
+        """Returns whether `allocate` without a goal finds so many blocks in one run."""
+        return self.data_bits.find(bytes(count + 3 >> 2)) >= 0
+
     def contains(self, number: int) -> bool:
         return self.data0 <= number < self.data0 + self.blocks
 
@@ -244,7 +248,7 @@ class Rgrp(Meta):
         """Returns the start of a long enough free run behind the goal, otherwise of one anywhere, otherwise the first
         free block."""
         goal = self.goal if self.goal < self.blocks else 0
-        size = want >> 2
+        size = want + 3 >> 2 if want >= 8 else 0
         while size >= 2:
             for begin in (goal >> 2, 0):
                 at = self.data_bits.find(bytes(size), begin)

@@ -25,7 +25,7 @@ class MountRefused(Exception):
 
 
 class Superblock(msgspec.Struct, frozen=True):
-    """The facts that only `grow` and `jadd` change while mounted. Field meanings: docs/format/disk.md, section 2."""
+    """The facts that change only through ops/superblocks.py while mounted (docs/format/disk.md, section 2)."""
 
     version: int
     block_size: int
@@ -105,7 +105,7 @@ def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: 
             f"the filesystem has format version {superblock.version}, this corral reads version {fmt.VERSION}: "
             "use the corral release that made it, or copy its data and run mkfs"
         )
-    unknown = superblock.incompatible & ~(fmt.FEATURES_INCOMPATIBLE | fmt.GROWN | fmt.SLOT_DIRECTORIES)
+    unknown = superblock.incompatible & ~fmt.FEATURES_KNOWN
     if unknown == fmt.UNDER_REPAIR and not repair:
         raise MountRefused(
             "the filesystem is under repair on some node, or its repair was interrupted: wait for the end of "

@@ -109,7 +109,7 @@ async def ring_of(device: Device, superblock: Superblock, system: dict[bytes, tu
         inode = await read_system_inode(device, superblock, system[name][1])
     except BlockDamaged as error:
         raise JournalDamaged(f"{name.decode()}: {error}; run fsck") from None
-    ring = Ring(inode.extents.extents() if inode.extents is not None else [])
+    ring = Ring(inode.extents.written() if inode.extents is not None else [])
     at = 0
     for position, _, count in ring.extents:
         if position != at:
@@ -125,7 +125,7 @@ async def read_rindex_entries(
 ) -> list[tuple[int, int, int]]:
     """Returns (address, data0, blocks) of each group that mkfs made, checked and in order. Raises BlockDamaged."""
     inode = await read_system_inode(device, superblock, system[b"rindex"][1])
-    extents = inode.extents.extents() if inode.extents is not None else []
+    extents = inode.extents.written() if inode.extents is not None else []
     numbers = (number for _, first, count in extents for number in range(first, first + count))
     out: list[tuple[int, int, int]] = []
     for index, number in enumerate(numbers):

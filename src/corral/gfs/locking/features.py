@@ -24,7 +24,9 @@ from corral.base.world import World
 
 FREEZE: Final = "freeze"
 GROW: Final = "grow"
-SUPPORTED: Final = (FREEZE, GROW)  # This version supports these features. A name is never reused for anything else.
+UNWRITTEN: Final = "unwritten"
+# This version supports these features. A name is never reused for anything else.
+SUPPORTED: Final = (FREEZE, GROW, UNWRITTEN)
 
 POLL: Final = 50 * MILLISECOND
 
@@ -104,6 +106,11 @@ class Features:
             if not nodes or self._world.now() >= end:
                 return nodes
             await self._pause()
+
+    async def is_common(self, feature: str) -> bool:
+        """Returns whether all mounts support the feature. It does not wait for a new mount to take its locks."""
+        supporting = await self._supporting(feature)
+        return self._mounts <= supporting
 
     async def require(self, feature: str) -> None:
         """Raises Unsupported unless all mounts support the feature."""

@@ -1,4 +1,4 @@
-"""The content of files: write, truncate, seek. `reading.py` and `freeing.py` have the rest.
+"""The content of files: write, truncate, seek. `reading.py`, `freeing.py` and `thin.py` have the rest.
 
 When a write returns, its blocks are allocated and its bytes are in the cache. They are written to the device later, but
 before the commit that makes them reachable.
@@ -22,6 +22,8 @@ from corral.gfs.locking.glock import EX, INVALIDATING, IO, SH
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.reading import Reading
+from corral.gfs.ops.superblocks import Superblocks
+from corral.gfs.ops.thin import Thin
 from corral.gfs.volume import Volume
 
 SIZE_MAX: Final = 1 << 44  # bytes
@@ -38,7 +40,7 @@ S_IXGRP: Final = 0o010
 class Content:
     """Moves bytes between requests, the data cache and the blocks of files."""
 
-    def __init__(self, volume: Volume, allocation: Allocation, handles: Handles) -> None:
+    def __init__(self, volume: Volume, allocation: Allocation, handles: Handles, superblocks: Superblocks) -> None:
         self.volume: Final = volume
         self.allocation: Final = allocation
         self.handles: Final = handles
@@ -48,6 +50,7 @@ class Content:
         self._changes: Final = volume.changes
         self.reading: Final = Reading(volume, handles)
         self.freeing: Final = Freeing(volume, allocation)
+        self.thin: Final = Thin(allocation, self.freeing, superblocks)
         # Bound once, because every write uses them.
         self._handle: Final = handles.by_number.get
         self._try_hold_io: Final = volume.locks.try_hold_io
@@ -219,6 +222,9 @@ class Content:
                 upto = min(end, (logical + count) * BLOCK)
                 if physical:
                     await self._fill_edges(inode, cache, at, upto)
+                elif inode.extents.find(first)[1]:
+                    await self.thin.take_for_write(inode, first, first + count)
+                    _zero_edges(cache, at, upto)
                 else:
                     upto = await self.allocate(inode, cache, at, upto)
                 cache.put(at, view[at - start : upto - start], dirty=True)
@@ -268,7 +274,7 @@ class Content:
 
     async def zero_tail(self, inode: Inode, upto: int) -> None:
         """Writes zeros behind the end of the file before it grows to byte `upto` without new data: into the last block,
-        and into the blocks that fallocate has reserved there. After a crash, these blocks may contain bytes of an
+        and into the written blocks that lie there. After a crash, these blocks may contain bytes of an
         extension that was never committed."""
         await self._settle_end(inode)
         volume, extents, size = self.volume, inode.extents, inode.size
@@ -323,10 +329,7 @@ class Content:
         finally:
             space.done()
         upto = min(upto, (first + count) * BLOCK)
-        if at % BLOCK:
-            cache.fill_zeros(first, 1)
-        if upto % BLOCK:
-            cache.fill_zeros(upto // BLOCK, 1)
+        _zero_edges(cache, at, upto)
         return upto
 
     async def unstuff(self, inode: Inode) -> None:
@@ -451,6 +454,14 @@ class Content:
                 return first
             first = end
         return None
+
+
+def _zero_edges(cache: FileData, at: int, upto: int) -> None:
+    """Prepares the blocks without content that a write of the bytes [at, upto) covers only in part."""
+    if at % BLOCK:
+        cache.fill_zeros(at // BLOCK, 1)
+    if upto % BLOCK:
+        cache.fill_zeros(upto // BLOCK, 1)
 
 
 def is_awaited(inode: Inode) -> bool:

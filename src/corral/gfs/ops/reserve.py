@@ -70,7 +70,7 @@ async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Befor
         before = _Before(inode.size, last[0] + last[2] if last is not None else 0, inode.content_version)
         if extents is not None:
             await volume.load_extents(extents, first, first + count)
-            count = sum(length for _, physical, length in extents.runs(first, count) if not physical)
+            count = sum(length for _, physical, length in extents.places(first, count) if not physical)
         elif end <= fmt.PAYLOAD:
             count = 0
     finally:
@@ -116,7 +116,7 @@ async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size:
     first = at // BLOCK
     blocks = min(ZERO_STEP, (end - 1) // BLOCK - first + 1)
     await volume.load_extents(inode.extents, first, first + blocks)
-    logical, physical, count = inode.extents.runs(first, blocks)[0]
+    logical, physical, count = inode.extents.places(first, blocks)[0]
     upto = (logical + count) * BLOCK
     if end > inode.size and not keep_size:
         await content.zero_tail(inode, min(upto, end))

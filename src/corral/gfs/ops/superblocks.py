@@ -1,20 +1,24 @@
-"""Changes of the superblock while the filesystem is mounted, for `grow` and `jadd`. The caller holds the glock of the
-master directory in EX, so one mount changes it at a time."""
+"""Changes of the superblock while the filesystem is mounted, for `grow`, `jadd` and new features. The writer holds the
+glock of the master directory in EX, so one mount changes it at a time."""
 
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from errno import EIO, EOPNOTSUPP
 from typing import Final, NamedTuple, Protocol, TypeVar, final
 
+import msgspec
+
 from corral.base.errors import ClusterError
-from corral.base.time import MILLISECOND
+from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.disk.format import SUPERBLOCK_AT
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.locking.features import Unsupported
+from corral.gfs.locking.glock import EX
 from corral.gfs.volume import Volume
 
 STOP_PAUSE: Final = MILLISECOND
+REFUSAL_VALID: Final = 5 * SECOND  # After a feature was refused, the mounts are not asked again for this long.
 
 T = TypeVar("T")
 
@@ -124,3 +128,61 @@ class Superblocks:
                 volume.withdraw(f"the superblock cannot be written: {error.strerror or error}")
                 raise
         volume.adopt(superblock)
+
+
+@final
+class FeatureSwitch:
+    """An INCOMPATIBLE bit of the superblock that is set at its first use, if all mounts support `feature` (GFS-42)."""
+
+    def __init__(self, superblocks: Superblocks, bit: int, feature: str, purpose: str) -> None:
+        self._superblocks: Final = superblocks
+        self._volume: Final = superblocks.volume
+        self._bit: Final = bit
+        self._feature: Final = feature
+        self._purpose: Final = purpose
+        self._next_try: Instant = 0
+
+    @property
+    def is_on(self) -> bool:
+        return bool(self._volume.superblock.incompatible & self._bit)
+
+    async def turn_on(self) -> bool:
+        """Sets the bit if that is possible, and returns `is_on`. The caller has passed the gate and holds no glock."""
+        volume = self._volume
+        if not self.is_on and volume.world.now() >= self._next_try and not volume.options.read_only:
+            volume.changes.under_way += 1  # A freeze waits for the task, also if the caller is interrupted.
+            await to_its_end(volume.world, self._try(), "gfs: switch a feature on")
+        return self.is_on
+
+    async def _try(self) -> None:
+        volume = self._volume
+        try:
+            await volume.learn_size()
+            if not self.is_on and await volume.features.is_common(self._feature):
+                await self._publish()
+        except Unsupported:
+            pass  # An earlier version has mounted since the question.
+        finally:
+            self._next_try = volume.world.now() + REFUSAL_VALID
+            volume.changes.leave()
+
+    async def _publish(self) -> None:
+        """Writes the bit. The other mounts lose the glock of the size, so they read it before their next inode."""
+        volume = self._volume
+        master = await volume.hold_named(volume.superblock.master, 0, EX)
+        try:
+            if self.is_on:
+                return
+            await volume.locks.hold(volume.size_glock, EX)
+            try:
+                await volume.reread_superblock()
+                features = volume.superblock.incompatible | self._bit
+                if features != volume.superblock.incompatible:
+                    with await volume.features.claim(self._feature, self._purpose) as claim:
+                        await claim.seal()
+                        superblock = msgspec.structs.replace(volume.superblock, incompatible=features)
+                        await self._superblocks.publish(superblock)
+            finally:
+                volume.locks.drop(volume.size_glock, EX)
+        finally:
+            volume.drop(master, EX)

@@ -1,0 +1,203 @@
+"""Unwritten extents: blocks that belong to a file and read as zeros, whatever the device has there.
+
+They let a file take blocks without writing them. Except for `enable`, the caller holds the file's glock in EX, and the
+file has extents. Each step that changes the tree leaves the file consistent, so a commit may follow any of them.
+
+Invariant GFS-41: a block becomes written only when its content is on the device, or dirty in the cache (GFS-6).
+"""
+
+from errno import ENOSPC
+from typing import Final, final
+
+from corral.gfs.allocation import Allocation, HeldGroups
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extent import Extent, ExtentTree
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.meta import Meta
+from corral.gfs.locking.features import UNWRITTEN
+from corral.gfs.ops.freeing import Freeing
+from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
+from corral.gfs.volume import Volume
+
+UNIT: Final = 256  # blocks: holes are filled in aligned units of 1 MiB
+
+
+@final
+class NoBlocks:
+    """The `BlockSource` of a step that neither takes nor frees a node, and so holds no resource group."""
+
+    def __init__(self, volume: Volume) -> None:
+        self._volume: Final = volume
+
+    def allocate_block(self) -> int:
+        raise AssertionError("GFS-10: the step has not counted a new node")
+
+    def free_block(self, meta: Meta) -> None:
+        raise AssertionError("GFS-10: the step has not counted an empty node")
+
+    def add(self, meta: Meta) -> None:
+        self._volume.journal.add(meta)
+
+
+@final
+class Thin:
+    """Makes and converts the unwritten extents of files."""
+
+    def __init__(self, allocation: Allocation, freeing: Freeing, superblocks: Superblocks) -> None:
+        self.volume: Final = allocation.volume
+        self.allocation: Final = allocation
+        self.no_blocks: Final = NoBlocks(allocation.volume)
+        self._freeing: Final = freeing
+        self._switch: Final = FeatureSwitch(superblocks, fmt.UNWRITTEN_EXTENTS, UNWRITTEN, "a change of the format")
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self.volume.superblock.incompatible & fmt.UNWRITTEN_EXTENTS)
+
+    async def enable(self) -> bool:
+        """Switches unwritten extents on if all mounts support them, and returns `enabled`. The caller has passed the
+        gate for changes and holds no glock."""
+        return self.enabled or await self._switch.turn_on()
+
+    # --- taking blocks -----------------------------------------------------------------------------------------------
+
+    async def fill(self, inode: Inode, first: int, end: int) -> list[Extent]:
+        """Gives each of the blocks [first, end) a place, and returns the places, written or not. A hole is filled to
+        the borders of its units, but not behind the end of a file of one unit or less. Raises ENOSPC."""
+        if inode.flags & fmt.TRUNCATING:
+            await self._end_truncation(inode)
+        extents = inode.extents
+        assert extents is not None
+        low, high = first - first % UNIT, end + -end % UNIT
+        if inode.size <= UNIT * BLOCK:
+            high = min(high, max(end, (inode.size + BLOCK - 1) // BLOCK))
+        if not extents.is_loaded(low, high):
+            await self.volume.load_extents(extents, low, high)
+        places = extents.places(first, end - first)
+        if all(place[1] for place in places):
+            return places
+        for logical, physical, count in extents.places(low, high - low):
+            if not physical and logical < end and logical + count > first:
+                await self._fill_hole(inode, extents, logical, logical + count, first, end)
+        return extents.places(first, end - first)
+
+    async def _end_truncation(self, inode: Inode) -> None:
+        """Completes a truncation that a crash has interrupted, which would otherwise free the new blocks too."""
+        await self._freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
+        if inode.flags & fmt.STUFFED:  # The file is empty.
+            inode.extents = ExtentTree(inode.number, inode.glock)
+            inode.flags &= ~fmt.STUFFED
+            self.volume.touch(inode)
+
+    async def _fill_hole(self, inode: Inode, extents: ExtentTree, at: int, upto: int, first: int, end: int) -> None:
+        """Fills the hole [at, upto) with one run for each unit. Without such a run, it fills only the blocks
+        [first, end) of that unit."""
+        while at < upto:
+            border = min(upto, at - at % UNIT + UNIT)
+            goal = inode.goal_data or inode.number
+            space = await self.allocation.space_for_run(border - at, extents.insert_cost, goal, inode)
+            if space is not None:
+                at = self._insert(inode, extents, space, at, border, 0)
+            at = max(at, first)
+            while at < min(border, end):
+                at = await self.reserve(inode, at, min(border, end))
+            at = border
+
+    async def reserve(self, inode: Inode, first: int, end: int) -> int:
+        """Fills the start of the loaded hole [first, end) with one unwritten run, and returns the end of the run.
+        Raises ENOSPC."""
+        extents = inode.extents
+        assert extents is not None
+        space = await self.allocation.space(1 + extents.insert_cost, inode.goal_data or inode.number, inode)
+        return self._insert(inode, extents, space, first, end, inode.goal_data)
+
+    def _insert(self, inode: Inode, extents: ExtentTree, space: HeldGroups, first: int, end: int, goal: int) -> int:
+        try:
+            assert self.enabled, "GFS-42"
+            number, count = space.allocate(min(end - first, space.rgrp.available - extents.insert_cost), goal)
+            extents.insert(space, first, number, count, False)
+            inode.goal_data = number + count
+            self.volume.touch(inode)
+        finally:
+            space.done()
+        return first + count
+
+    # --- converting --------------------------------------------------------------------------------------------------
+
+    async def mark_written(self, inode: Inode, first: int, end: int) -> None:
+        """Makes the unwritten blocks of [first, end) written. The caller has written them to the device. Raises ENOSPC
+        if the tree needs a node and the filesystem is full; a write through the cache succeeds even then."""
+        extents = inode.extents
+        assert extents is not None
+        while first < end:
+            if not extents.is_loaded(first, first + 1):
+                await self.volume.load_extents(extents, first, first + 1)
+            logical, physical, count, written = extents.find(first)
+            upto = min(end, logical + count)
+            if physical and not written:
+                await self.convert(inode, first, upto, True)
+                if first == logical and extents.begins_leaf(first):
+                    await self._join(inode, extents, first)
+                if upto == logical + count and extents.begins_leaf(upto):
+                    await self._join(inode, extents, upto)
+            first = upto
+
+    async def _join(self, inode: Inode, extents: ExtentTree, block: int) -> None:
+        """Merges the extents on both sides of the border between two leaves, if one continues the other."""
+        await self.volume.load_extents(extents, block - 1, block + 1)
+        if not extents.can_join(block):
+            return
+        emptied = extents.emptied(block)
+        space = await self.allocation.space_of(emptied, inode) if emptied else None
+        try:
+            extents.join(space or self.no_blocks, block)
+            self.volume.touch(inode)
+        finally:
+            if space is not None:
+                space.done()
+
+    async def convert(self, inode: Inode, first: int, end: int, written: bool) -> None:
+        """Makes the blocks [first, end) of one loaded extent written or unwritten. It does not wait after the change,
+        so the caller can change the cache in the same step. Raises ENOSPC, and then changes nothing."""
+        volume, extents = self.volume, inode.extents
+        assert extents is not None
+        if volume.journal.full:
+            await volume.journal.commit()
+        logical, _, count, _ = extents.find(first)
+        space = await self.space_for_nodes(
+            inode, extents.cost(first, int(first > logical) + int(end < logical + count))
+        )
+        try:
+            extents.convert(space or self.no_blocks, first, end, written)
+            volume.touch(inode)
+            if written:  # The commit must flush the content first, whoever has written it (GFS-41).
+                volume.journal.running.flush_first = volume.device.flushes + 1
+        finally:
+            if space is not None:
+                space.done()
+
+    async def space_for_nodes(self, inode: Inode, count: int) -> HeldGroups | None:
+        """Holds a group with room for `count` nodes, unless that is 0. Raises ENOSPC."""
+        return await self.allocation.space(count, inode.goal_data or inode.number, inode) if count else None
+
+    async def take_for_write(self, inode: Inode, first: int, end: int) -> None:
+        """Makes the blocks [first, end) of one loaded, unwritten extent written. The caller puts their content into the
+        cache without waiting (GFS-41).
+
+        A write into reserved blocks must not fail for lack of space. So if there is no block for a node, the whole
+        extent is filled with zeros and stays in one piece."""
+        try:
+            await self.convert(inode, first, end, True)
+            return
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+        volume, extents = self.volume, inode.extents
+        assert extents is not None
+        logical, physical, count, _ = extents.find(first)
+        await volume.data.write_clean(volume.data_of(inode))  # An earlier content of these blocks may be on its way.
+        zeros = bytes(UNIT * BLOCK)
+        for at in range(0, count, UNIT):
+            await volume.device.write(physical + at, [zeros[: min(UNIT, count - at) * BLOCK]])
+        await self.convert(inode, logical, logical + count, True)
