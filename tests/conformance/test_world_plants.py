@@ -132,7 +132,7 @@ def a_pid_is_enough(patch: pytest.MonkeyPatch) -> None:
 
 @caught_by("the_participants_file_lists_the_survivors")
 def no_survivor_is_found(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(participants, "surviving_participants", lambda path: None)
+    patch.setattr(participants, "surviving_participants", lambda path, boot_id: None)
 
 
 @caught_by("a_process_with_an_open_disk_stays_on_the_list")

@@ -516,9 +516,9 @@ async def another_with_the_same_pid_is_never_killed(lab: Laboratory) -> None:
     process = lab.world(1).process
     other = lab.bystander()
     for stranger in (other._replace(start=other.start + 1), other._replace(boot_id="another boot")):
-        assert process.is_gone(stranger)
         process.kill(stranger)
         await process.wait_gone(stranger)
+        assert process.is_gone(stranger)
     await asyncio.sleep(0.01)
     assert not process.is_gone(other)
     process.kill(other)

@@ -1,10 +1,14 @@
 """A local cluster of real processes, also with a filesystem on an image, which no node has mounted."""
 
+import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import pytest
 
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
@@ -30,6 +34,22 @@ def cluster_with_disk(directory: Path, *, nodes: int = 1) -> Iterator[Layout]:
             image.truncate(128 << 20)
         command("gfs", "mkfs", str(disk), f"--table={layout.load().name}:home", "--journals=3", "--yes")
         yield layout
+
+
+@contextmanager
+def loop_device(image: Path, *options: str) -> Iterator[str]:
+    if os.geteuid() != 0:
+        pytest.skip("needs root for a loop device")
+    if shutil.which("losetup") is None:
+        pytest.skip("needs losetup for a loop device")
+    made = subprocess.run(["losetup", "--find", "--show", *options, image], capture_output=True, text=True, check=False)
+    if made.returncode != 0:
+        pytest.skip(f"no loop device to be had: {made.stderr.strip()}")
+    name = made.stdout.strip()
+    try:
+        yield name
+    finally:
+        subprocess.run(["losetup", "--detach", name], check=True)
 
 
 def command(*arguments: str) -> str:

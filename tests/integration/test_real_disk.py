@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ import pytest
 
 from corral.real import claim
 from corral.real.disk import BLOCK
+from tests.integration.localdisk import loop_device
 from tests.support.real.worlds import Bench, eventually, on_loop
 
 SIZE = 4 << 20
@@ -83,29 +83,16 @@ def test_two_processes_see_each_others_writes_at_once(tmp_path: Path) -> None:
     on_loop(tmp_path, body)
 
 
-def loop_device(path: Path, *options: str) -> Iterator[str]:
-    if os.geteuid() != 0:
-        pytest.skip("needs root for a loop device")
-    if shutil.which("losetup") is None:
-        pytest.skip("needs losetup for a loop device")
-    made = subprocess.run(
-        ["losetup", "--find", "--show", *options, image(path)], capture_output=True, text=True, check=False
-    )
-    if made.returncode != 0:
-        pytest.skip(f"no loop device to be had: {made.stderr.strip()}")
-    name = made.stdout.strip()
-    yield name
-    subprocess.run(["losetup", "--detach", name], check=True)
-
-
 @pytest.fixture
 def device(tmp_path: Path) -> Iterator[str]:
-    yield from loop_device(tmp_path, "--direct-io=on")
+    with loop_device(image(tmp_path), "--direct-io=on") as name:
+        yield name
 
 
 @pytest.fixture
 def coarse_device(tmp_path: Path) -> Iterator[str]:
-    yield from loop_device(tmp_path, "--sector-size=16384")
+    with loop_device(image(tmp_path), "--sector-size=16384") as name:
+        yield name
 
 
 @pytest.mark.root

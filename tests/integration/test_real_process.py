@@ -123,7 +123,7 @@ def test_a_reused_pid_is_another_process_and_is_never_killed(tmp_path: Path, chi
             "boot": identity._replace(boot_id="00000000-0000-0000-0000-000000000000"),
             "pid": identity._replace(pid=2**22 + 1),
         }[wrong]
-        assert process.is_gone(other)
+        await eventually(lambda: process.is_gone(other))
         process.kill(other)
         await process.wait_gone(other)
         assert child.poll() is None
@@ -173,7 +173,7 @@ def test_a_thread_is_no_process(tmp_path: Path) -> None:
         thread.start()
         await eventually(lambda: bool(numbers))
         assert process.identify(numbers[0]) is None
-        assert process.is_gone(ProcessId(numbers[0], process.me.start, process.me.boot_id))
+        await process.wait_gone(ProcessId(numbers[0], process.me.start, process.me.boot_id))
         stay.set()
         thread.join()
 

@@ -16,6 +16,7 @@ Invariants of both implementations (tests/conformance/world_suite.py):
   WORLD-8  a shared page of an earlier corrald never becomes current again
   WORLD-9  a timer never fires early
   WORLD-10 a process counts as a participant while it has a disk open or a transfer under way
+  WORLD-11 a process is not gone while one of its writes is under way, also an asynchronous one
 """
 
 import asyncio
@@ -165,8 +166,8 @@ class Processes(Protocol):
         out."""
 
     def is_gone(self, process: ProcessId) -> bool:
-        """Every thread has ended, or the pid is free or belongs to another process. A zombie is gone, because it has no
-        I/O left (docs/design/processes.md)."""
+        """Every thread has ended, and no write of the process is under way (docs/design/processes.md). The answer can
+        be False for a moment longer, so a caller asks again or uses `wait_gone`."""
 
     def kill(self, process: ProcessId) -> None:
         """Sends SIGKILL through a pidfd, so that a process with a reused pid is never hit. No error when it is gone."""
@@ -183,8 +184,8 @@ class Processes(Protocol):
 
     async def surviving_participants(self, path: str) -> list[ProcessId] | None:
         """Returns the participants of earlier corralds, for a corrald that starts: the listed processes that are not
-        gone. Returns None when the exclusive lock on `path` was free, so no participant is left (the file is
-        emptied)."""
+        gone. Returns None when the exclusive lock on `path` was free and no write is under way, so no
+        participant is left (the file is emptied)."""
 
 
 class Registration(Protocol):

@@ -9,6 +9,8 @@ record lock  On bytes far behind the end of the disk, held by the open file. The
 by it.
 flock        Shared. The first release of corral checks only this one. udev and `udevadm lock` take a flock too, so a
 flock of any other program is ignored.
+
+A second record lock names the process, and outlasts it while one of its requests is under way (marks.py).
 """
 
 import contextlib
@@ -22,6 +24,8 @@ import struct
 import time
 from collections.abc import Callable
 from typing import Final
+
+from corral.real import marks
 
 USED: Final = 1 << 62  # read lock: a mount; write lock: mkfs, fsck, tune or a local mount
 CLAIMED: Final = USED + 1  # this process has the kernel's exclusive claim
@@ -39,6 +43,7 @@ def share(fd: int, path: str) -> int | None:
             f"{path} is being formatted or checked on this machine, or is mounted there with lock_nolock; try again "
             "when that has ended",
         )
+    _mark(fd, path)
     with contextlib.suppress(OSError):  # the lock of another program, or a filesystem without locks
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     if not stat.S_ISBLK(os.fstat(fd).st_mode):
@@ -61,6 +66,7 @@ def own(fd: int, path: str) -> int | None:
     """Claims a disk as `share` does, for a process that must be the only user on this machine."""
     if not _wait(lambda: _is_only_user(fd) and not _has_flock_of_corral(fd)):
         raise OSError(errno.EBUSY, f"{path} is in use on this machine; unmount it, here and on every other node")
+    _mark(fd, path)
     if not stat.S_ISBLK(os.fstat(fd).st_mode):
         return None
     claim: int | None = None
@@ -73,6 +79,11 @@ def own(fd: int, path: str) -> int | None:
     if not _wait(claimed):
         raise OSError(errno.EBUSY, _used_by_system(path))
     return claim
+
+
+def _mark(fd: int, path: str) -> None:
+    if not _lock(fd, fcntl.F_RDLCK, marks.own_byte()):
+        raise OSError(errno.EBUSY, f"{path} is locked by another program on this machine (`lslocks` shows it)")
 
 
 def _is_only_user(fd: int) -> bool:

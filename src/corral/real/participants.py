@@ -2,7 +2,8 @@
 
 The list is a text file. Each participant holds a shared flock on it, through its own open file description, from before
 its line is written until its process ends. A line is `pid start boot_id`, preceded by a space, or by `-` after an
-orderly leave. A process that gets the exclusive lock knows that no participant runs, and empties the file.
+orderly leave. A process that gets the exclusive lock knows that no participant runs. It empties the
+file unless a listed process has left a write under way (marks.py).
 """
 
 import errno
@@ -11,6 +12,7 @@ import os
 from typing import Final, final
 
 from corral.base.world import ProcessId
+from corral.real import marks
 from corral.real.fork import owned_by
 
 _LEFT: Final = "-"
@@ -73,24 +75,30 @@ def register_participant(path: str, me: ProcessId) -> RealRegistration | None:
         raise
 
 
-def surviving_participants(path: str) -> list[ProcessId] | None:
-    """Returns the process of every line that still counts, or None when no participant holds the lock (then the file is
-    emptied)."""
+def surviving_participants(path: str, boot_id: str) -> list[ProcessId] | None:
+    """Returns the process of every line that still counts. If no participant holds the lock, those are the ones with a
+    mark. Returns None if there is none of them either; then the file is emptied."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            with open(fd, "rb", closefd=False) as file:
-                # The whole file may be long, because it is emptied only when a corrald starts.
-                return parse_lines(file.read())
+            return _listed(fd)
         if not _still_named(fd, path):
             return []  # another process has replaced the file: the caller asks again
+        if writing := marks.marked([process for process in _listed(fd) if process.boot_id == boot_id]):
+            return writing
         os.ftruncate(fd, 0)
         os.fsync(fd)
         return None
     finally:
         os.close(fd)
+
+
+def _listed(fd: int) -> list[ProcessId]:
+    """Reads the whole file. It may be long, because it is emptied only when a corrald starts."""
+    with open(fd, "rb", closefd=False) as file:
+        return parse_lines(file.read())
 
 
 def parse_lines(content: bytes) -> list[ProcessId]:

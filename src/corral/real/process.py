@@ -1,9 +1,9 @@
 """Identifies, watches and kills processes (World.process; docs/design/processes.md).
 
 A process is identified by pid, start time and boot id. Every decision is made while a pidfd is open, because an open
-pidfd never refers to another process. A process is *gone* when its pidfd polls readable, which happens when every
+pidfd never refers to another process. A process has *ended* when its pidfd polls readable, which happens when every
 thread has ended. The state letter in /proc is not enough: a process whose first thread has ended shows Z while other
-threads still write.
+threads still write. It is *gone* when its asynchronous requests have completed too (marks.py).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, final
 from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.world import Completed, ProcessId, ProcessState, Registration
-from corral.real import participants, program
+from corral.real import marks, participants, program
 from corral.real.procstat import fields_of
 from corral.real.procstates import states_of
 from corral.real.workers import Workers
@@ -90,6 +90,7 @@ class RealProcesses:
         self._workers = workers
         self._disks = disks
         self._boot_id = boot_id()
+        self._marks = marks.Marks(workers)
         me = self.identify(os.getpid())
         assert me is not None
         self._me = me
@@ -104,9 +105,11 @@ class RealProcesses:
             return None
         try:
             start = start_time(pid)
-            if start is None or _ended(pidfd):
+            if start is None:
                 return None
-            return ProcessId(pid, start, self._boot_id)
+            process = ProcessId(pid, start, self._boot_id)
+            self._marks.meet(process)
+            return None if _ended(pidfd) else process
         finally:
             os.close(pidfd)
 
@@ -123,6 +126,9 @@ class RealProcesses:
         return states
 
     def is_gone(self, process: ProcessId) -> bool:
+        return process.boot_id != self._boot_id or (self._has_ended(process) and self._marks.is_released(process))
+
+    def _has_ended(self, process: ProcessId) -> bool:
         pidfd = self._pidfd(process)
         if pidfd is None:
             return True
@@ -143,15 +149,16 @@ class RealProcesses:
 
     async def wait_gone(self, process: ProcessId) -> None:
         pidfd = self._pidfd(process)
-        if pidfd is None:
-            return
-        try:
-            await program.readable(self._loop, pidfd)
-        finally:
-            os.close(pidfd)
+        if pidfd is not None:
+            try:
+                await program.readable(self._loop, pidfd)
+            finally:
+                os.close(pidfd)
+        if process.boot_id == self._boot_id:
+            await self._marks.wait_released(process)
 
     def _pidfd(self, process: ProcessId) -> int | None:
-        """A pidfd of exactly this process; None when it is gone."""
+        """A pidfd of exactly this process; None when its pid is free or belongs to another one."""
         if process.boot_id != self._boot_id:
             return None
         pidfd = _open_pidfd(process.pid)
@@ -188,10 +195,15 @@ class RealProcesses:
             await asyncio.sleep(LOCK_RETRY_SECONDS)
 
     async def surviving_participants(self, path: str) -> list[ProcessId] | None:
-        listed: list[ProcessId] | None = await self._workers.submit(participants.surviving_participants, path)
+        listed: list[ProcessId] | None = await self._workers.submit(
+            participants.surviving_participants, path, self._boot_id
+        )
         if listed is None:
             return None
-        return [process for process in listed if not self.is_gone(process)]
+        listed = [process for process in listed if process.boot_id == self._boot_id]
+        ended = [process for process in listed if self._has_ended(process)]
+        gone = set(ended).difference(await self._workers.submit(marks.marked, ended))
+        return [process for process in listed if process not in gone]
 
 
 def _release_unused(job: "asyncio.Future[participants.RealRegistration | None]") -> None:

@@ -2,9 +2,10 @@
 else of corral."""
 
 from pathlib import Path
+from typing import Literal
 
 
-def fields_of(pid: int) -> list[bytes]:
+def fields_of(pid: int | Literal["self"]) -> list[bytes]:
     """The fields of /proc/PID/stat from the state on; empty if there is no such process."""
     try:
         content = Path(f"/proc/{pid}/stat").read_bytes()

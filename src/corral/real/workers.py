@@ -93,6 +93,10 @@ class Workers:
         self._idle.set()
         self._closed = False
 
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
     def submit(self, fn: Callable[..., Any], *arguments: Any, ended: Ended | None = None) -> "asyncio.Future[Any]":
         """Runs a job in a thread. It must be called from the loop. Cancelling the future does not cancel the job.
         `ended(error, cancelled)` is called in the loop when the job has ended. Raises OSError if there is no thread and

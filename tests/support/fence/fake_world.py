@@ -21,6 +21,9 @@ class FakeProcesses:
         self.programs: dict[str, Program] = {}
         self.ran: list[tuple[str, bytes]] = []
 
+    def identify(self, pid: int) -> ProcessId | None:
+        return next((process for process in self.alive if process.pid == pid), None)
+
     def is_gone(self, process: ProcessId) -> bool:
         return process not in self.alive
 

@@ -14,4 +14,4 @@ def test_a_participant_after_many_others_is_listed(tmp_path: Path) -> None:
     path.write_text(left * 80_000 + f"\n 77 5 {boot}\n")
     with path.open() as held:
         fcntl.flock(held, fcntl.LOCK_SH)
-        assert surviving_participants(str(path)) == [ProcessId(77, 5, boot)]
+        assert surviving_participants(str(path), boot) == [ProcessId(77, 5, boot)]

@@ -58,7 +58,12 @@ class ProcessAgent:
         raise FenceError(f"agent process cannot start node {victim.node}: use `corral node start {victim.node}`")
 
     async def status(self, victim: NodeIncarnation) -> bool | None:
-        return not all(self._process.is_gone(process) for process in self._reachable(victim))
+        listed = self._reachable(victim)
+        if any(self._process.identify(process.pid) == process for process in listed):
+            return True
+        for process in listed:
+            await self._process.wait_gone(process)
+        return False
 
     def check(self, node: NodeId) -> None:
         """Raises FenceError when the configuration names another machine."""
