@@ -172,6 +172,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "files.replayed": Body("files:replayed", 60, 2, True),
     "recipes.shared": Body("recipes:shared", 60, 2, True),
     "mounts.freezes": Body("freezes:shared", 60, 2, True),
+    "mounts.images": Body("mount_glimpses:images", 60, 2, True),
     "mounts.lines": Body("mounts:lines", 60, 2, True),
     "mounts.names": Body("mount_names:names", 60, 2, True),
     "mounts.polls": Body("mounts:polls", 60, 2, True),

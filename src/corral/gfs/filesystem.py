@@ -16,6 +16,7 @@ Which part does what:
     handles      the open files and directories
     content      write, truncate, seek; its parts are `reading`, `freeing` and `thin` (unwritten extents)
     files        open, close, attributes, fsync
+    glimpses     the attributes of a file that another node writes directly, without its glock
     references   frees an inode after its last name and its last close
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
     journals     the journals of all slots, and new ones
@@ -53,6 +54,7 @@ from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.files import FileOperations
+from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.grow import Grower
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.jadd import Journals
@@ -90,7 +92,8 @@ class GfsFilesystem:
         self.superblocks = Superblocks(volume)
         self.content = Content(volume, self.allocation, self.handles, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
-        self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume))
+        self.glimpses = Glimpses(volume)
+        self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume, self.glimpses))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
         self.files = FileOperations(self.names, self.content)

@@ -54,6 +54,7 @@ from corral.ipc.control import DiskState
 from corral.locks.space import Blocking, Completed, LockSpace, PendingLock
 from corral.participant.backend import NativeBackend
 from corral.participant.devicesights import DeviceSights
+from corral.participant.directwriters import DirectWriters
 from corral.participant.diskproof import DiskProof
 from corral.participant.freezer import Freezer
 from corral.participant.lockspace import NativeLockspace
@@ -165,6 +166,7 @@ class NativeMount:
         self._locks: MountLocks
         self._features: Features
         self._sights: DeviceSights
+        self._writers: DirectWriters
         self._lockspace: _Unclosed
         self._ownership: Ownership
         self._proof: DiskProof | None = None
@@ -210,6 +212,7 @@ class NativeMount:
         self._sights = DeviceSights(
             Device(self._world, self._disk), self._participant.me, send, 2 * identity.recover_ns
         )
+        self._writers = DirectWriters(self._participant.me, send, identity.detect_ns)
         try:
             await self._admit()
             await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
@@ -359,10 +362,12 @@ class NativeMount:
 
     def stop(self) -> None:
         self._sights.stop()
+        self._writers.stop()
         if self.filesystem is not None:
             self.filesystem.stop()
 
     async def start(self, round: Round) -> None:
+        self._writers.stop()  # announcements of the last round may have come since `stop`
         self._participant.round_begun(round.group, round.id)
         if self._mounting is None:
             # This task is not cancelled with the round: a newer round continues with the same mount, which already
@@ -393,6 +398,7 @@ class NativeMount:
             )
             self._attached.volume.features = self._features
             self._attached.superblocks.peers = self._sights
+            self._writers.attach(self._attached.glimpses)
             await begin(self._attached, self._ownership)
         except (*UNMOUNTABLE, ClusterError) as error:
             return sentence(error)
@@ -425,11 +431,12 @@ class NativeMount:
         assert self.filesystem is not None
         self._joined = True
         self._sights.finish(round)
+        self._writers.finish(round)
         self.filesystem.finish(round)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        """Receives the messages about devices and record locks. Everything else is communicated through glocks."""
-        payloads = self._sights.deliver(peer, payloads)
+        """Receives the messages about direct writes, devices and record locks. Glocks communicate all else."""
+        payloads = self._sights.deliver(peer, self._writers.deliver(peer, payloads))
         if self._waits is not None:
             self._waits.deliver(peer, payloads)
 

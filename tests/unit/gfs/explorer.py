@@ -4,7 +4,7 @@ The file has a few cells, and a page has two. A state has the file, the kernel's
 `KernelView`, and a list of tasks. A task is the name of its next step with its arguments. These run at the same time:
 
     a changer   on this node: write, direct write, append, truncate, fallocate, chmod or fsync, one after the other
-    readers     on this node: read of one cell, with or without a lock, or stat
+    readers     on this node: read of one cell, with or without a lock, or stat, also by a glimpse
     a remote    takes the glock from this node, and writes or truncates
     the notifications that the mount has begun
 
@@ -76,7 +76,7 @@ def cell(file, at):
 class State:
     FIELDS = (
         "file", "glock", "size", "valid", "fresh", "pages", "unstable", "change", "before", "setattr_made", "raced",
-        "learning", "allowed", "tasks",
+        "learning", "opened", "allowed", "tasks",
     )  # fmt: skip
     __slots__ = (*FIELDS, "bound", "view")
     _fields = attrgetter(*FIELDS)
@@ -99,6 +99,7 @@ class State:
         self.setattr_made = False  # and not applied
         self.raced = False  # the other node has truncated the file, and the reply to a write is not applied
         self.learning = 0
+        self.opened = False  # by the operation `open`, which precedes the other operations beside a glimpse
         # The checker: for each read under way its reader, its cell and the right results.
         self.allowed = ()
         self.tasks = ()
@@ -262,6 +263,23 @@ class State:
         apply = "apply_getattr", who, *self.attributes(), then
         return self.raise_size(apply) if raises else apply
 
+    def serve_glimpse(self, who, then):
+        """The other node answers. The file may change again before the answer is here. A glimpse that is given up ends
+        here, because it continues as the operation `stat`."""
+        if self.glock != AWAY:
+            return self.give_up_glimpse(who, then)
+        return "reply_to_glimpse", who, len(self.file), then
+
+    def reply_to_glimpse(self, who, size, then):
+        if self.glock != AWAY or self.opened:
+            return self.give_up_glimpse(who, then)
+        self.view.glimpse_sent(size)
+        return "apply_getattr", who, size, False, then
+
+    def give_up_glimpse(self, who, then):
+        self.fresh -= {who}
+        return (*then, 0)
+
     def apply_getattr(self, who, size, cached, then):
         fresh = who in self.fresh
         self.fresh -= {who}
@@ -280,6 +298,11 @@ class State:
     def begin_read(self, who, turn, kind, at):
         if kind == "stat":
             return self.send_getattr(who, ("stat_returns", who, turn))
+        if kind == "open":
+            return "serve_open", ("stat_returns", who, turn, 0)
+        if kind == "glimpse":
+            self.fresh |= {who}
+            return "serve_glimpse", who, ("stat_returns", who, turn)
         self.allowed = (*self.allowed, (who, at, frozenset()))
         self.allowed = tuple(sorted(self.allowed, key=lambda each: each[0]))
         self.note_right_results()
@@ -290,6 +313,16 @@ class State:
             return read
         teach = "serve_lock", who, read
         return self.void(0, teach) if self.view.earlier_replies else teach
+
+    def serve_open(self, then):
+        if self.glock == INVALIDATING:
+            return WAIT
+        self.hold()
+        self.opened = True
+        return self.void(-1, ("open_returns", then)) if self.view.glimpsed else then
+
+    def open_returns(self, then):
+        return then
 
     def stat_returns(self, who, turn, _size):
         return self.next_read(who, turn + 1)
@@ -501,7 +534,8 @@ class State:
         return "inval_inode", 0, ("demote_end", turn, operation)
 
     def demote_end(self, turn, operation):
-        holders = any(task[0] == "voided" and task[2][0] == "serve_sized_read" for task in map(_tail, self.tasks))
+        holding = ("serve_sized_read", "open_returns")
+        holders = any(task[0] == "voided" and task[2][0] in holding for task in map(_tail, self.tasks))
         if self.view.notifying or holders or not self.setattr_applied():
             return WAIT
         if self.view.caches:

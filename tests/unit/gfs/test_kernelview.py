@@ -44,7 +44,17 @@ def test_any_read_beside_any_change_of_another_node(change):
     assert explore(Bound(changes=((change,),), reads=((READS,),), remote=(REMOTE,), sizes=(1, 3))) > 1000
 
 
+def glimpsed(*remote, reads=READ_ONE):
+    """Changes on another node, a glimpse at any moment, and a program that opens the file and reads."""
+    return Bound((), (((("glimpse", 0),),), ((("open", 0),), reads)), tuple((each,) for each in remote), sizes=(2,))
+
+
+def test_a_read_is_right_however_late_a_glimpse_is_applied():
+    assert explore(glimpsed(("truncate", 1), ("write", 1))) > 1000
+
+
 LARGER = {
+    "a glimpse of a file that shrinks": glimpsed(("write", 3), ("truncate", 1), reads=(("read", 2), ("locked", 2))),
     "two changes": Bound(
         changes=((("write", 2), ("truncate", 3), ("append", 0)), (("write", 3), ("fsync", 0), ("truncate", 1))),
         reads=((READ_ONE,),),
@@ -125,6 +135,16 @@ def test_a_raise_that_an_earlier_reply_undoes_is_found(monkeypatch):
     )
     with pytest.raises(Violation, match="GFS-25"):
         explore(bound)
+
+
+def test_an_open_that_leaves_the_reply_of_a_glimpse_valid_is_found():
+    class Hasty(ReadsOnly):
+        def serve_open(self, then):
+            self.view.glimpsed = False
+            return super().serve_open(then)
+
+    with pytest.raises(Violation, match="GFS-26"):
+        explore(glimpsed(("truncate", 1), ("write", 1)), Hasty)
 
 
 # --- the owner --------------------------------------------------------------------------------------------------------

@@ -9,15 +9,15 @@ import pytest
 
 from corral.base.ids import MemberId
 from corral.gfs.locking.posix import wire
-from corral.participant import devicesights
+from corral.participant import devicesights, directwriters
 from corral.wire.codec import Codec
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
 TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
-TYPES |= {list[wire.RecordHolder]: "array of RecordHolder"}
+TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
 
-CODEC: Codec[typing.Any] = Codec((*wire.CODEC.types, *devicesights.CODEC.types))
+CODEC: Codec[typing.Any] = Codec((*wire.CODEC.types, *devicesights.CODEC.types, *directwriters.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
 WAIT_BYTES = "9b93010203 0405060708 090a010b 9193010203"
@@ -26,6 +26,10 @@ VERSION_1 = [
     (wire.Holders(1, [wire.RecordHolder(6, 7, 12, [WAIT])]), "9302 01919406070c91" + WAIT_BYTES),
     (devicesights.LookAtDevice(1, 2), "9303 0102"),
     (devicesights.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
+    (directwriters.DirectWrites([1, 2], [3]), "9305 920102 9103"),
+    (directwriters.Glimpse(1, 2, 3), "9406 010203"),
+    (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1), "9b07 0102030405 0607 0809ff"),
+    (directwriters.NotGlimpsed(1), "9208 01"),
 ]
 
 

@@ -48,6 +48,7 @@ class KernelView:
         "epoch",
         "exposed_from",
         "first_write",
+        "glimpsed",
         "has_pages",
         "hidden_from",
         "last_name",
@@ -83,6 +84,7 @@ class KernelView:
         self.caches = False  # the kernel may use its pages or attributes without a request
         self.replied = False  # callers may still apply replies with its attributes
         self.earlier_replies = False  # callers may still apply replies with an earlier size
+        self.glimpsed = False  # callers may still apply replies that were made without the glock
         self.has_pages = False  # the kernel may have cached the last page since an append dropped it
         self.reader = 0  # the handle that has read pages since this node got the glock, or SEVERAL
         self.first_write = True  # no write has come since this node got the glock
@@ -176,6 +178,14 @@ class KernelView:
     def attributes_sent(self, *, cached: bool) -> None:
         self.replied = True
         self.caches |= cached
+
+    def glimpse_sent(self, size: int) -> None:
+        """A reply reports the size that another node has, while the glock is not held. No hand-over makes this reply
+        void, so the next OPEN must. Otherwise the reply could lower the kernel's size during a read."""
+        self._may_fall(size)
+        self._may_rise(size)
+        self.earlier_replies = self.glimpsed = True
+        self.epoch += 1
 
     def pages_sent(self, handle: int, end: int, size: int) -> None:
         """A READ fills pages up to byte `end`."""
@@ -310,7 +320,7 @@ class KernelView:
 
     def replies_voided(self, epoch: int) -> None:
         if epoch == self.epoch:
-            self.earlier_replies = False
+            self.earlier_replies = self.glimpsed = False
 
     def invalidation_begun(self) -> None:
         self.caches = self.replied = False  # a reply that is made from here on sets them again

@@ -23,10 +23,11 @@ from corral.base.view import Round
 from corral.base.world import World
 
 FREEZE: Final = "freeze"
+GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
 UNWRITTEN: Final = "unwritten"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (FREEZE, GROW, UNWRITTEN)
+SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, UNWRITTEN)
 
 POLL: Final = 50 * MILLISECOND
 

@@ -29,6 +29,7 @@ class FileOperations:
         self.volume: Final = names.volume
         self.handles: Final = content.handles
         self.references: Final = names.references
+        self.glimpses: Final = names.glimpses
         # Bound once, because every getattr uses them.
         self._kernel: Final = names.volume.kernel
         self._inode_of: Final = content.handles.inode_of
@@ -38,7 +39,7 @@ class FileOperations:
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         inode = self.volume.inodes.known(ino)
         await self._open(inode, flags)
-        opened = self.handles.add(inode, flags)
+        opened = self._add_handle(inode, flags)
         if flags & O_TRUNC:  # also with O_RDONLY: Linux has checked the permission to write
             try:
                 with await self.volume.changes.enter():
@@ -48,6 +49,11 @@ class FileOperations:
                 raise
         if self.volume.changes.level != OPEN and inode.write_opens:
             await self._give_up(inode, opened.handle)
+        return opened
+
+    def _add_handle(self, inode: Inode, flags: int) -> Opened:
+        opened = self.handles.add(inode, flags)
+        self.glimpses.opened(self.handles.get(opened.handle))
         return opened
 
     async def _give_up(self, inode: Inode, handle: int) -> None:
@@ -68,6 +74,8 @@ class FileOperations:
                 raise OSError(EISDIR, "is a directory")
             if not inode.nlink and not inode.in_use():
                 raise OSError(ESTALE, "the file was removed")
+            if inode.view.glimpsed:
+                await self._kernel.void_replies(inode)
             inode.opens += 1
         finally:
             volume.drop(inode, state)
@@ -81,7 +89,7 @@ class FileOperations:
                 if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
                     raise
             else:
-                return names.entry(inode), self.handles.add(inode, flags)
+                return names.entry(inode), self._add_handle(inode, flags)
         raise OSError(EEXIST, "file exists")
 
     async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
@@ -100,6 +108,9 @@ class FileOperations:
 
     async def release(self, handle: int) -> None:
         """Ends an open file or directory, but not its locks."""
+        found = self.handles.by_number.get(handle)
+        if found is not None:
+            self.glimpses.closed(found)
         inode = self.handles.remove(handle)
         if inode is not None:
             await self.references.close_one(inode)
@@ -118,6 +129,10 @@ class FileOperations:
     async def getattr(self, ino: int, handle: int | None) -> tuple[Attributes, int]:
         kernel = self._kernel
         inode = self._inode_of(ino, handle)
+        if not inode.loaded:
+            glimpsed = await self.glimpses.getattr(inode)
+            if glimpsed is not None:
+                return glimpsed, 0
         # The flag IO is needed, because lseek() holds the kernel's lock of the inode until this reply, and a demotion
         # may wait for that lock.
         state = await self.volume.hold_for_size(inode, SH, IO)

@@ -76,6 +76,7 @@ class Names:
         self.creation: Final = creation
         self.references: Final = references
         self.prefetch: Final = prefetch
+        self.glimpses: Final = prefetch.glimpses
         self.retries: Final = Retries(volume, references)
         # Bound once, because every lookup uses them.
         self._by_number: Final = volume.inodes.by_number
@@ -288,7 +289,12 @@ class Names:
         volume.inodes.name_asked((parent, name))
         forgotten = False
         while True:
-            inode = await self.hold_child(parent, name)
+            found = await self._find(parent, name)
+            if self.glimpses.is_written_elsewhere(found.number):
+                entry = await self.glimpses.lookup(found.number, found.formal, (parent, name))
+                if entry is not None:
+                    return entry
+            inode = await self._hold_found(parent, name, found)
             try:
                 moved = self._moved_from(inode, parent, name)
                 if moved is None or forgotten:
@@ -299,11 +305,15 @@ class Names:
             forgotten = True
 
     async def hold_child(self, parent: int, name: bytes) -> Inode:
-        """Returns the file of this name, held in SH. At first the directory is not held while this waits for the file,
+        """Returns the file of this name, held in SH."""
+        return await self._hold_found(parent, name, await self._find(parent, name))
+
+    async def _hold_found(self, parent: int, name: bytes, first: Found) -> Inode:
+        """Holds the file that `_find` has returned. At first the directory is not held while this waits for the file,
         so that other nodes can change it. If one of them removes the name in that time, the lookup is repeated with the
         directory held."""
         volume = self.volume
-        inode = await self._hold_linked(await self._find(parent, name))
+        inode = await self._hold_linked(first)
         if inode is not None:
             return inode
         above, directory = await self.hold_directory(parent, SH)

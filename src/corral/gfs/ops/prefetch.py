@@ -17,6 +17,7 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
 from corral.gfs.inodetable import INODES_MAX
 from corral.gfs.locking.glock import EX, SH
+from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.volume import Volume
 
 READ_CLUSTER: Final = 256  # blocks: how far apart dinodes may lie that are read together
@@ -42,8 +43,9 @@ class Place:
 
 @final
 class Prefetch:
-    def __init__(self, volume: Volume) -> None:
+    def __init__(self, volume: Volume, glimpses: Glimpses) -> None:
         self.volume: Final = volume
+        self.glimpses: Final = glimpses
         self._looked_up = Place()  # the last file that this node looked up for the first time
         self._removed = Place()  # the last file that this node removed and another node had
         self._listed: dict[int, int] = {}  # `listed` of the large directory that was listed last
@@ -106,7 +108,9 @@ class Prefetch:
             await self.fetch(inodes, state)
 
     async def fetch(self, inodes: list[Inode], state: int = SH) -> None:
+        """Fetches inodes, except those that another node writes directly: nothing may need their glocks at all."""
         volume, locks = self.volume, self.volume.locks
+        inodes = [inode for inode in inodes if not self.glimpses.is_written_elsewhere(inode.number)]
         requested = [locks.fetch(volume.glock_of(inode), state) for inode in inodes]
         locks.pump()
         for granted in requested:

@@ -1,0 +1,169 @@
+"""Attributes of a file that another node writes directly, without a hand-over of its glock (docs/design/gfs.md).
+
+A mount tells the others which files it has open for writing with O_DIRECT. For such a file, LOOKUP and GETATTR ask that
+mount, which answers only while it has the glock in EX. The kernel may not keep the answer. Without an answer, the
+operation takes the glock, as for any other file.
+
+A file that is open on this node is never glimpsed. Its reads need the kernel's size to be right, and only a node with
+the glock can correct that size (kernel/caches.py). For the same reason, OPEN makes the replies of earlier glimpses
+void.
+
+Invariants:
+  GFS-46  A glimpse shows the file as it was at some moment of the call. So it never shows an older size than a write
+          that had returned on another node.
+  GFS-47  A glimpse names a file to the kernel only if the iopen glock was held since before the question, and the
+          answering node frees that file only with the iopen glock.
+"""
+
+from typing import Final, Protocol, final
+
+from corral.api.gfs import O_DIRECT, Attributes, Entry
+from corral.base.time import Nanoseconds
+from corral.gfs.disk.inode import Inode
+from corral.gfs.kernel.view import Place
+from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, UN, Glock
+from corral.gfs.ops.handles import OpenHandle
+from corral.gfs.volume import Volume
+
+
+class Writers(Protocol):
+    """The exchange with the other mounts. `limit_ns` bounds each wait of a glimpse."""
+
+    limit_ns: Nanoseconds
+
+    def announce(self, number: int, /) -> None:
+        """Tells the other mounts that this one writes the file directly, until it has left `Glimpses.written_here`."""
+
+    def has(self, number: int, /) -> bool:
+        """Returns whether another mount has announced the file."""
+
+    async def ask(self, number: int, formal: int, /) -> Attributes | None:
+        """Returns the result of `Glimpses.answer` on a mount that has announced the file, or None."""
+
+
+@final
+class Glimpses:
+    """Both sides of a glimpse. `writers` is None without a cluster."""
+
+    def __init__(self, volume: Volume) -> None:
+        self.volume: Final = volume
+        self.writers: Writers | None = None
+        self.written_here: Final[dict[int, int]] = {}  # the number of handles that write directly, by inode
+
+    # --- the mount that writes ---------------------------------------------------------------------------------------
+
+    def opened(self, handle: OpenHandle) -> None:
+        if handle.writable and handle.flags & O_DIRECT:
+            number = handle.inode.number
+            self.written_here[number] = self.written_here.get(number, 0) + 1
+            if self.writers is not None:
+                self.writers.announce(number)
+
+    def closed(self, handle: OpenHandle) -> None:
+        if handle.writable and handle.flags & O_DIRECT:
+            number = handle.inode.number
+            self.written_here[number] -= 1
+            if not self.written_here[number]:
+                del self.written_here[number]
+
+    def answer(self, number: int, formal: int) -> Attributes | None:
+        """Returns the attributes of a file that has a name and is written directly here, if no other node can have a
+        newer state. This takes no hold, so it does not wait for a write, and no write waits for it."""
+        inode = self.volume.inodes.by_number.get(number)
+        if inode is None or number not in self.written_here or not self._is_newest(inode):
+            return None
+        if inode.formal != formal or not inode.nlink:
+            return None
+        inode.never_shared = False  # GFS-47
+        attributes = inode.attributes(number)
+        attributes.size = inode.size  # a size is hidden only from the kernel of this node
+        return attributes
+
+    def _is_newest(self, inode: Inode) -> bool:
+        """Returns whether no other node can have changed the file (GFS-46). Without a lease, this node may have lost
+        its locks and not know it."""
+        volume, glock = self.volume, inode.glock
+        return inode.loaded and glock.state == EX and not glock.gated and volume.device.may_write()
+
+    # --- the mount that asks -----------------------------------------------------------------------------------------
+
+    def is_written_elsewhere(self, number: int) -> bool:
+        return self.writers is not None and self.writers.has(number)
+
+    async def getattr(self, inode: Inode) -> Attributes | None:
+        """Returns the attributes for a reply to GETATTR, or None if the glock is needed. A file that the kernel knows
+        has its iopen glock already."""
+        if inode.iopen is None or not self._is_worth_asking(inode.number):
+            return None
+        attributes = await self._ask(inode.number, inode.formal)
+        if attributes is not None:
+            inode.view.glimpse_sent(attributes.size)
+        return attributes
+
+    async def lookup(self, number: int, formal: int, place: Place) -> Entry | None:
+        """Returns the reply to a LOOKUP that has found this file, or None if the glock is needed."""
+        if not self._is_worth_asking(number):
+            return None
+        locks = self.volume.locks
+        iopen = await self._hold_iopen(number)
+        if iopen is None:
+            return None
+        kept = False
+        try:
+            attributes = await self._ask(number, formal)
+            if attributes is None or iopen.demote == UN:  # another node has removed the file since the answer
+                return None
+            inode = self._count_lookup(number, formal, place, attributes.size)
+            if inode.iopen is None:
+                inode.iopen, kept = iopen, True
+            return Entry(number, formal, attributes)
+        finally:
+            if not kept:
+                locks.drop(iopen, SH)
+                locks.discard_idle(iopen)
+
+    def _count_lookup(self, number: int, formal: int, place: Place, size: int) -> Inode:
+        inodes = self.volume.inodes
+        inode = inodes.inode(number, formal)
+        if inodes.by_number.get(number) is not inode:
+            inodes.register(inode)  # the table had an earlier file of this block
+        inode.recent = True
+        inode.view.entry_sent(size)
+        inode.view.glimpse_sent(size)
+        inodes.name(inode, place)
+        return inode
+
+    def _is_worth_asking(self, number: int) -> bool:
+        if not self.is_written_elsewhere(number) or not self._may_glimpse(number):
+            return False
+        glock = self.volume.locks.table.glocks.get((INODE, number))
+        return glock is None or glock.state == UN
+
+    def _may_glimpse(self, number: int) -> bool:
+        inode = self.volume.inodes.by_number.get(number)
+        return not self.volume.refuses() and (inode is None or not (inode.loaded or inode.opens))
+
+    async def _ask(self, number: int, formal: int) -> Attributes | None:
+        """Asks the writers. The answer is dropped if this node has loaded or opened the file in the meantime."""
+        assert self.writers is not None
+        attributes = await self.writers.ask(number, formal)
+        return attributes if self._may_glimpse(number) else None
+
+    async def _hold_iopen(self, number: int) -> Glock | None:
+        """Holds the iopen glock in SH. Returns None if another node wants to free the file, or after the limit."""
+        assert self.writers is not None
+        locks, world = self.volume.locks, self.volume.world
+        glock = locks.table.get(IOPEN, number)
+        if glock.demote == UN:
+            return None
+        fetched = locks.fetch(glock, SH)
+        if fetched is not None:
+            locks.pump()
+            timer = world.call_at(
+                world.now() + self.writers.limit_ns, lambda: fetched.done() or fetched.set_result(None)
+            )
+            try:
+                await fetched
+            finally:
+                timer.cancel()
+        return glock if locks.try_hold(glock, SH) else None

@@ -1,0 +1,229 @@
+"""Tells the other mounts of a filesystem which files this one writes directly, and carries the questions and answers of
+glimpses (gfs/ops/glimpses.py; the messages are in docs/format/mounts.md).
+
+An announcement is only a hint. If one is missing, the file is handed over. If one is outdated, a question is in vain.
+A new round drops the messages under way, so each round begins without announcements and questions.
+"""
+
+import asyncio
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated, Final, final
+
+import msgspec
+
+from corral.api.gfs import Attributes
+from corral.base.errors import ClusterError, PeerError
+from corral.base.ids import MemberId
+from corral.base.time import SECOND, Nanoseconds
+from corral.base.view import Round
+from corral.base.world import Timer
+from corral.gfs.locking.features import GLIMPSE
+from corral.gfs.ops.glimpses import Glimpses
+from corral.wire.codec import Codec
+
+FILES_MAX: Final = 16384  # A mount announces at most this many files. Further ones are handed over.
+RETRACT_PAUSE: Final = SECOND  # Closed files are retracted this often, so a program that reopens a file sends little.
+
+Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+Word = Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 1)]
+Time = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+Files = Annotated[list[int], msgspec.Meta(max_length=FILES_MAX)]
+
+
+class DirectWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Changes the set of files that the sender has open for writing with O_DIRECT."""
+
+    opened: Files
+    closed: Files
+
+
+class Glimpse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """Asks a mount for the attributes of a file that it has announced."""
+
+    number: int
+    file: int
+    formal: int
+
+
+class Glimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
+    """The answer to Glimpse, from the mount that has the file's glock in EX."""
+
+    number: int
+    permissions: Annotated[int, msgspec.Meta(ge=0, le=0o7777)]
+    nlink: Word
+    uid: Word
+    gid: Word
+    size: Count
+    sectors: Count
+    atime_ns: Time
+    mtime_ns: Time
+    ctime_ns: Time
+
+
+class NotGlimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
+    """The answer to Glimpse, from any other mount."""
+
+    number: int
+
+
+Message = DirectWrites | Glimpse | Glimpsed | NotGlimpsed
+CODEC: Final[Codec[Message]] = Codec((DirectWrites, Glimpse, Glimpsed, NotGlimpsed))
+
+
+@final
+class _Question:
+    """A glimpse under way. `silent`: the mounts that were asked and have not answered."""
+
+    def __init__(self, silent: list[MemberId], answer: "asyncio.Future[Glimpsed | None]") -> None:
+        self.silent: Final = silent
+        self.answer: Final = answer
+
+    def end(self, answer: Glimpsed | None = None) -> None:
+        if not self.answer.done():
+            self.answer.set_result(answer)
+
+
+@final
+class DirectWriters:
+    """Implements `Writers`. `send(peer, payload)` sends in the current round."""
+
+    def __init__(self, me: MemberId, send: Callable[[MemberId, bytes], None], limit_ns: Nanoseconds) -> None:
+        self.limit_ns = limit_ns
+        self._me: Final = me
+        self._send: Final = send
+        self._glimpses: Glimpses | None = None
+        self._round: Round | None = None  # the round that has finished; None during a recovery
+        self._checked = False  # the features of this round's mounts are known, or are being queried
+        self._listeners: list[MemberId] = []  # the other mounts, once it is known that all have the feature
+        self._announced: Final[set[int]] = set()
+        self._retracting: Timer | None = None
+        self._files: Final[dict[MemberId, set[int]]] = {}  # the announcements of the other mounts
+        self._number = 0
+        self._questions: Final[dict[int, _Question]] = {}
+
+    def attach(self, glimpses: Glimpses) -> None:
+        self._glimpses = glimpses
+        glimpses.writers = self
+
+    # --- rounds ------------------------------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        self._round, self._checked, self._listeners = None, False, []
+        self._announced.clear()
+        if self._retracting is not None:
+            self._retracting.cancel()
+            self._retracting = None
+        self._files.clear()
+        for question in self._questions.values():
+            question.end()
+
+    def finish(self, round: Round) -> None:
+        self._round = round
+        if self._glimpses is not None and self._glimpses.written_here:
+            self._check(self._glimpses, round)
+
+    def _check(self, glimpses: Glimpses, round: Round) -> None:
+        if not self._checked:
+            self._checked = True
+            glimpses.volume.world.spawn(self._begin(glimpses, round), "gfs: announce direct writes")
+
+    async def _begin(self, glimpses: Glimpses, round: Round) -> None:
+        """Makes the first announcement of a round, if all its mounts have the feature."""
+        with suppress(ClusterError):  # the lockspace is lost, and this mount with it
+            if not await glimpses.volume.features.lacking(GLIMPSE) and self._round is round:
+                self._listeners = sorted(member for member in round.member_ids if member != self._me)
+                self._add(glimpses, sorted(glimpses.written_here))
+
+    # --- announcements -----------------------------------------------------------------------------------------------
+
+    def announce(self, number: int, /) -> None:
+        if self._glimpses is not None and self._round is not None:
+            self._check(self._glimpses, self._round)
+            self._add(self._glimpses, [number])
+
+    def _add(self, glimpses: Glimpses, numbers: list[int]) -> None:
+        new = [number for number in numbers if number not in self._announced][: FILES_MAX - len(self._announced)]
+        if new and self._listeners:
+            self._announced.update(new)
+            self._tell(DirectWrites(new, []))
+            self._retract_later(glimpses)
+
+    def _retract_later(self, glimpses: Glimpses) -> None:
+        world = glimpses.volume.world
+        if self._retracting is None and self._announced:
+            self._retracting = world.call_at(world.now() + RETRACT_PAUSE, lambda: self._retract(glimpses))
+
+    def _retract(self, glimpses: Glimpses) -> None:
+        self._retracting = None
+        if closed := sorted(self._announced.difference(glimpses.written_here)):
+            self._announced.difference_update(closed)
+            self._tell(DirectWrites([], closed))
+        self._retract_later(glimpses)
+
+    def _tell(self, message: DirectWrites) -> None:
+        payload = CODEC.encode(message)
+        for member in self._listeners:
+            self._send(member, payload)
+
+    def has(self, number: int, /) -> bool:
+        return bool(self._files) and any(number in files for files in self._files.values())
+
+    # --- questions ---------------------------------------------------------------------------------------------------
+
+    async def ask(self, number: int, formal: int, /) -> Attributes | None:
+        """Implements `Writers.ask`. Two mounts have a file open while a virtual machine migrates, so all are asked."""
+        writers = sorted(member for member, files in self._files.items() if number in files)
+        if not writers or self._round is None or self._glimpses is None:
+            return None
+        world = self._glimpses.volume.world
+        asked = self._number = self._number + 1
+        question = self._questions[asked] = _Question(writers, world.future())
+        timer = world.call_at(world.now() + self.limit_ns, question.end)
+        try:
+            for member in writers:
+                self._send(member, CODEC.encode(Glimpse(asked, number, formal)))
+            seen = await question.answer
+        finally:
+            timer.cancel()
+            del self._questions[asked]
+        if seen is None:
+            return None
+        mode, times = stat.S_IFREG | seen.permissions, (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
+        return Attributes(number, mode, seen.nlink, seen.uid, seen.gid, 0, seen.size, seen.sectors, *times)
+
+    def _answer(self, question: Glimpse) -> Glimpsed | NotGlimpsed:
+        seen = None if self._glimpses is None else self._glimpses.answer(question.file, question.formal)
+        if seen is None:
+            return NotGlimpsed(question.number)
+        mode, times = stat.S_IMODE(seen.mode), (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
+        return Glimpsed(question.number, mode, seen.nlink, seen.uid, seen.gid, seen.size, seen.blocks, *times)
+
+    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
+        """Returns the payloads that are not messages of this module."""
+        others: list[bytes] = []
+        for payload in payloads:
+            try:
+                message = CODEC.decode(payload)
+            except PeerError:
+                others.append(payload)
+                continue
+            if isinstance(message, DirectWrites):
+                self._note(peer, message)
+            elif isinstance(message, Glimpse):
+                self._send(peer, CODEC.encode(self._answer(message)))
+            elif (question := self._questions.get(message.number)) is not None and peer in question.silent:
+                question.silent.remove(peer)
+                if isinstance(message, Glimpsed):
+                    question.end(message)
+                elif not question.silent:
+                    question.end()
+        return others
+
+    def _note(self, peer: MemberId, message: DirectWrites) -> None:
+        files = self._files.setdefault(peer, set())
+        files.difference_update(message.closed)
+        files.update(message.opened[: FILES_MAX - len(files)])
+        if not files:
+            del self._files[peer]
