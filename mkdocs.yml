@@ -117,6 +117,7 @@ nav:
           - Process groups: docs/design/groups.md
           - The filesystem: docs/design/gfs.md
           - The kernel's side of a mount: docs/design/fuse.md
+          - The direct path: docs/design/direct.md
           - The identity of a disk: docs/design/disk.md
           - A silent disk: docs/design/disk-health.md
           - The freeze: docs/design/freeze.md

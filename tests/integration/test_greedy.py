@@ -48,7 +48,7 @@ class Flood(threading.Thread):
             self.submitted += libc.syscall(submit, context, 1, ctypes.byref(ctypes.pointer(request)))
         ended = ctypes.create_string_buffer(32 * DEPTH)
         libc.syscall(events, context, ctypes.c_long(DEPTH), ctypes.c_long(DEPTH), ended, None)
-        self.results = [result for _, _, result, _ in aio._EVENT.iter_unpack(ended)]
+        self.results = [result for _, result in aio._EVENT.iter_unpack(ended)]
         libc.syscall(destroy, context)
 
 

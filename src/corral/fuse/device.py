@@ -61,6 +61,12 @@ class FuseDevice:
                 if error.errno not in _AGAIN:
                     raise
 
+    def take(self, request: memoryview) -> None:
+        """Copies a request that was read into another buffer to `header` and `data`."""
+        head, rest = request[: protocol.HEADER_BUFFER], request[protocol.HEADER_BUFFER :]
+        self.header[: len(head)] = head
+        self.data[: len(rest)] = rest
+
     def detach(self) -> mmap.mmap | None:
         """Returns the current mapping, whose WRITE is not finished yet, or None when too many are out."""
         if self._out >= DETACHED_MAX:

@@ -1,8 +1,9 @@
 """Serves one mounted filesystem: reads requests, runs their handlers and replies, until the mount has ended.
 
-All requests take the same way. `send(None)` starts the coroutine of the handler. If it finishes, the reply is written
-at once; otherwise a task continues the suspended coroutine and replies. A handler therefore starts outside any task: it
-may await futures, but must not ask for the current task (asyncio.timeout does).
+The direct loop (direct.py) serves the reads and writes that a grant covers. All other requests take the same way.
+`send(None)` starts the coroutine of the handler. If it finishes, the reply is written at once; otherwise a task
+continues the suspended coroutine and replies. A handler therefore starts outside any task: it may await futures, but
+must not ask for the current task (asyncio.timeout does).
 
 States: starting (before the reply to INIT) → serving → ended (unmounted or aborted), or serving → refusing (withdrawn,
 or a bug in corral: every request gets EIO while the caches are dropped) → ended. `closed` completes after the
@@ -45,6 +46,7 @@ from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.applied import Asking
 from corral.fuse.control import write_control
+from corral.fuse.direct import DirectLoop
 from corral.fuse.errors import Withdrawn
 from corral.fuse.freezing import Freezes
 from corral.fuse.heldreplies import HeldReplies, HeldReply
@@ -92,6 +94,7 @@ class FuseStatistics(NamedTuple):
     minor: int
     read_bytes: int  # bytes that programs have read, except from the kernel's cache
     write_bytes: int
+    direct: int = 0  # reads and writes that the direct loop has served
 
 
 @final
@@ -161,6 +164,7 @@ class Session:
         self._held: HeldReplies | None = None
         if may_reply is not None:
             self._held = HeldReplies(loop, may_reply, self._send_held, self._give_up)
+        self._direct: DirectLoop | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._ending: asyncio.Task[None] | None = None
         self._counts = [0] * p.OPCODES
@@ -185,6 +189,15 @@ class Session:
         change that has not begun."""
         self._operations.freezes = freezes
         self._waits_for_thaw = waits_for_thaw
+
+    def serve_directly(self, direct: DirectLoop) -> None:
+        """Connects the direct loop, which the session closes."""
+        direct.attach(self._device, self._hitters, self._may_reply, self._serve, self._polling.sent)
+        self._direct = direct
+
+    def _may_reply(self) -> bool:
+        held = self._held
+        return self._serving and (held is None or (not held.replies and held.may_reply()))
 
     def _is_frozen(self, unique: int) -> bool:
         waiting, waits_for_thaw = self._waiting.get(unique), self._waits_for_thaw
@@ -215,8 +228,12 @@ class Session:
         self._end(Withdrawn(reason))
 
     def statistics(self) -> FuseStatistics:
+        counts, direct = list(self._counts), self._direct
+        if direct is not None:
+            counts[p.READ] += direct.reads
+            counts[p.WRITE] += direct.writes
         return FuseStatistics(
-            requests={p.OPCODE_NAMES.get(code, str(code)): count for code, count in enumerate(self._counts) if count},
+            requests={p.OPCODE_NAMES.get(code, str(code)): count for code, count in enumerate(counts) if count},
             inline=self._inline,
             suspended=self._suspended,
             waiting=len(self._waiting),
@@ -231,8 +248,9 @@ class Session:
             nodes_known=len(self._operations.known),
             longest_ns=self._longest_ns,
             minor=self._minor,
-            read_bytes=self._read_bytes,
-            write_bytes=self._write_bytes,
+            read_bytes=self._read_bytes + (0 if direct is None else direct.read_bytes),
+            write_bytes=self._write_bytes + (0 if direct is None else direct.write_bytes),
+            direct=0 if direct is None else direct.reads + direct.writes,
         )
 
     def waiting(self) -> list[WaitingRequest]:
@@ -306,14 +324,17 @@ class Session:
             if nudged is not None:
                 await asyncio.wait([nudged], timeout=STALLED_NS / SECOND)
             end = time.monotonic() + RECEIVED_S
-            enough = sum(self._counts) + self._limits.max_background + THREADS_ASKING
+            enough = self._received() + self._limits.max_background + THREADS_ASKING
             while self._reading and queue.poll(0) and time.monotonic() < end:
-                if not held_back and sum(self._counts) >= enough:
+                if not held_back and self._received() >= enough:
                     break
                 await asyncio.sleep(0)
         finally:
             self._window.restore()
             self._pace()
+
+    def _received(self) -> int:
+        return sum(self._counts) + (0 if self._direct is None else self._direct.reads + self._direct.writes)
 
     def _set_background(self, number: int) -> None:
         if self._max_background is not None:
@@ -340,8 +361,10 @@ class Session:
         self._pace()
 
     def _receive(self) -> bool:
+        direct = self._direct
         try:
-            received = self._device.receive()
+            is_direct = direct is not None and self._serving and direct.is_wanted
+            received = direct.receive() if direct is not None and is_direct else self._device.receive()
         except OSError as error:
             self._lost(error)
             return False
@@ -696,6 +719,8 @@ class Session:
             await self.filesystem.destroy()
         except Exception as failure:
             self._failure = self._failure or failure
+        if self._direct is not None:
+            self._direct.close()
         # A notifier thread in the kernel still uses the descriptor, until the connection has ended.
         if await self._loop.run_in_executor(None, self.notifier.join, 1.0):
             self._device.close()

@@ -409,6 +409,11 @@ class DataCache:
         while not data.is_clean:
             await self._write_file(data, flush=False)
 
+    async def write_dirty(self, data: FileData) -> None:
+        """Writes everything of this file that was dirty at the call to the device. Raises OSError if a write has
+        failed, now or earlier."""
+        await self._write_file(data, flush=False)
+
     async def write_and_flush(self, data: FileData) -> None:
         """Writes everything of this file that was dirty at the call to the device, and makes durable what this call has
         written. Another pass may have written the data already, so check `device.unflushed`. Raises OSError if a write

@@ -35,6 +35,8 @@ class Demotion:
         try:
             if glock.kind == INODE and cached is not None:
                 cached.never_shared = False
+                if cached.grant is not None:
+                    await volume.grants.withdraw(cached.number)  # GFS-38
                 if cached.write_opens:
                     target = UN  # pages of a file that is open for writing are cached under EX only
                 if target == UN:

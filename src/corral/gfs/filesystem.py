@@ -15,6 +15,7 @@ Which part does what:
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
     content      write, truncate, seek; its parts are `reading`, `freeing` and `thin` (unwritten extents)
+    direct       reads and writes with O_DIRECT, under the grants of `volume`
     files        open, close, attributes, fsync
     glimpses     the attributes of a file that another node writes directly, without its glock
     references   frees an inode after its last name and its last close
@@ -53,6 +54,7 @@ from corral.gfs.locking.posix.filelocks import FileLocks
 from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
+from corral.gfs.ops.direct import Direct
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.grow import Grower
@@ -91,6 +93,7 @@ class GfsFilesystem:
         self.handles = Handles(volume.inodes)
         self.superblocks = Superblocks(volume)
         self.content = Content(volume, self.allocation, self.handles, self.superblocks)
+        self.direct = Direct(self.content)
         self.references = References(volume, self.allocation, self.content.freeing)
         self.glimpses = Glimpses(volume)
         self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume, self.glimpses))
@@ -127,8 +130,8 @@ class GfsFilesystem:
         self.rename = gated(volume.changes, self.renames.rename)
         self.open = self.files.open
         self.create = gated(volume.changes, self.files.create)
-        self.read = self.content.reading.read
-        self.write = self.content.write
+        self.read = self.direct.read
+        self.write = self.direct.write
         self.flush = self.file_locks.flush
         self.fsync = self.files.fsync
         self.opendir = self.files.opendir
@@ -147,6 +150,7 @@ class GfsFilesystem:
     async def release(self, ino: int, handle: int, flock_owner: int | None) -> None:
         """Ends an open file and its locks."""
         try:
+            await self.direct.release(handle)
             await self.file_locks.drop_handle(handle, flock_owner)
         finally:
             await self.files.release(handle)
@@ -251,6 +255,9 @@ class GfsFilesystem:
         self._destroyed = True
         volume = self.volume
         self.ending_since = volume.world.now()
+        volume.grants.close()
+        if volume.withdrawn is None:
+            await volume.grants.withdraw_all()
         await self.freezing.stop()
         self.commits.stop()
         if volume.withdrawn is None:

@@ -89,6 +89,7 @@ class Freezing:
             return
         gate.close(DRAINING)
         await gate.wait_idle()
+        await volume.grants.withdraw_all()  # Writes under a grant do not pass the gate.
         # After an error, the changes stay in this slot's own file.
         with await gate.enter(urgent=True), suppress(OSError):
             await self._totals.publish()

@@ -27,6 +27,7 @@ from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import DeviceTooSmall, MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
+from corral.gfs.grants import Grants
 from corral.gfs.groups import Groups
 from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
@@ -34,6 +35,7 @@ from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.locking.features import Features
 from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, NONDISK, NONDISK_SIZE, RGRP, SH, SYNCING, Glock
 from corral.gfs.locking.glocks import Glocks
+from corral.gfs.turns import Turns
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
@@ -96,6 +98,8 @@ class Volume:
         self.kernel = KernelCaches(world, self.locks, notifier, self.root)
         self.inodes = InodeTable(self.locks, self.kernel, superblock.blocks)
         self.data = DataCache(world, device, self.withdraw)
+        self.grants = Grants(world)
+        self.turns = Turns(world)
         self.journal: Journal
         self.rgrps = Groups(self.locks.table, superblock.grown)
         self.size_glock = self.locks.table.get(NONDISK, NONDISK_SIZE)
@@ -118,6 +122,7 @@ class Volume:
             self.withdrawn = reason
             self.refusal = f"withdrawn: {reason}"
             self.locks.stop()
+            self.grants.close()
             self.device.guard = self.refuse
             self.device.may_write = _never
             self.stop_ending()
@@ -460,8 +465,10 @@ class Volume:
             "journal_used": self.journal.used,
             "journal_blocks": self.journal.ring.blocks,
             "dirty_bytes": self.data.dirty_bytes,
-            "writes_waiting": self.data.room.waiting,
-            "writes_waited_ns": self.data.room.longest_wait(),
+            "writes_waiting": self.data.room.waiting + self.turns.waiting,
+            "writes_waited_ns": max(self.data.room.longest_wait(), self.turns.longest_wait()),
+            "grants": len(self.grants.by_file),
+            "grants_withdrawn": self.grants.withdrawals,
             "cached_bytes": self.data.bytes,
             "device": {
                 "reads": self.device.reads,

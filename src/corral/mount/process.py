@@ -18,6 +18,7 @@ from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt
+from corral.fuse.direct import DirectLoop
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options
 from corral.fuse.servername import NO_CONNECTION, take_name
@@ -36,6 +37,7 @@ from corral.participant.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real import systemd
 from corral.real.certificate import load_certificate
+from corral.real.disk import RealDisk
 from corral.real.hostfiles import mounted_disk
 from corral.real.run import StoppedByBug, run
 from corral.real.world import RealWorld
@@ -89,7 +91,7 @@ async def serve(
 
     native = NativeMount(world, participant, disk, _volume_options(options, withdrawn, damaged))
     try:
-        return await _serve(world, native, participant, device, mountpoint, options, withdrawn)
+        return await _serve(world, native, disk, participant, device, mountpoint, options, withdrawn)
     finally:
         # The reason was logged before, because corrald kills a participant that disconnects with something to recover.
         participant.close()
@@ -99,9 +101,9 @@ async def serve(
 async def serve_standalone(world: RealWorld, device: str, mountpoint: str, options: MountOptions) -> str:
     """Serves a mount as `serve` does, without a cluster."""
     withdrawn: asyncio.Future[str] = world.future()
-    local = await standalone.open_mount(world, device, options, _volume_options(options, withdrawn))
+    local, disk = await standalone.open_mount(world, device, options, _volume_options(options, withdrawn))
     try:
-        return await _serve(world, local, None, device, mountpoint, options, withdrawn)
+        return await _serve(world, local, disk, None, device, mountpoint, options, withdrawn)
     except (ClusterError, asyncio.CancelledError):
         if not world.has_failed:
             await local.close()  # otherwise the disk would stay in the name of this mount
@@ -123,6 +125,7 @@ def _volume_options(
 async def _serve(
     world: RealWorld,
     native: AnyMount,
+    disk: RealDisk | None,
     participant: Participant | None,
     device: str,
     mountpoint: str,
@@ -146,6 +149,8 @@ async def _serve(
         result.begin()
         if native.filesystem is not None and not isinstance(native, ReadingMount):
             mounted.session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
+        if disk is not None:
+            _serve_directly(mounted, native, disk)
         take_name(mounted.entry.device)
         mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         if participant is not None and isinstance(native, NativeMount):
@@ -170,6 +175,15 @@ async def _serve(
         raise
     finally:
         guardian.terminate()
+
+
+def _serve_directly(mounted: Mount, native: AnyMount, disk: RealDisk) -> None:
+    assert native.filesystem is not None
+    volume, watch = native.filesystem.volume, native.watch if isinstance(native, NativeMount) else None
+    direct = DirectLoop(volume.grants, volume.device, disk, watch)
+    if watch is not None:
+        watch.bypass = direct
+    mounted.session.serve_directly(direct)
 
 
 def _start_guardian() -> "subprocess.Popen[bytes]":

@@ -13,7 +13,7 @@ from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
 from corral.participant.localmount import LocalMount, ReadingMount
-from corral.real.disk import is_read_only, may_be_shared
+from corral.real.disk import RealDisk, is_read_only, may_be_shared
 from corral.real.process import boot_id
 from corral.real.world import RealWorld
 
@@ -33,12 +33,13 @@ def is_standalone(device: str, options: MountOptions) -> bool:
 
 async def open_mount(
     world: RealWorld, device: str, options: MountOptions, volume: VolumeOptions
-) -> LocalMount | ReadingMount:
-    """Opens the device, which the world closes. Raises OSError."""
+) -> tuple[LocalMount | ReadingMount, RealDisk | None]:
+    """Opens the device, which the world closes. Returns the mount, and its disk unless that lacks a replay.
+    Raises OSError."""
     if not options.recovery or is_read_only(device):
-        return ReadingMount(world, await world.disk(device, read_only=True), volume, exact=options.recovery)
+        return ReadingMount(world, await world.disk(device, read_only=True), volume, exact=options.recovery), None
     disk = await world.disk(device, shared=may_be_shared(device), alone=True)
-    return LocalMount(world, disk, volume, _this_mount(device), device)
+    return LocalMount(world, disk, volume, _this_mount(device), device), disk
 
 
 def _this_mount(device: str) -> Writer:

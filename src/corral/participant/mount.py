@@ -292,6 +292,10 @@ class NativeMount:
             raise
 
     @property
+    def watch(self) -> WatchedDisk:
+        return self._disk
+
+    @property
     def has_begun(self) -> bool:
         """The first round has begun, so this process can leave in order only after `open` has returned."""
         return self._mounting is not None

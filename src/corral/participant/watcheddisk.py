@@ -1,4 +1,5 @@
-"""The shared disk as a mount of a cluster uses it. Every request of the mount passes here (docs/design/disk-health.md).
+"""The shared disk as a mount of a cluster uses it. Every request of the mount passes here, or is reported here
+by the direct loop (docs/design/disk-health.md).
 
 It knows the age of each request, keeps one small read going while the mount is idle, lets writes wait while corrald
 holds them, and repeats the requests that have failed:
@@ -16,7 +17,7 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar, final
+from typing import Final, Protocol, TypeVar, final
 
 from corral.base.time import SECOND, Instant, Nanoseconds, to_seconds
 from corral.base.world import Buffer, Cache, OpenedDisk, World, Write, always
@@ -45,6 +46,16 @@ CACHE_LOST: Final = (
 )
 
 T = TypeVar("T")
+
+
+class Bypass(Protocol):
+    """The direct loop, whose transfers go to the disk by themselves. `writes` counts the writes that it has
+    acknowledged."""
+
+    writes: int
+
+    def ages(self) -> list[tuple[Nanoseconds, bool]]:
+        """Returns the age of each transfer that the disk has not answered, and whether it writes."""
 
 
 @final
@@ -93,7 +104,12 @@ class WatchedDisk:
         self._settled = 0  # the value of `_doubts` when the unflushed writes were last found on the disk
         self._broken = ""  # the reason why every request fails
         self._removal = ""
-        hold.writers.append(lambda: self._writing > 0 or disk.is_writing)
+        self.bypass: Bypass | None = None
+        self._bypassed = 0  # the number of the bypass's writes that `_unflushed` knows of
+        hold.writers.append(self._is_writing)
+
+    def _is_writing(self) -> bool:
+        return self._writing > 0 or self._disk.is_writing or any(writes for _, writes in self._bypass_ages())
 
     @property
     def block_size(self) -> int:
@@ -115,13 +131,14 @@ class WatchedDisk:
     def longest_wait(self) -> Nanoseconds:
         """Returns the age of the oldest request that is unanswered or waits to be repeated."""
         now = self._world.now()
-        return max((now - each.since for each in self._requests if each.since is not None), default=0)
+        ages = [now - each.since for each in self._requests if each.since is not None]
+        return max(ages + [age for age, _ in self._bypass_ages()], default=0)
 
     def state(self, filesystem: str) -> DiskState:
         """Returns the report for corrald. Short waits count as 0, so the state of a working disk does not change."""
         now, short_ns, waited_ns = self._world.now(), self._identity.detect_ns // 2, self.longest_wait()
         sent = [(now - each.sent, each.writes) for each in self._requests if each.sent is not None]
-        sent = [each for each in sent if each[0] >= short_ns]
+        sent = [each for each in sent + self._bypass_ages() if each[0] >= short_ns]
         return DiskState(
             filesystem,
             waited_ns=waited_ns if waited_ns >= short_ns else 0,
@@ -145,6 +162,36 @@ class WatchedDisk:
         finally:
             self._probing = False
             self._answered_at = self._world.now()
+
+    # --- the direct loop ---------------------------------------------------------------------------------------------
+
+    def clearance(self, *, writes: bool) -> int:
+        """Returns 0 if a transfer must come here. Otherwise the result changes whenever the cache may have been
+        lost."""
+        if self._broken or self._doubts != self._settled or (writes and self._hold.number):
+            return 0
+        return self._doubts + 1
+
+    async def wait_after(self, error: OSError, *, writes: bool) -> None:
+        """Handles the error of a transfer as that of a first attempt here (DISK-3, DISK-4). The caller then repeats the
+        transfer here, which raises a lasting error."""
+        request = _Request(writes=writes)
+        request.since = self._world.now()
+        self._requests[request] = None
+        try:
+            with suppress(OSError):
+                await self._pause(request, error, writes=writes)
+        finally:
+            del self._requests[request]
+
+    def _bypass_ages(self) -> list[tuple[Nanoseconds, bool]]:
+        return [] if self.bypass is None else self.bypass.ages()
+
+    def _note_bypassed(self, unflushed: Unflushed) -> None:
+        """Records the writes of the direct loop since the last call. There are no copies of them."""
+        if self.bypass is not None and self.bypass.writes != self._bypassed:
+            self._bypassed = self.bypass.writes
+            unflushed.add_unknown()
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -176,6 +223,8 @@ class WatchedDisk:
             return True
 
         async def attempt() -> int:
+            if unflushed is not None:
+                self._note_bypassed(unflushed)
             first, mark = done, 0 if unflushed is None else unflushed.mark
             try:
                 count = await self._disk.write_in_order(writes[first:], goes_on)
@@ -260,6 +309,8 @@ class WatchedDisk:
 
     async def _settle(self) -> None:
         doubts = self._doubts
+        if self._unflushed is not None:
+            self._note_bypassed(self._unflushed)
         if not self._broken and self._unflushed is not None and not await self._unflushed.are_on(self._disk):
             self._break(CACHE_LOST)
         if self._broken:

@@ -1,12 +1,12 @@
-"""Reads of a disk by the kernel's native asynchronous I/O (io_submit(2)), without a thread.
+"""Transfers of a disk by the kernel's native asynchronous I/O (io_submit(2)), without a thread.
 
-A read in a thread wakes that thread and then the loop, which takes longer than a fast disk needs for a block. Here the
-kernel wakes the loop itself, through an eventfd. Only reads take this way: a write of a process that was killed must
-not be under way when the process is gone, and the kernel promises that only for synchronous writes.
+A transfer in a thread wakes that thread and then the loop, which takes longer than a fast disk needs for a block. Here
+the kernel wakes the loop itself, through an eventfd. `Queue` has the system calls. `DirectReads` uses one for the short
+reads of a disk, and the direct loop of a mount has another.
 
-io_submit runs in the loop, and would sleep there while the queue of a device is full or frozen. So each request has
-RWF_NOWAIT, with which it fails instead, and the caller repeats it in a thread. Where the kernel, the device or the
-filesystem of an image does not support that flag, all reads go to threads.
+io_submit runs in the loop, and would sleep there while the queue of a device is full or frozen. So a request has
+RWF_NOWAIT, with which it fails instead, and the caller repeats it in a thread. Where the kernel or the device does not
+support that flag, all transfers go to threads.
 """
 
 import asyncio
@@ -16,77 +16,164 @@ import mmap
 import os
 import platform
 import struct
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, final
 
 from corral.real.workers import Ended
 
 SLOTS: Final = 32
 SLOT_SIZE: Final = 64 << 10  # bytes; a longer read gains nothing
+UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
 
-# io_setup, io_destroy, io_submit, io_getevents of asm/unistd.h. Other machines read in threads.
+# io_setup, io_destroy, io_submit, io_getevents of asm/unistd.h. Other machines use threads.
 _CALLS: Final = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4), "riscv64": (0, 1, 2, 4)}
 
 # struct iocb and struct io_event of linux/aio_abi.h, on a little-endian machine
 _IOCB: Final = struct.Struct("=QIIHhIQQqQII")
-_EVENT: Final = struct.Struct("=QQqq")
-_PREAD: Final = 0
+_EVENT: Final = struct.Struct("=Q8xq8x")
+_IOCB_SIZE: Final = _IOCB.size
+_EVENT_SIZE: Final = _EVENT.size
 _RESFD: Final = 1
 _NOWAIT: Final = 8  # RWF_NOWAIT
-_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
 
+_pack_iocb: Final = _IOCB.pack_into
+_unpack_events: Final = _EVENT.iter_unpack
 _syscall: Final = ctypes.CDLL(None, use_errno=True).syscall
+
+Results: TypeAlias = list[tuple[int, int]]  # Each has the index of a transfer, and its length or -errno.
+
+
+def _address_of(memory: memoryview | bytearray) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+@final
+class Queue:
+    """A context of the kernel for up to `slots` transfers between one disk and `memory`. The caller numbers the
+    transfers from 0, and uses a number again when its result has arrived. `open_queue` makes it."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        calls: tuple[int, int, int, int],
+        context: int,
+        slots: int,
+        memory: memoryview,
+        completed: Callable[[Results], None],
+    ) -> None:
+        self._loop: Final = loop
+        _, self._destroy, self._submit, collect = map(ctypes.c_long, calls)
+        self._context: Final = ctypes.c_ulong(context)
+        self._memory: Final = memory
+        self._address: Final = _address_of(memory)
+        self._iocbs: Final = bytearray(slots * _IOCB_SIZE)
+        self._iocbs_at: Final = _address_of(self._iocbs)
+        self._pointers: Final = (ctypes.c_uint64 * slots)()
+        self._counts: Final = [ctypes.c_long(count) for count in range(slots + 1)]
+        self._added: list[int] = []
+        self._events: Final = memoryview(bytearray(slots * _EVENT_SIZE))
+        events = ctypes.c_void_p(_address_of(self._events))
+        self._collect: Final = collect, self._context, self._counts[0], self._counts[slots], events, None
+        self._completed: Final = completed
+        self._fd = -1
+        self._flags = _NOWAIT
+        self._eventfd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        loop.add_reader(self._eventfd, self._readable)
+
+    def aim(self, fd: int, *, waits: bool = False) -> None:
+        """Names the disk. With `waits`, `submit` may sleep: the filesystem under an image refuses RWF_NOWAIT for each
+        write that changes the image's times."""
+        self._fd = fd
+        self._flags = 0 if waits else _NOWAIT
+
+    def prepare(self, index: int, writes: bool, at: int, length: int, offset: int) -> None:
+        """Describes a transfer between byte `at` of the memory and byte `offset` of the disk."""
+        _pack_iocb(
+            self._iocbs, index * _IOCB_SIZE,
+            index, 0, self._flags, writes, 0, self._fd, self._address + at, length, offset, 0, _RESFD, self._eventfd,
+        )  # fmt: skip
+
+    def add(self, index: int) -> None:
+        """Adds a prepared transfer to the next `submit`."""
+        self._added.append(index)
+
+    def submit(self) -> Results:
+        """Begins the transfers that were added, and returns those that the kernel has refused."""
+        refused: Results = []
+        left, self._added = self._added, []
+        while left:
+            self._pointers[: len(left)] = [self._iocbs_at + index * _IOCB_SIZE for index in left]
+            taken: int = _syscall(self._submit, self._context, self._counts[len(left)], self._pointers)
+            if taken <= 0:
+                refused.append((left[0], -(ctypes.get_errno() if taken else errno.EAGAIN)))
+            left = left[max(taken, 1) :]
+        return refused
+
+    def _readable(self) -> None:
+        try:
+            os.eventfd_read(self._eventfd)
+        except BlockingIOError:
+            return
+        count: int = _syscall(*self._collect)
+        if count > 0:
+            self._completed(list(_unpack_events(self._events[: count * _EVENT_SIZE])))
+
+    def close(self) -> None:
+        """Releases the kernel's context. No transfer may be under way."""
+        self._loop.remove_reader(self._eventfd)
+        os.close(self._eventfd)
+        _syscall(self._destroy, self._context)
+
+
+def open_queue(
+    loop: asyncio.AbstractEventLoop, slots: int, memory: memoryview, completed: Callable[[Results], None]
+) -> Queue | None:
+    """Returns a queue, or None where the kernel, a container or the limit fs.aio-max-nr does not allow one."""
+    calls = _CALLS.get(platform.machine())
+    if calls is None:
+        return None
+    context: Any = ctypes.c_ulong(0)
+    if _syscall(ctypes.c_long(calls[0]), ctypes.c_long(slots), ctypes.byref(context)) != 0:
+        return None
+    return Queue(loop, calls, context.value, slots, memory, completed)
 
 
 @final
 class DirectReads:
     """The asynchronous reads of one event loop. `open_reads` makes them."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, calls: tuple[int, int, int, int], context: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        _, self._destroy, submit, events = map(ctypes.c_long, calls)
-        self._context = ctypes.c_ulong(context)
         self._memory = memoryview(mmap.mmap(-1, SLOTS * SLOT_SIZE))  # aligned, as O_DIRECT requires
-        self._address = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
-        self._iocb = ctypes.create_string_buffer(_IOCB.size)
-        iocbs = (ctypes.c_void_p * 1)(ctypes.addressof(self._iocb))
-        self._events = ctypes.create_string_buffer(SLOTS * _EVENT.size)
-        self._submit = submit, self._context, ctypes.c_long(1), iocbs
-        self._collect = events, self._context, ctypes.c_long(0), ctypes.c_long(SLOTS), self._events, None
         self._free = list(range(SLOTS))
         self._supported = True
         self._waiting: dict[int, tuple[asyncio.Future[bytearray | None], int, Ended]] = {}  # by slot, with the length
-        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        loop.add_reader(self._eventfd, self._completed)
+        self.queue: Final = open_queue(loop, SLOTS, self._memory, self._completed)
 
     def read(self, fd: int, offset: int, length: int, ended: Ended) -> "asyncio.Future[bytearray | None] | None":
         """Starts a read and returns its future, or None if this read cannot take this way now. The future's result is
         None if the read failed, was short or would have had to wait: the same read in a thread then waits, or shows the
         error. `ended` is called when the read has ended, also if the awaiting task was cancelled before."""
-        if not self._supported or not self._free or length > SLOT_SIZE:
+        queue = self.queue
+        if queue is None or not self._supported or not self._free or length > SLOT_SIZE:
             return None
         slot = self._free[-1]
-        address = self._address + slot * SLOT_SIZE
-        _IOCB.pack_into(
-            self._iocb, 0, slot, 0, _NOWAIT, _PREAD, 0, fd, address, length, offset, 0, _RESFD, self._eventfd
-        )
-        if _syscall(*self._submit) != 1:
-            self._supported = ctypes.get_errno() not in _UNSUPPORTED
+        queue.aim(fd)
+        queue.prepare(slot, False, slot * SLOT_SIZE, length, offset)
+        queue.add(slot)
+        for _, result in queue.submit():
+            self._supported = -result not in UNSUPPORTED
             return None
         del self._free[-1]
         future: asyncio.Future[bytearray | None] = self._loop.create_future()
         self._waiting[slot] = future, length, ended
         return future
 
-    def _completed(self) -> None:
-        try:
-            os.eventfd_read(self._eventfd)
-        except BlockingIOError:
-            return
+    def _completed(self, results: Results) -> None:
         all_ended: list[Ended] = []
-        for index in range(_syscall(*self._collect)):
-            slot, _, result, _ = _EVENT.unpack_from(self._events, index * _EVENT.size)
+        for slot, result in results:
             future, length, ended = self._waiting.pop(slot)
-            if result < 0 and -result in _UNSUPPORTED:  # a device may refuse the flag only when it gets the request
+            if -result in UNSUPPORTED:  # a device may refuse the flag only when it gets the request
                 self._supported = False
             if not future.done():
                 at = slot * SLOT_SIZE
@@ -99,18 +186,11 @@ class DirectReads:
     def close(self) -> None:
         """Releases the kernel's context. No read may be under way."""
         assert not self._waiting
-        self._loop.remove_reader(self._eventfd)
-        os.close(self._eventfd)
-        _syscall(self._destroy, self._context)
+        if self.queue is not None:
+            self.queue.close()
 
 
 def open_reads(loop: asyncio.AbstractEventLoop) -> DirectReads | None:
-    """Returns the asynchronous reads of a loop, or None where the kernel, a container or the limit fs.aio-max-nr does
-    not allow them."""
-    calls = _CALLS.get(platform.machine())
-    if calls is None:
-        return None
-    context: Any = ctypes.c_ulong(0)
-    if _syscall(ctypes.c_long(calls[0]), ctypes.c_long(SLOTS), ctypes.byref(context)) != 0:
-        return None
-    return DirectReads(loop, calls, context.value)
+    """Returns the asynchronous reads of a loop, or None where there can be no queue."""
+    reads = DirectReads(loop)
+    return None if reads.queue is None else reads

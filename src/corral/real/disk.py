@@ -1,7 +1,8 @@
 """A shared block device or image, read and written past the page cache (World.disk; docs/design/engines.md).
 
-Every write is a synchronous `pwritev` in a thread, never io_uring. So when this process is *gone*, none of its writes
-is under way. (An image on NFS is the exception: the server may still carry out a write that a killed process has sent.)
+A write is a synchronous `pwritev` in a thread, except in the direct loop of a mount, which borrows the descriptor.
+When this process is *gone*, none of its writes is under way. (An image on NFS is the exception: the server may still
+carry out a write that a killed process has sent.)
 Short reads need no thread (aio.py), and the others are a `preadv` in one. O_DIRECT requires aligned memory. Each thread
 has one aligned buffer, through which transfers pass; a write whose buffers are already aligned uses them directly,
 without a copy.
@@ -137,6 +138,18 @@ class RealDisk:
     @property
     def is_writing(self) -> bool:
         return self._writing > 0
+
+    @property
+    def is_device(self) -> bool:
+        return self._device
+
+    def lend(self) -> int:
+        """Returns the descriptor for transfers that bypass this object. It stays open until `take_back`."""
+        self._began()
+        return self._fd
+
+    def take_back(self) -> None:
+        self._ended(None, False)
 
     async def drop_cache(self) -> None:
         if self._device:

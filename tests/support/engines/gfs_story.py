@@ -27,7 +27,7 @@ class _Told:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._filesystem, name)
-        if not iscoroutinefunction(found):
+        if not iscoroutinefunction(found) and name not in ("read", "write"):
             return found
 
         def call(*arguments: Any, **named: Any) -> Any:

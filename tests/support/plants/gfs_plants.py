@@ -16,11 +16,12 @@ from corral.gfs.demotion import Demotion
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.grants import Grant, Grants
 from corral.gfs.journal import replay
 from corral.gfs.journal.journal import Journal, Transaction
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.replay import JournalState
-from corral.gfs.locking.glock import IDLE, Glock, GlockTable
+from corral.gfs.locking.glock import IDLE, INVALIDATING, Glock, GlockTable
 from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.posix.deadlocks import RecordDeadlocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
@@ -308,6 +309,21 @@ def search_record_locks_once(patch: pytest.MonkeyPatch) -> None:
         heappush(self._due, (now + self._search_ns, number, FOREVER))
 
     patch.setattr(RecordDeadlocks, "began", began)
+
+
+def withdraw_without_a_drain(patch: pytest.MonkeyPatch, *, in_hand_overs: bool = True) -> None:
+    """A transfer under way lands after the glock has left, or after its block was freed."""
+    withdraw = Grants.withdraw
+
+    async def hasty(self: Grants, number: int) -> None:
+        grant = self.by_file.get(number)
+        if grant is not None and (grant.extents.glock.phase == INVALIDATING) == in_hand_overs:
+            grant.weight = 0
+        await withdraw(self, number)
+
+    end = Grant.end
+    patch.setattr(Grant, "end", lambda self, size: end(self, size) if self.weight else None)
+    patch.setattr(Grants, "withdraw", hasty)
 
 
 # With what must catch them.

@@ -26,6 +26,7 @@ class Busy:
         self.room = self.one.volume.data.room
         self.most_load = 0
         self.going = True
+        self.is_cached = True  # Floods go through the cache, because their files are also open without O_DIRECT.
         self.written: dict[int, int] = {}
         self._free_at = 0
         disk = self.one.volume.device.disk
@@ -35,6 +36,7 @@ class Busy:
             blocks = sum(map(len, buffers)) // BLOCK
             self._free_at = max(self._free_at, self.world.now()) + MILLISECOND + blocks * MILLISECOND // 10
             await self.world.sleep_until(self._free_at)
+            self.most_load = max(self.most_load, self.room.load)
             await real(offset, buffers, flush=flush)
 
         disk.write = write
@@ -53,6 +55,8 @@ class Busy:
 
     def flood(self, name: bytes, depth: int, blocks: int) -> tuple[int, int]:
         ino, handle = self.file(name, O_RDWR | O_DIRECT, FILE_BLOCKS)
+        if self.is_cached:
+            self.pair.run(self.one.open(ino, O_RDWR, ME))
         rng = Random(depth)
 
         async def writer() -> None:
@@ -77,9 +81,11 @@ class Busy:
 
 
 @pytest.fixture
-def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
+def busy(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(room, "LOAD_MAX", 200)
-    return Busy()
+    made = Busy()
+    yield made
+    made.world.abandon()
 
 
 def longest_waits(busy: Busy, depth: int) -> list[int]:
@@ -102,7 +108,9 @@ def longest_waits(busy: Busy, depth: int) -> list[int]:
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("depth", [30, 500])
-def test_an_fsync_and_a_hand_over_get_their_turn(busy: Busy, depth: int) -> None:
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_an_fsync_and_a_hand_over_get_their_turn(busy: Busy, depth: int, is_cached: bool) -> None:
+    busy.is_cached = is_cached
     assert max(longest_waits(busy, depth)) < SECOND, "GFS-29"
     assert busy.most_load < 2 * 200
 
@@ -115,12 +123,14 @@ def test_these_floods_exceed_a_room_without_a_limit(busy: Busy, monkeypatch: pyt
 
 
 @pytest.mark.interpreted
-def test_a_writer_with_one_request_gets_its_share_beside_a_deep_queue(busy: Busy) -> None:
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_writer_with_one_request_gets_its_share_beside_a_deep_queue(busy: Busy, is_cached: bool) -> None:
+    busy.is_cached = is_cached
     _, greedy = busy.flood(b"greedy", 300, 16)
     _, modest = busy.flood(b"modest", 1, 16)
     busy.written.clear()
     busy.passes(SECOND)
-    assert busy.written[modest] > busy.written[greedy] // 10
+    assert busy.written[modest] > busy.written[greedy] // (30 if is_cached else 10)  # It waits for two passes.
     figures = busy.one.statistics()
     assert figures["writes_waiting"] > 200
     assert figures["writes_waited_ns"] > 0

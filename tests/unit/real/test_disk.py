@@ -518,9 +518,9 @@ def test_the_loop_submits_no_read_that_may_wait(
         reads, call = disk._reads, aio._syscall
 
         def refusing(*arguments: Any) -> int:
-            if arguments[0] is not reads._submit[0]:
+            if arguments[0] is not reads.queue._submit:
                 return int(call(*arguments))
-            flags.append(aio._IOCB.unpack_from(reads._iocb)[2])
+            flags.append(aio._IOCB.unpack_from(reads.queue._iocbs, reads._free[-1] * aio._IOCB.size)[2])
             ctypes.set_errno(refusal)
             return -1
 

@@ -14,6 +14,7 @@ from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import END, ExtentOwner, ExtentTree, pack_items
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read
+from corral.gfs.grants import Grant
 from corral.gfs.kernel.filled import FilledPages
 from corral.gfs.kernel.view import KernelView
 from corral.gfs.locking.glock import Glock
@@ -45,6 +46,7 @@ class Inode(ExtentOwner):
         "gid",
         "goal_data",
         "goal_dinode",
+        "grant",
         "iopen",
         "loaded",
         "mappable",
@@ -54,6 +56,9 @@ class Inode(ExtentOwner):
         "never_shared",
         "nlink",
         "opens",
+        "paged_opens",
+        "pages_dropped",
+        "pages_used",
         "parent",
         "parent_formal",
         "payload",
@@ -90,6 +95,10 @@ class Inode(ExtentOwner):
         self.view = KernelView()
         self.mappable = 0  # opens through which a program may change the file by a mapping
         self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this while the file is `mappable`.
+        self.grant: Grant | None = None  # the newest grant, which may have been withdrawn
+        self.paged_opens = 0  # opens without O_DIRECT
+        self.pages_used = 0  # rises whenever the kernel may begin to cache pages
+        self.pages_dropped = 0  # the value of `pages_used` before the pages were last dropped for a grant
         self.recent = False  # looked up since the table last examined it
         self.opens = 0
         self.write_opens = 0
@@ -198,6 +207,8 @@ class Inode(ExtentOwner):
     def forget_content(self) -> None:
         """The glock is about to be given up, so the cached content becomes invalid."""
         assert not self.dirty, "GFS-2"
+        assert self.grant is None or not (self.grant.is_active or self.grant.weight), "GFS-38"
+        self.grant = None
         self.never_shared = False
         self.view.glock_left(self.size)
         self.loaded = False
@@ -235,6 +246,8 @@ class Inode(ExtentOwner):
         return not (self.in_use() or self.dirty) and (self.data is None or self.data.is_clean)
 
     def attributes(self, ino: int) -> Attributes:
+        if self.grant is not None:
+            self.grant.is_writable = False  # A program has seen the times, so the next write must change them.
         return Attributes(
             ino,
             self.mode,

@@ -184,7 +184,7 @@ class Ownership:
 
     def is_valid(self) -> bool:
         """Returns whether the last look at the record still allows a write. Any thread may call this."""
-        return self._world.now() < self._valid_until
+        return self._world.now() < min(self._valid_until, self._paused_at)
 
     async def _resume(self) -> None:
         """Confirms the right to write. Earlier versions replay a journal without a look at the record, so after a pause

@@ -242,7 +242,9 @@ class Content:
     async def before_change(self, inode: Inode) -> None:
         """Prepares a change of the content or the size. Waits for room, because any number of writes may have found
         room and then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
-        completed first, so that the bytes it cuts off cannot come back."""
+        completed first, so that the bytes it cuts off cannot come back. The file's grant is withdrawn (GFS-38)."""
+        if inode.grant is not None:
+            await self.volume.grants.withdraw(inode.number)
         if not self._room.has_room(inode.number):
             await self._wait_room(inode)
         inode.content_version += 1

@@ -41,6 +41,9 @@ class Handles:
         direct = bool(flags & O_DIRECT) or (writable and bool(flags & O_APPEND))
         handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
+        if not flags & O_DIRECT:
+            inode.paged_opens += 1
+            inode.pages_used += 1
         return Opened(self._number(handle), direct=direct, keep=not direct)
 
     def add_directory(self, inode: Inode, flags: int) -> Opened:
@@ -57,6 +60,8 @@ class Handles:
         handle = self.by_number.pop(number, None)
         if handle is None:
             return None
+        if not handle.flags & O_DIRECT and handle.inode.paged_opens:  # Directories are not counted.
+            handle.inode.paged_opens -= 1
         if handle.writable:
             handle.inode.write_opens -= 1
             handle.inode.mappable -= handle.mappable

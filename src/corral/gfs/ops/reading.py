@@ -33,6 +33,7 @@ class Reading:
         inode = found.inode if found is not None else self.volume.inodes.known(ino)
         glock, view = inode.glock, inode.view
         direct = found is not None and found.direct and not paged
+        inode.pages_used += paged
         if direct and inode.mappable:
             await self._kernel.take_mapped(inode, offset, size)
         if view.sweeping and not direct:
@@ -83,6 +84,8 @@ class Reading:
             raise
 
     async def _read_blocks(self, inode: Inode, offset: int, end: int) -> list[memoryview]:
+        if inode.grant is not None and inode.grant.was_writable:
+            await self.volume.grants.withdraw(inode.number)  # GFS-39
         data = self.volume.data_of(inode)
         first, last = offset // BLOCK, (end - 1) // BLOCK
         missing = data.missing(first, last - first + 1)

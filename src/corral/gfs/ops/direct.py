@@ -1,0 +1,263 @@
+"""Reads and writes of files that were opened with O_DIRECT (docs/design/direct.md).
+
+A request holds the glock only to find its blocks and to make the file's grant. Its transfer then runs under that grant,
+beside any number of others. A server may use the grant for later requests without calling the filesystem.
+
+A request that no grant can cover goes through the data cache, as the requests of other files do: one that is not
+aligned, that crosses the end of the file, or whose pages the kernel may have. Such a write is written back at once.
+
+  GFS-40  A write with O_DIRECT has reached the device when it returns.
+"""
+
+from collections.abc import Coroutine, Sequence
+from errno import EIO, ENOSPC
+from typing import Any, Final, final
+
+from corral.api.gfs import O_DIRECT, O_SYNC
+from corral.base.world import Buffer
+from corral.gfs.disk.extent import Extent
+from corral.gfs.disk.format import BLOCK, TRUNCATING
+from corral.gfs.disk.inode import Inode
+from corral.gfs.grants import Grant
+from corral.gfs.locking.glock import EX, SH
+from corral.gfs.ops.content import S_ISGID, S_ISUID, SIZE_MAX, Content
+from corral.gfs.ops.handles import OpenHandle
+
+
+@final
+class Direct:
+    """Receives all reads and writes, and passes those of files without O_DIRECT on."""
+
+    def __init__(self, content: Content) -> None:
+        self._content: Final = content
+        self._reading: Final = content.reading
+        self._volume: Final = content.volume
+        self._grants: Final = content.volume.grants
+        self._handles: Final = content.handles.by_number
+        self._turns: Final = content.volume.turns
+
+    def read(
+        self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False
+    ) -> Coroutine[Any, Any, Sequence[Buffer]]:
+        found = self._handles.get(handle)
+        if found is None or not found.flags & O_DIRECT or paged or not _is_aligned(offset, size):
+            return self._reading.read(ino, handle, offset, size, paged=paged)
+        return self._read(ino, handle, found.inode, offset, size)
+
+    def write(
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
+    ) -> Coroutine[Any, Any, int]:
+        found = self._handles.get(handle)
+        if found is None or not found.flags & O_DIRECT or from_cache:
+            return self._content.write(
+                ino, handle, offset, data, append=append, from_cache=from_cache, kill_suidgid=kill_suidgid
+            )
+        return self._write(ino, handle, found, offset, data, append, kill_suidgid)
+
+    async def release(self, handle: int) -> None:
+        """Withdraws the grant that an open file has used, before the file is closed."""
+        grant = self._grants.by_handle.get(handle)
+        if grant is not None:
+            await self._grants.withdraw(grant.number)
+
+    # --- grants ------------------------------------------------------------------------------------------------------
+
+    def _may_grant(self, inode: Inode, handle: int, end: int) -> bool:
+        if inode.extents is None or end * BLOCK > inode.size or inode.mappable or inode.flags & TRUNCATING:
+            return False
+        return handle in self._handles and not self._grants.is_closed
+
+    async def _grant(self, inode: Inode, handle: int, first: int, end: int) -> Grant | None:
+        """Returns the grant of a file whose glock is held, with the extents of the blocks [first, end) in memory.
+        Returns None if these blocks can have no grant."""
+        volume, grants, extents = self._volume, self._grants, inode.extents
+        while extents is not None and self._may_grant(inode, handle, end):
+            grant = grants.by_file.get(inode.number)
+            if not extents.is_loaded(first, end):
+                await volume.load_extents(extents, first, end)
+            elif grant is not None and not grant.is_active:
+                await grants.withdraw(inode.number)
+            elif inode.data is not None and not inode.data.is_clean:
+                await volume.data.write_clean(inode.data)
+            else:
+                volume.refuse()
+                inode.grant = grants.grant(inode.number, extents, inode.size // BLOCK, handle)
+                return inode.grant
+        return None
+
+    async def _begin(self, grant: Grant, size: int) -> bool:
+        """Waits for a turn and begins a transfer. Returns False if the grant was withdrawn in the meantime."""
+        await self._turns.take(grant.number)
+        if not grant.is_active:
+            self._turns.give()
+            return False
+        grant.begin(size)
+        return True
+
+    def _end(self, grant: Grant, size: int) -> None:
+        grant.end(size)
+        self._turns.give()
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    async def _read(self, ino: int, handle: int, inode: Inode, offset: int, size: int) -> Sequence[Buffer]:
+        volume, first, count = self._volume, offset // BLOCK, size // BLOCK
+        await volume.hold(inode, SH)
+        try:
+            grant = await self._grant(inode, handle, first, first + count)
+            runs = [] if grant is None else grant.extents.runs(first, count)
+        finally:
+            volume.drop(inode, SH)
+        if grant is not None:
+            written = [(physical, length) for _, physical, length in runs if physical]
+            if not written:
+                return [bytes(size)]
+            if await self._begin(grant, size):
+                try:
+                    content = iter(await volume.device.read_runs(written))
+                finally:
+                    self._end(grant, size)
+                return [next(content) if physical else bytes(length * BLOCK) for _, physical, length in runs]
+        return await self._reading.read(ino, handle, offset, size)
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    async def _write(
+        self, ino: int, handle: int, found: OpenHandle, offset: int, data: Buffer, append: bool, kill_suidgid: bool
+    ) -> int:
+        volume, inode = self._volume, found.inode
+        if not append and _is_aligned(offset, len(data)) and not inode.paged_opens and not inode.mappable:
+            if inode.pages_dropped != inode.pages_used:
+                await self._drop_pages(ino, inode)
+            with await volume.changes.enter(inode.number):
+                is_written = await self._write_granted(inode, handle, offset, data)
+            if is_written:
+                if found.sync:
+                    await volume.sync_inode(inode, data_only=found.flags & O_SYNC != O_SYNC)
+                return len(data)
+        written = await self._content.write(
+            ino, handle, offset, data, append=append, from_cache=False, kill_suidgid=kill_suidgid
+        )
+        await self._write_back(inode)
+        return written
+
+    async def _write_back(self, inode: Inode) -> None:
+        """Brings a write that went through the cache to the device. A hand-over may have done that already."""
+        if inode.data is not None and not inode.data.is_clean:
+            await self._volume.data.write_dirty(inode.data)
+        elif inode.loaded and inode.extents is None:
+            await self._volume.journal.commit()  # The content lies in the dinode.
+
+    async def _drop_pages(self, ino: int, inode: Inode) -> None:
+        """Drops the pages that earlier programs have left in the kernel, because no write under a grant does."""
+        volume, used = self._volume, inode.pages_used
+        notifier = volume.kernel.notifier
+        if notifier is not None:
+            await volume.hold(inode, EX)
+            dropped = volume.kernel.notify(inode, notifier.invalidate_inode(ino))
+            volume.drop(inode, EX)
+            await dropped
+        inode.pages_dropped = max(inode.pages_dropped, used)
+
+    async def _write_granted(self, inode: Inode, handle: int, offset: int, data: Buffer) -> bool:
+        """Writes under the file's grant. Returns False if the write must go through the cache instead."""
+        volume, thin = self._volume, self._content.thin
+        first, end = offset // BLOCK, (offset + len(data)) // BLOCK
+        if not thin.enabled:
+            await thin.enable()
+        if volume.must_throttle:
+            await volume.throttle()
+        await volume.hold(inode, EX)
+        try:
+            grant = await self._grant(inode, handle, first, end) if _may_overwrite(inode, end) else None
+            runs = [] if grant is None else grant.extents.runs(first, end - first)
+            converts = grant is None or not all(physical for _, physical, _ in runs)
+            if converts:
+                runs = await self._fill(inode, first, end)  # A write that extends the file gets whole units too.
+            if grant is None or not runs or not grant.is_active or not _may_overwrite(inode, end):
+                return False
+            self._allow_writes(inode, grant)
+        finally:
+            volume.drop(inode, EX)
+        if not await self._begin(grant, len(data)):
+            return False
+        await self._transfer(grant, runs, bytes(data))
+        return not converts or await self._convert(inode, grant, first, end)
+
+    async def _fill(self, inode: Inode, first: int, end: int) -> list[Extent]:
+        """Gives the blocks [first, end) places, and returns them. Returns none if there are no unwritten extents or too
+        little space. The write through the cache then takes what it can get."""
+        thin = self._content.thin
+        if not thin.enabled or inode.extents is None or end * BLOCK > SIZE_MAX:
+            return []
+        try:
+            return await thin.fill(inode, first, end)
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+            return []
+
+    def _allow_writes(self, inode: Inode, grant: Grant) -> None:
+        volume = self._volume
+        if not grant.was_writable:
+            inode.content_version += 1  # This voids a read-ahead.
+            if inode.data is not None:
+                inode.data.drop_all()
+        inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+        volume.touch(inode, times_only=True)
+        self._grants.allow_writes(grant)
+
+    async def _transfer(self, grant: Grant, runs: list[Extent], data: bytes) -> None:
+        """Carries out a write that has begun. It has a task of its own, because the device also finishes the write of a
+        caller that is cancelled, and the grant must be drained only then."""
+        world = self._volume.world
+        ended = world.future()
+
+        async def write() -> None:
+            failure = None
+            view, first = memoryview(data), runs[0][0]
+            try:
+                for logical, physical, count in runs:
+                    at = (logical - first) * BLOCK
+                    await self._volume.device.write(physical, [view[at : at + count * BLOCK]])
+            except OSError as error:
+                failure = OSError(ENOSPC if error.errno == ENOSPC else EIO, error.strerror)
+            self._end(grant, len(data))
+            if not ended.done():
+                ended.set_result(failure)
+
+        world.spawn(write(), "gfs: write directly")
+        failure: OSError | None = await ended
+        if failure is not None:
+            raise failure
+
+    async def _convert(self, inode: Inode, grant: Grant, first: int, end: int) -> bool:
+        """Marks blocks as written, after their data has reached the device. Returns False if the grant has ended since,
+        because the file may then have other blocks there."""
+        volume = self._volume
+        if volume.must_throttle:
+            await volume.throttle()
+        await volume.hold(inode, EX)
+        try:
+            if not grant.is_active:
+                return False
+            await self._content.thin.mark_written(inode, first, end)
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+            return False
+        finally:
+            volume.drop(inode, EX)
+        return True
+
+
+def _is_aligned(offset: int, size: int) -> bool:
+    return size > 0 and offset >= 0 and not (offset | size) % BLOCK
+
+
+def _may_overwrite(inode: Inode, end: int) -> bool:
+    """Returns whether a write up to block `end` changes nothing but data and times: neither the mode, nor pages or the
+    size in the kernel."""
+    if inode.paged_opens or inode.pages_dropped != inode.pages_used or inode.mode & (S_ISUID | S_ISGID):
+        return False
+    return not inode.view.too_small_to_set(end * BLOCK)

@@ -1,0 +1,185 @@
+"""The direct loop between a socket that stands for /dev/fuse and a real image."""
+
+import asyncio
+import errno
+import os
+import socket
+import struct
+from contextlib import asynccontextmanager
+
+import pytest
+
+from corral.base.hitters import HeavyHitters
+from corral.fuse import direct
+from corral.fuse import protocol as p
+from corral.fuse.device import FuseDevice
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.grants import Grants
+from corral.gfs.locking.glock import INODE, Glock
+from corral.real.disk import BLOCK, open_disk
+from corral.real.workers import Workers
+from tests.support.gfs.world import World
+from tests.support.plants.beside import caught_by
+
+HANDLE, FIRST, BLOCKS = 5, 20, 64
+
+
+class Rig:
+    """Stands for the kernel, the session and the disk's watch. The file's blocks begin at block FIRST of the image."""
+
+    def __init__(self, disk):
+        self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.kernel.setblocking(False)
+        ours.setblocking(False)
+        self.fuse = FuseDevice(ours.detach(), 128 << 10)
+        self.disk, self.may_reply, self.may_write, self.held, self.doubts = disk, True, True, False, 0
+        self.served, self.errors, self.let_go = [], [], asyncio.Event()
+        extents, grants = ExtentTree(7, Glock(INODE, 7)), Grants(World())
+        extents.insert(None, 0, FIRST, BLOCKS)
+        self.grant = grants.grant(7, extents, BLOCKS, HANDLE)
+        grants.allow_writes(self.grant)
+        self.loop = direct.DirectLoop(grants, Device(World(), disk, None, lambda: self.may_write), disk, self)
+        self.loop.attach(self.fuse, HeavyHitters(), lambda: self.may_reply, self.serve, lambda: None)
+
+    def clearance(self, *, writes):
+        return 0 if writes and self.held else self.doubts + 1
+
+    async def wait_after(self, error, *, writes):
+        self.errors.append(error.errno)
+        await self.let_go.wait()
+
+    def serve(self, length):
+        self.served.append(bytes(self.fuse.header) + bytes(self.fuse.data[: length - p.HEADER_BUFFER]))
+
+    def send(self, unique, offset, size, data=b"", *, handle=HANDLE, kind=p.READ_LOCK_OWNER, flags=0):
+        body = struct.pack("=QQIIQII", handle, offset, size, kind, 0, flags, 0) + data
+        request = p.HEADER.pack(40 + len(body), p.WRITE if data else p.READ, unique, 7, 0, 0, 1, 0, 0) + body
+        self.kernel.send(request)
+        return request
+
+    def receive(self):
+        while length := self.loop.receive():
+            self.serve(length)
+
+    async def drained(self):
+        if self.grant.weight:
+            self.grant.drained.append(asyncio.get_running_loop().create_future())
+            await self.grant.drained[-1]
+
+    def replies(self):
+        found = {}
+        while True:
+            try:
+                reply = self.kernel.recv(1 << 20)
+            except BlockingIOError:
+                return found
+            length, error, unique = struct.unpack_from("=IiQ", reply)
+            assert (length, error) == (len(reply), 0)
+            found[unique] = reply[16:]
+
+
+@asynccontextmanager
+async def rigged(path, *, read_only=False):
+    path.write_bytes(bytes((FIRST + BLOCKS) * BLOCK))
+    workers = Workers(asyncio.get_running_loop(), "disk", 1)
+    disk = await open_disk(workers, str(path), read_only=read_only)
+    rig = Rig(disk)
+    try:
+        if not rig.loop.is_wanted:
+            pytest.skip("this kernel or filesystem has no asynchronous direct reads")
+        async with asyncio.timeout(60):
+            yield rig
+    finally:
+        rig.let_go.set()
+        rig.loop.close()
+        disk.close()
+        await disk.wait_quiet()
+        workers.close()
+        rig.fuse.close()
+        rig.kernel.close()
+
+
+def test_a_batch_is_written_to_its_blocks_and_read_back(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            for block in range(1, 11):
+                rig.send(block, block * BLOCK, BLOCK, bytes([block]) * BLOCK)
+            rig.receive()
+            assert [writes for _, writes in rig.loop.ages()] == [True] * 10
+            await rig.drained()
+            assert rig.replies() == dict.fromkeys(range(1, 11), struct.pack("=II", BLOCK, 0))
+            rig.send(20, 2 * BLOCK, 2 * BLOCK)
+            rig.receive()
+            await rig.drained()
+            assert rig.replies() == {20: b"\2" * BLOCK + b"\3" * BLOCK}
+            assert (rig.served, rig.loop.ages()) == ([], [])
+
+    asyncio.run(body())
+    assert (tmp_path / "image").read_bytes()[(FIRST + 10) * BLOCK :][:BLOCK] == b"\x0a" * BLOCK
+
+
+def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            data = os.urandom(BLOCK)
+            sent = [
+                rig.send(1, 0, BLOCK, handle=6),
+                rig.send(2, 0, BLOCK, kind=0),
+                rig.send(3, 512, BLOCK, data),
+                rig.send(4, 0, BLOCK, data, kind=p.WRITE_CACHE),
+                rig.send(5, 0, BLOCK, data, flags=os.O_APPEND),
+                rig.send(6, 0, BLOCK, data, flags=os.O_DSYNC),
+                rig.send(7, 0, 2 * BLOCK, data),
+                rig.send(8, 0, BLOCKS * BLOCK),
+            ]
+            rig.receive()
+            assert (rig.served, rig.grant.weight) == (sent, 0)
+
+    asyncio.run(body())
+
+
+def test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            sent = []
+            for rig.may_write, rig.held in ((False, False), (True, True)):
+                sent.append(rig.send(1, 0, BLOCK, b"x" * BLOCK))
+                rig.receive()
+                await rig.drained()
+            assert (rig.served, rig.replies()) == (sent, {})
+
+    asyncio.run(body())
+    assert b"x" not in (tmp_path / "image").read_bytes()
+
+
+@caught_by("FUSE-12", test_no_write_begins_without_the_lease_or_during_a_hold)
+def test_the_loop_ignores_a_hold(monkeypatch):
+    monkeypatch.setattr(direct.DirectLoop, "_clearances", lambda self: (1, 1))
+
+
+@pytest.mark.parametrize(("name", "value"), [("may_reply", False), ("doubts", 1)])
+def test_no_reply_follows_a_lapse_of_the_lease_or_a_doubt_about_the_cache(tmp_path, name, value):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            sent = {rig.send(1, 0, BLOCK), rig.send(2, 0, BLOCK, b"x" * BLOCK)}
+            rig.receive()
+            setattr(rig, name, value)
+            await rig.drained()
+            assert (set(rig.served), rig.replies()) == (sent, {})
+
+    asyncio.run(body())
+
+
+def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image", read_only=True) as rig:
+            sent = rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await asyncio.sleep(0)
+            assert (rig.errors, rig.served, bool(rig.grant.weight)) == ([errno.EBADF], [], True)
+            rig.let_go.set()
+            await rig.drained()
+            assert rig.served == [sent]
+
+    asyncio.run(body())
