@@ -1,8 +1,8 @@
-"""The direct loop: serves the reads and writes that a grant covers, from /dev/fuse to the disk and back.
+"""The direct loop: serves the reads, writes and flushes that a grant covers, from /dev/fuse to the disk and back.
 
 `receive` reads requests until one is not covered, and submits the covered ones with one system call. `_completed`
-answers them. No request becomes a coroutine or a task, and its data stays in the buffer into which the kernel has put
-it (docs/design/direct.md).
+answers them. The data of a request stays in the buffer into which the kernel has put it. Only a write into unwritten
+blocks calls the filesystem, before its reply (docs/design/direct.md).
 
 The loop handles only success. A transfer that has failed, or that the disk cannot take without waiting, is handed to
 the session as if it had just arrived. So the rules for errors and repeats exist once.
@@ -17,10 +17,11 @@ import mmap
 import os
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final, Protocol, final
+from typing import Any, Final, Protocol, final
 
+from corral.base.coroutines import resume
 from corral.base.hitters import HeavyHitters
 from corral.base.time import Nanoseconds
 from corral.fuse import protocol as p
@@ -41,6 +42,7 @@ BATCH_MAX: Final = 64  # After so many requests, other work of the event loop co
 _PAGE: Final = mmap.PAGESIZE
 # These are length, opcode, unique and the length of extensions, and then handle, offset, size and the two flags.
 _REQUEST: Final = struct.Struct("=IIQ20xH2xQQII8xI4x")
+_FSYNC_SIZE: Final = p.HEADER_SIZE + 16  # Its flags lie in the lower half of the offset of the other requests.
 _WRITTEN: Final = struct.Struct("=IiQII")
 _FOR_THE_FILESYSTEM: Final = os.O_APPEND | os.O_SYNC
 _NOT_BEGUN: Final = (errno.EAGAIN, *UNSUPPORTED)
@@ -50,6 +52,14 @@ _pack_written: Final = _WRITTEN.pack
 _pack_header: Final = replies.HEADER.pack_into
 _readv: Final = os.readv
 _write: Final = os.write
+
+
+class Granter(Protocol):
+    """The filesystem, as the maker of grants (gfs/ops/direct.py)."""
+
+    def needs_only_a_flush(self, grant: Grant) -> bool: ...
+
+    def mark_written(self, grant: Grant, offset: int, size: int) -> Coroutine[Any, Any, bool]: ...
 
 
 class DiskWatch(Protocol):
@@ -65,20 +75,24 @@ class DiskWatch(Protocol):
 
 @final
 class _Slot:
-    """A buffer, and the request in it. `grant` is None unless the request is a transfer of the loop."""
-
-    __slots__ = ("at", "buffers", "clearance", "grant", "index", "reply", "sent", "size", "unique", "view", "writes")
+    """A buffer, and the request in it. `grant` is None unless the disk may still carry the request out."""
 
     def __init__(self, index: int, memory: memoryview, room: int) -> None:
         self.index: Final = index
         self.at: Final = index * room + _PAGE
         self.view: Final = memory[self.at - p.HEADER_BUFFER : (index + 1) * room]
+        self.room: Final = room - _PAGE
         self.buffers: Final = (self.view,)
         self.reply: Final = self.view[p.HEADER_BUFFER - replies.HEADER_SIZE :]
         self.grant: Grant | None = None
+        self.file = 0
+        self.opcode = 0
         self.unique = 0
+        self.length = 0  # This is the length of the request, and `size` that of its transfer.
+        self.offset = 0
         self.size = 0
-        self.writes = False
+        self.converts = False  # The request writes to unwritten blocks.
+        self.covers = 0  # A flush covers so many writes of the loop.
         self.clearance = 0
         self.sent = 0  # This is 0 unless the disk has the transfer.
 
@@ -87,11 +101,17 @@ class _Slot:
 class DirectLoop:
     """The direct loop of one mount. `watch` is None for a mount without a cluster."""
 
-    def __init__(self, grants: Grants, device: Device, disk: RealDisk, watch: DiskWatch | None) -> None:
-        self.reads = 0
+    def __init__(
+        self, grants: Grants, granter: Granter, device: Device, disk: RealDisk, watch: DiskWatch | None
+    ) -> None:
+        self.reads = 0  # These five count the requests that the loop has answered.
         self.writes = 0
+        self.flushes = 0
         self.read_bytes = 0
         self.write_bytes = 0
+        self.written = 0  # This counts the writes that the disk has completed.
+        self.durable = 0  # A flush of the loop has covered so many of them.
+        self._granter: Final = granter
         self._granted: Final = grants.by_handle
         self._device: Final = device
         self._disk: Final = disk
@@ -106,11 +126,13 @@ class DirectLoop:
         self._under_way = 0
         self._bytes = 0
         self._failures: Final[set[asyncio.Task[None]]] = set()
+        self._conversions: Final[set[asyncio.Task[None]]] = set()
         self._fuse: FuseDevice
         self._hitters: HeavyHitters[int]
         self._may_reply: Callable[[], bool]
         self._serve: Callable[[int], None]
         self._answered: Callable[[], None]
+        self._end: Callable[[BaseException], None]
 
     def attach(
         self,
@@ -119,10 +141,12 @@ class DirectLoop:
         may_reply: Callable[[], bool],
         serve: Callable[[int], None],
         answered: Callable[[], None],
+        end: Callable[[BaseException], None],
     ) -> None:
-        """Connects the session. `serve(length)` serves the request in the buffers of `fuse`."""
+        """Connects the session. `serve(length)` serves the request in the buffers of `fuse`, and `end(bug)` withdraws
+        the mount."""
         self._fuse, self._hitters = fuse, hitters
-        self._may_reply, self._serve, self._answered = may_reply, serve, answered
+        self._may_reply, self._serve, self._answered, self._end = may_reply, serve, answered, end
 
     @property
     def is_wanted(self) -> bool:
@@ -132,7 +156,8 @@ class DirectLoop:
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes."""
         now = time.monotonic_ns()
-        return [(now - slot.sent, slot.writes) for slot in self._slots if slot.sent] if self._under_way else []
+        slots = self._slots if self._under_way else []
+        return [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
 
     def _open(self) -> bool:
         room = _PAGE + len(self._fuse.data)
@@ -158,6 +183,11 @@ class DirectLoop:
         """Takes no further request, and gives the disk back when the last transfer has ended."""
         self._is_usable = False
         self._is_closed = True
+        for task in self._conversions:
+            asyncio.get_running_loop().call_soon(task.cancel)  # It may wait for a lock that is never granted.
+        self._close_if_idle()
+
+    def _close_if_idle(self) -> None:
         if self._queue is not None and not self._under_way:
             self._queue.close()
             self._queue = None
@@ -168,7 +198,7 @@ class DirectLoop:
     def receive(self) -> int:
         """Serves the requests that grants cover. It returns and raises as `FuseDevice.receive` does, with the first
         other request."""
-        queue, fd, granted = self._queue, self._fuse.fd, self._granted
+        queue, fd = self._queue, self._fuse.fd
         assert queue is not None
         batch: list[_Slot] = []
         length = 0
@@ -180,28 +210,11 @@ class DirectLoop:
                     length = _readv(fd, slot.buffers)
                 except (BlockingIOError, FileNotFoundError):  # The kernel may have withdrawn a request.
                     break
-                if length < p.HEADER_BUFFER or self._under_way == SLOTS - 1 or self._bytes >= BYTES_MAX:
+                if self._under_way == SLOTS - 1 or self._bytes >= BYTES_MAX or not self._admit(queue, slot, length):
                     break
-                fields: tuple[int, int, int, int, int, int, int, int, int] = _unpack_request(slot.view)
-                stated, opcode, unique, extensions, handle, offset, size, kind, flags = fields
-                writes = opcode == p.WRITE
-                if writes:
-                    if kind & p.WRITE_CACHE or flags & _FOR_THE_FILESYSTEM or length != p.HEADER_BUFFER + size:
-                        break
-                elif opcode != p.READ or not kind & p.READ_LOCK_OWNER or size > len(slot.view) - p.HEADER_BUFFER:
-                    break
-                grant = granted.get(handle)
-                if grant is None or stated != length or extensions:
-                    break
-                place = grant.admit(offset, size, writes)
-                if not place:
-                    break
-                free.pop()
-                slot.grant, slot.unique, slot.size, slot.writes = grant, unique, size, writes
+                batch.append(free.pop())
                 self._under_way += 1
-                self._bytes += size
-                queue.prepare(slot.index, writes, slot.at, size, place)
-                batch.append(slot)
+                self._bytes += slot.size
                 length = 0
         finally:
             if batch:
@@ -211,19 +224,58 @@ class DirectLoop:
             self._shrink(slot, length)
         return length
 
-    def _clearances(self) -> tuple[int, int]:
-        """Returns the clearance of reads and that of writes."""
-        watch = self._watch
-        return (1, 1) if watch is None else (watch.clearance(writes=False), watch.clearance(writes=True))
+    def _admit(self, queue: Queue, slot: _Slot, length: int) -> bool:
+        """Begins and prepares the transfer for the request in a slot, if a grant covers it."""
+        fields: tuple[int, int, int, int, int, int, int, int, int] = _unpack_request(slot.view)
+        stated, opcode, unique, extensions, handle, offset, size, kind, flags = fields
+        grant = self._granted.get(handle)
+        if grant is None or stated != length or extensions:
+            return False
+        converts = False
+        if opcode == p.READ:
+            if length != p.HEADER_BUFFER or not kind & p.READ_LOCK_OWNER or size > slot.room:
+                return False
+            place = grant.admit(offset, size, False)
+        elif opcode == p.WRITE:
+            if length != p.HEADER_BUFFER + size or kind & p.WRITE_CACHE or flags & _FOR_THE_FILESYSTEM:
+                return False
+            place = grant.admit(offset, size, True)
+            if not place:
+                converts = True
+                place = grant.admit(offset, size, True, False)
+        elif opcode == p.FSYNC and length == _FSYNC_SIZE and offset & p.FSYNC_DATA_ONLY:
+            if not self._disk.can_flush or not self._granter.needs_only_a_flush(grant):
+                return False
+            place = size = 0
+            grant.begin(size)
+            slot.covers = self.written
+            queue.prepare_flush(slot.index)
+        else:
+            return False
+        if place:
+            queue.prepare(slot.index, opcode == p.WRITE, slot.at, size, place)
+        elif opcode != p.FSYNC:
+            return False
+        slot.grant, slot.file, slot.opcode, slot.unique = grant, grant.number, opcode, unique
+        slot.length, slot.offset, slot.size, slot.converts = length, offset, size, converts
+        return True
+
+    def _clearance(self, *, writes: bool) -> int:
+        return 1 if self._watch is None else self._watch.clearance(writes=writes)
 
     def _submit(self, queue: Queue, batch: list[_Slot]) -> None:
-        for_reads, for_writes = self._clearances()
-        if not self._device.may_write():
-            for_writes = 0
+        for_reads = for_writes = -1
         now = time.monotonic_ns()
         refused: list[tuple[int, int]] = []
         for slot in batch:
-            slot.clearance = for_writes if slot.writes else for_reads
+            if slot.opcode == p.READ:
+                if for_reads < 0:
+                    for_reads = self._clearance(writes=False)
+                slot.clearance = for_reads
+            else:
+                if for_writes < 0:
+                    for_writes = self._clearance(writes=True) if self._device.may_write() else 0
+                slot.clearance = for_writes
             if slot.clearance:
                 slot.sent = now
                 queue.add(slot.index)
@@ -237,82 +289,159 @@ class DirectLoop:
 
     def _completed(self, results: list[tuple[int, int]]) -> None:
         """Answers the transfers that have ended. Each result has the index of a slot, and a length or -errno."""
-        fd, hitters, device = self._fuse.fd, self._hitters, self._device
-        may_reply = not self._is_closed and self._may_reply()
-        clearance = self._clearances()[0]
-        failed: list[tuple[int, int]] = []
+        clearance = self._reply_clearance()
+        others: list[tuple[_Slot, int]] = []
         for index, result in results:
             slot = self._slots[index]
-            size, grant = slot.size, slot.grant
-            assert grant is not None
-            if result != size or not may_reply or slot.clearance != clearance:
-                failed.append((index, result))
-                continue
-            try:
-                if slot.writes:
-                    _write(fd, _pack_written(_WRITTEN.size, 0, slot.unique, size, 0))
-                else:
-                    _pack_header(slot.reply, 0, replies.HEADER_SIZE + size, 0, slot.unique)
-                    _write(fd, slot.reply[: replies.HEADER_SIZE + size])
-            except OSError:
-                pass  # The caller or the connection has ended. The session learns of the latter when it reads.
-            hitters.left -= 1
-            if not hitters.left:
-                hitters.take(time.monotonic_ns(), grant.number)
-            hitter = hitters.get(grant.number)
-            if slot.writes:
-                self.writes += 1
-                self.write_bytes += size
-                device.writes += 1
-                device.write_bytes += size
-                if hitter is not None:
-                    hitter.write_bytes += size
+            slot.sent = 0
+            if result != slot.size or slot.clearance != clearance:
+                others.append((slot, result))
+            elif slot.opcode == p.READ:
+                self._reply_to_read(slot)
+            elif slot.opcode == p.FSYNC:
+                self._reply_to_flush(slot)
             else:
-                self.reads += 1
-                self.read_bytes += size
-                device.reads += 1
-                device.read_bytes += size
-                if hitter is not None:
-                    hitter.read_bytes += size
-            self._free(slot)
-        for index, result in failed:
-            self._fail(self._slots[index], result)
+                self.written += 1
+                if slot.converts:
+                    others.append((slot, result))
+                else:
+                    self._reply_to_write(slot)
+        for slot, result in others:  # These run code of the filesystem, which can take long.
+            if slot.converts and result == slot.size and slot.clearance == clearance:
+                self._convert(slot)
+            else:
+                self._fail(slot, result)
         self._answered()
+
+    def _reply_clearance(self) -> int:
+        return self._clearance(writes=False) if not self._is_closed and self._may_reply() else 0
+
+    def _reply_to_read(self, slot: _Slot) -> None:
+        size, device = slot.size, self._device
+        _pack_header(slot.reply, 0, replies.HEADER_SIZE + size, 0, slot.unique)
+        self._send(slot.reply[: replies.HEADER_SIZE + size])
+        self.reads += 1
+        self.read_bytes += size
+        device.reads += 1
+        device.read_bytes += size
+        self._count_use(slot.file, size, 0)
+        self._free(slot)
+
+    def _reply_to_write(self, slot: _Slot) -> None:
+        size, device = slot.size, self._device
+        self._send(_pack_written(_WRITTEN.size, 0, slot.unique, size, 0))
+        self.writes += 1
+        self.write_bytes += size
+        device.writes += 1
+        device.write_bytes += size
+        self._count_use(slot.file, 0, size)
+        self._free(slot)
+
+    def _reply_to_flush(self, slot: _Slot) -> None:
+        if not self._disk.can_flush:  # Another flush may have taken the error of this one.
+            self._pass_on(slot)
+            return
+        self._send(replies.reply(slot.unique, b""))
+        self.flushes += 1
+        self.durable = max(self.durable, slot.covers)
+        self._count_use(slot.file, 0, 0)
+        self._free(slot)
+
+    def _send(self, reply: bytes | memoryview) -> None:
+        try:
+            _write(self._fuse.fd, reply)
+        except OSError:
+            return  # The caller or the connection has ended. The session learns of the latter when it reads.
+
+    def _count_use(self, file: int, read: int, written: int) -> None:
+        hitters = self._hitters
+        hitters.left -= 1
+        if not hitters.left:
+            hitters.take(time.monotonic_ns(), file)
+        hitter = hitters.get(file)
+        if hitter is not None:
+            hitter.read_bytes += read
+            hitter.write_bytes += written
+
+    # --- unwritten blocks --------------------------------------------------------------------------------------------
+
+    def _convert(self, slot: _Slot) -> None:
+        """Has the blocks of a write marked as written. The transfer ends first, because that may wait for a lock whose
+        holder drains the grant."""
+        grant, slot.grant = slot.grant, None
+        assert grant is not None
+        grant.end(slot.size)
+        marking = self._granter.mark_written(grant, slot.offset, slot.size)
+        try:
+            first = marking.send(None)
+        except StopIteration as end:
+            self._converted(slot, end.value)
+        except Exception as bug:
+            self._end(bug)
+            self._converted(slot, False)
+        else:
+            _start(self._conversions, self._go_on_converting(slot, marking, first))
+
+    async def _go_on_converting(self, slot: _Slot, marking: Coroutine[Any, Any, bool], first: Any) -> None:
+        try:
+            is_marked = await resume(marking, first)
+        except asyncio.CancelledError:
+            is_marked = False
+        except Exception as bug:
+            self._end(bug)
+            is_marked = False
+        self._converted(slot, is_marked)
+
+    def _converted(self, slot: _Slot, is_marked: bool) -> None:
+        if is_marked and slot.clearance == self._reply_clearance():
+            self._reply_to_write(slot)
+        else:
+            self._pass_on(slot)
+
+    # --- everything but success --------------------------------------------------------------------------------------
 
     def _fail(self, slot: _Slot, result: int) -> None:
         slot.sent = 0
         if -result in UNSUPPORTED:
             self._is_usable = False
-        if result >= 0 or -result in _NOT_BEGUN or self._watch is None:
+        if result >= 0 or -result in _NOT_BEGUN:
             self._pass_on(slot)
             return
-        task = asyncio.get_running_loop().create_task(self._wait_after(self._watch, slot, -result))
-        self._failures.add(task)
-        task.add_done_callback(self._failures.discard)
+        error = OSError(-result, os.strerror(-result))
+        if slot.opcode == p.FSYNC:
+            self._disk.flush_failed(error)
+        if self._watch is None:
+            self._pass_on(slot)
+        else:
+            _start(self._failures, self._wait_after(self._watch, slot, error))
 
-    async def _wait_after(self, watch: DiskWatch, slot: _Slot, number: int) -> None:
-        await watch.wait_after(OSError(number, os.strerror(number)), writes=slot.writes)
+    async def _wait_after(self, watch: DiskWatch, slot: _Slot, error: OSError) -> None:
+        await watch.wait_after(error, writes=slot.opcode != p.READ)
         self._pass_on(slot)
 
     def _pass_on(self, slot: _Slot) -> None:
         """Hands a request to the session. Its caller has no reply yet, so a write may be carried out again."""
-        length = p.HEADER_BUFFER + slot.size * slot.writes
-        self._fuse.take(slot.view[:length])
+        self._fuse.take(slot.view[: slot.length])
         self._free(slot)
-        self._serve(length)
+        self._serve(slot.length)
 
     def _free(self, slot: _Slot) -> None:
         grant, slot.grant = slot.grant, None
-        assert grant is not None
-        slot.sent = 0
         self._under_way -= 1
         self._bytes -= slot.size
         self._shrink(slot, slot.size)
         (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
-        grant.end(slot.size)
+        if grant is not None:
+            grant.end(slot.size)
         if self._is_closed:
-            self.close()
+            self._close_if_idle()
 
     def _shrink(self, slot: _Slot, used: int) -> None:
         if used > SMALL + p.HEADER_BUFFER and slot.index >= LARGE_SLOTS:
-            self._memory.madvise(mmap.MADV_DONTNEED, slot.at + SMALL, len(self._fuse.data) - SMALL)
+            self._memory.madvise(mmap.MADV_DONTNEED, slot.at + SMALL, slot.room - SMALL)
+
+
+def _start(tasks: "set[asyncio.Task[None]]", work: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.get_running_loop().create_task(work)
+    tasks.add(task)
+    task.add_done_callback(tasks.discard)

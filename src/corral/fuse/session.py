@@ -192,7 +192,7 @@ class Session:
 
     def serve_directly(self, direct: DirectLoop) -> None:
         """Connects the direct loop, which the session closes."""
-        direct.attach(self._device, self._hitters, self._may_reply, self._serve, self._polling.sent)
+        direct.attach(self._device, self._hitters, self._may_reply, self._serve, self._polling.sent, self._end)
         self._direct = direct
 
     def _may_reply(self) -> bool:
@@ -232,6 +232,7 @@ class Session:
         if direct is not None:
             counts[p.READ] += direct.reads
             counts[p.WRITE] += direct.writes
+            counts[p.FSYNC] += direct.flushes
         return FuseStatistics(
             requests={p.OPCODE_NAMES.get(code, str(code)): count for code, count in enumerate(counts) if count},
             inline=self._inline,

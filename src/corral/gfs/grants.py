@@ -1,7 +1,7 @@
 """Grants: the right to read and write the blocks of a file on the device, without its glock and past the data cache.
 
 A grant is made while the glock is held, and outlives that hold. Its map is the file's extent tree, of which it covers
-the written extents that are in memory. It is withdrawn, and its transfers are drained, before anything happens that
+the extents that are in memory. It is withdrawn, and its transfers are drained, before anything happens that
 would make a transfer wrong (docs/design/direct.md).
 
   GFS-38  No transfer of a grant is under way when a glock is lowered, or when a block of its file is freed or changed
@@ -48,9 +48,10 @@ class Grant:
         self.handles: Final[list[int]] = []
         self.drained: Final[list[Any]] = []  # Each future completes when the last transfer has ended.
 
-    def admit(self, offset: int, size: int, write: bool) -> int:
+    def admit(self, offset: int, size: int, write: bool, written: bool = True) -> int:
         """Begins a transfer if the grant covers it in one piece, and returns its offset on the device. Otherwise it
-        returns 0, and the request must go to the filesystem."""
+        returns 0, and the request must go to the filesystem. Without `written`, it covers only unwritten blocks, and
+        the caller must have them marked before it replies."""
         if (offset | size) % BLOCK or not size or self.weight >= WEIGHT_MAX:
             return 0
         if not (self.is_writable if write else self.is_active):
@@ -58,7 +59,7 @@ class Grant:
         block, count = offset // BLOCK, size // BLOCK
         if block + count > self.blocks:
             return 0
-        physical = self.extents.place(block, count)
+        physical = self.extents.place(block, count, written)
         if physical:
             self.begin(size)
         return physical * BLOCK

@@ -180,7 +180,7 @@ async def _serve(
 def _serve_directly(mounted: Mount, native: AnyMount, disk: RealDisk) -> None:
     assert native.filesystem is not None
     volume, watch = native.filesystem.volume, native.watch if isinstance(native, NativeMount) else None
-    direct = DirectLoop(volume.grants, volume.device, disk, watch)
+    direct = DirectLoop(volume.grants, native.filesystem.direct, volume.device, disk, watch)
     if watch is not None:
         watch.bypass = direct
     mounted.session.serve_directly(direct)

@@ -49,10 +49,11 @@ T = TypeVar("T")
 
 
 class Bypass(Protocol):
-    """The direct loop, whose transfers go to the disk by themselves. `writes` counts the writes that it has
-    acknowledged."""
+    """The direct loop, whose transfers go to the disk by themselves. `written` counts its writes that have ended,
+    and `durable` those of them that its own flushes have covered."""
 
-    writes: int
+    written: int
+    durable: int
 
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes."""
@@ -189,8 +190,8 @@ class WatchedDisk:
 
     def _note_bypassed(self, unflushed: Unflushed) -> None:
         """Records the writes of the direct loop since the last call. There are no copies of them."""
-        if self.bypass is not None and self.bypass.writes != self._bypassed:
-            self._bypassed = self.bypass.writes
+        if self.bypass is not None and self.bypass.written > max(self._bypassed, self.bypass.durable):
+            self._bypassed = self.bypass.written
             unflushed.add_unknown()
 
     # --- requests ----------------------------------------------------------------------------------------------------

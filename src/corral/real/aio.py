@@ -33,6 +33,7 @@ _IOCB: Final = struct.Struct("=QIIHhIQQqQII")
 _EVENT: Final = struct.Struct("=Q8xq8x")
 _IOCB_SIZE: Final = _IOCB.size
 _EVENT_SIZE: Final = _EVENT.size
+_FDSYNC: Final = 3
 _RESFD: Final = 1
 _NOWAIT: Final = 8  # RWF_NOWAIT
 
@@ -92,6 +93,11 @@ class Queue:
             self._iocbs, index * _IOCB_SIZE,
             index, 0, self._flags, writes, 0, self._fd, self._address + at, length, offset, 0, _RESFD, self._eventfd,
         )  # fmt: skip
+
+    def prepare_flush(self, index: int) -> None:
+        _pack_iocb(
+            self._iocbs, index * _IOCB_SIZE, index, 0, 0, _FDSYNC, 0, self._fd, 0, 0, 0, 0, _RESFD, self._eventfd
+        )
 
     def add(self, index: int) -> None:
         """Adds a prepared transfer to the next `submit`."""

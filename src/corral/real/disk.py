@@ -1,8 +1,8 @@
 """A shared block device or image, read and written past the page cache (World.disk; docs/design/engines.md).
 
 A write is a synchronous `pwritev` in a thread, except in the direct loop of a mount, which borrows the descriptor.
-When this process is *gone*, none of its writes is under way. (An image on NFS is the exception: the server may still
-carry out a write that a killed process has sent.)
+When this process is *gone*, none of its writes is under way (marks.py). An image on NFS is the exception: the server
+may still carry out a write that a killed process has sent.
 Short reads need no thread (aio.py), and the others are a `preadv` in one. O_DIRECT requires aligned memory. Each thread
 has one aligned buffer, through which transfers pass; a write whose buffers are already aligned uses them directly,
 without a copy.
@@ -147,6 +147,17 @@ class RealDisk:
         """Returns the descriptor for transfers that bypass this object. It stays open until `take_back`."""
         self._began()
         return self._fd
+
+    @property
+    def can_flush(self) -> bool:
+        """Returns False after a failed flush, because the kernel reports its error only once."""
+        return self._failed is None
+
+    def flush_failed(self, error: OSError) -> OSError:
+        """Records a failed flush. The kernel may have dropped the pages that it could not write, and the next flush
+        would succeed without them."""
+        self._failed = failed = OSError(error.errno, f"{self.path}: flush failed: {error.strerror}")
+        return failed
 
     def take_back(self) -> None:
         self._ended(None, False)
@@ -366,10 +377,7 @@ class RealDisk:
         try:
             os.fdatasync(self._fd)
         except OSError as error:
-            # The kernel may have dropped the pages that it could not write,
-            # and the next flush would succeed without them.
-            self._failed = failed = OSError(error.errno, f"{self.path}: flush failed: {error.strerror}")
-            raise failed from None
+            raise self.flush_failed(error) from None
 
     def _discard(self, offset: int, length: int) -> None:
         try:

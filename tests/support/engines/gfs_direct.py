@@ -98,12 +98,16 @@ class Image:
         filesystem = node.filesystem
         grant = filesystem.volume.grants.by_handle.get(handle)
         place = 0 if grant is None else grant.admit(offset, size, data is not None)
+        converts = not place and grant is not None and data is not None
+        if converts:
+            place = grant.admit(offset, size, True, False)
         if place:
             self.admitted += 1
             disk = filesystem.volume.device.disk
             found = await (disk.read(place, size) if data is None else disk.write(place, [memoryview(data)]))
             grant.end(size)
-            return found
+            if not converts or await filesystem.direct.mark_written(grant, offset, size):
+                return found
         if data is None:
             return b"".join(await filesystem.read(self.ino, handle, offset, size))
         written = await filesystem.write(

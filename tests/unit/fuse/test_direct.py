@@ -36,11 +36,26 @@ class Rig:
         self.disk, self.may_reply, self.may_write, self.held, self.doubts = disk, True, True, False, 0
         self.served, self.errors, self.let_go = [], [], asyncio.Event()
         extents, grants = ExtentTree(7, Glock(INODE, 7)), Grants(World())
-        extents.insert(None, 0, FIRST, BLOCKS)
+        extents.insert(None, 0, FIRST, BLOCKS - 1)
+        extents.insert(None, BLOCKS - 1, FIRST + BLOCKS - 1, 1, False)
         self.grant = grants.grant(7, extents, BLOCKS, HANDLE)
         grants.allow_writes(self.grant)
-        self.loop = direct.DirectLoop(grants, Device(World(), disk, None, lambda: self.may_write), disk, self)
-        self.loop.attach(self.fuse, HeavyHitters(), lambda: self.may_reply, self.serve, lambda: None)
+        self.is_committed, self.marked = True, asyncio.get_running_loop().create_future()
+        self.loop = direct.DirectLoop(grants, self, Device(World(), disk, None, lambda: self.may_write), disk, self)
+        self.loop.attach(
+            self.fuse, HeavyHitters(), lambda: self.may_reply, self.serve, lambda: None, self.errors.append
+        )
+
+    def needs_only_a_flush(self, grant):
+        return self.is_committed
+
+    async def mark_written(self, grant, offset, size):
+        return await self.marked
+
+    def sync(self, unique, flags):
+        request = p.HEADER.pack(56, p.FSYNC, unique, 7, 0, 0, 1, 0, 0) + struct.pack("=QII", HANDLE, flags, 0)
+        self.kernel.send(request)
+        return request
 
     def clearance(self, *, writes):
         return 0 if writes and self.held else self.doubts + 1
@@ -50,7 +65,7 @@ class Rig:
         await self.let_go.wait()
 
     def serve(self, length):
-        self.served.append(bytes(self.fuse.header) + bytes(self.fuse.data[: length - p.HEADER_BUFFER]))
+        self.served.append((bytes(self.fuse.header) + bytes(self.fuse.data))[:length])
 
     def send(self, unique, offset, size, data=b"", *, handle=HANDLE, kind=p.READ_LOCK_OWNER, flags=0):
         body = struct.pack("=QQIIQII", handle, offset, size, kind, 0, flags, 0) + data
@@ -155,7 +170,7 @@ def test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path):
 
 @caught_by("FUSE-12", test_no_write_begins_without_the_lease_or_during_a_hold)
 def test_the_loop_ignores_a_hold(monkeypatch):
-    monkeypatch.setattr(direct.DirectLoop, "_clearances", lambda self: (1, 1))
+    monkeypatch.setattr(direct.DirectLoop, "_clearance", lambda self, writes: 1)
 
 
 @pytest.mark.parametrize(("name", "value"), [("may_reply", False), ("doubts", 1)])
@@ -181,5 +196,39 @@ def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path):
             rig.let_go.set()
             await rig.drained()
             assert rig.served == [sent]
+
+    asyncio.run(body())
+
+
+def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            rig.sync(2, p.FSYNC_DATA_ONLY)
+            others = [rig.sync(3, 0)]
+            rig.receive()
+            await rig.drained()
+            rig.is_committed = False
+            others.append(rig.sync(4, p.FSYNC_DATA_ONLY))
+            rig.receive()
+            assert (list(rig.replies()), rig.served, rig.loop.durable) == ([1, 2], others, 1)
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_a_write_into_unwritten_blocks_is_answered_only_when_they_are_marked(tmp_path, is_marked):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            read = rig.send(1, (BLOCKS - 1) * BLOCK, BLOCK)
+            write = rig.send(2, (BLOCKS - 1) * BLOCK, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            assert (rig.replies(), rig.served) == ({}, [read])
+            rig.marked.set_result(is_marked)
+            await asyncio.gather(*rig.loop._conversions)
+            assert (list(rig.replies()), rig.served) == (([2], [read]) if is_marked else ([], [read, write]))
 
     asyncio.run(body())

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import World
 from tests.unit.gfs.pair import ME, O_RDWR, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT
@@ -147,7 +148,7 @@ def test_all_writes_end_and_leave_no_load(busy: Busy) -> None:
 
 
 def test_the_limit_follows_the_speed_of_the_device() -> None:
-    limited = Room(Pair().world, lambda: None)
+    limited = Room(World(), lambda: None)
     limited.passed(room.LOAD_MAX, 10 * room.PASS_NS)
     assert limited.limit == room.LOAD_MAX // 10
     limited.passed(10, room.PASS_NS // 2)

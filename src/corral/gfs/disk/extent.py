@@ -204,9 +204,9 @@ class ExtentTree:
             out.append((at, 0, end - at))
         return out
 
-    def place(self, block: int, count: int) -> int:
-        """Returns the physical block of `block` if one written extent has the blocks [block, block + count) and is
-        loaded. Otherwise returns 0."""
+    def place(self, block: int, count: int, written: bool = True) -> int:
+        """Returns the physical block of `block` if one loaded extent has the blocks [block, block + count), and is
+        written or unwritten as asked. Otherwise returns 0."""
         items, level = self.root, self.height
         while level:
             node: ExtentNode = items[_index(items, block)][1]
@@ -218,9 +218,9 @@ class ExtentTree:
             return 0
         extent: Extent = items[_index(items, block)]
         logical, physical, length = extent
-        if block < logical or block + count > logical + length or physical >= MARK:
+        if block < logical or block + count > logical + length or (physical < MARK) != written:
             return 0
-        return physical + block - logical
+        return (physical & _NUMBER) + block - logical
 
     def find(self, block: int) -> tuple[int, int, int, bool]:
         """Returns the extent that has this block as (logical, physical, count, is written). In a hole, it returns the

@@ -60,6 +60,26 @@ class Direct:
         if grant is not None:
             await self._grants.withdraw(grant.number)
 
+    # --- for the direct loop -----------------------------------------------------------------------------------------
+
+    def needs_only_a_flush(self, grant: Grant) -> bool:
+        """Returns whether an fdatasync of this file is one flush of the device."""
+        volume = self._volume
+        inode = volume.inodes.by_number[grant.number]
+        return inode.metadata_transaction <= volume.journal.durable and (inode.data is None or inode.data.is_clean)
+
+    async def mark_written(self, grant: Grant, offset: int, size: int) -> bool:
+        """Completes a write into unwritten blocks, whose transfer has ended. Returns False if it must be repeated."""
+        volume = self._volume
+        if not grant.is_active:
+            return False
+        inode = volume.inodes.by_number[grant.number]
+        try:
+            with await volume.changes.enter():
+                return await self._convert(inode, grant, offset // BLOCK, (offset + size) // BLOCK)
+        except OSError:
+            return False  # The repeat raises the error if it lasts.
+
     # --- grants ------------------------------------------------------------------------------------------------------
 
     def _may_grant(self, inode: Inode, handle: int, end: int) -> bool:
