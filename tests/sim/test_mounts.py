@@ -12,7 +12,7 @@ from tests.support.nodes import mount_crowds, mount_mappings, mount_names, mount
 
 
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
-    outcome = harness.run(3, mounts.calm)
+    outcome = harness.run(6, mounts.calm)  # The mounts of this seed discard.
     assert outcome.result["operations"] > 200
     assert outcome.result["mounts"] == 3
 

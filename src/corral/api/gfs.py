@@ -139,6 +139,15 @@ class Growing(Protocol):
         The text of an OSError is a sentence for the operator."""
 
 
+@runtime_checkable
+class Trimming(Protocol):
+    """A filesystem that can discard its free blocks on the device."""
+
+    async def trim(self, start: int, length: int, minimum: int) -> int:
+        """Discards the free runs of at least `minimum` bytes in this range of the device, and returns their bytes.
+        Raises EOPNOTSUPP if the device cannot discard, EROFS on a read-only mount, and EBUSY during another trim."""
+
+
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""
 

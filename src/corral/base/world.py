@@ -251,7 +251,8 @@ class Disk(Protocol):
 
     async def flush(self) -> None: ...
 
-    async def discard(self, offset: int, length: int) -> None: ...
+    async def discard(self, offset: int, length: int) -> bool:
+        """Lets the device drop these blocks, whose content is undefined afterwards. Returns False if it cannot."""
 
     def close(self) -> None: ...
 

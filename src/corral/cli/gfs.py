@@ -16,6 +16,7 @@ from corral.cli.grow import grow
 from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.local import Size
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
+from corral.cli.trim import trim
 from corral.cli.tune import tune
 from corral.fuse.mounting import remount
 from corral.gfs.disk.superblock import lock_table
@@ -31,6 +32,7 @@ def gfs() -> None:
 
 gfs.add_command(check_device)
 gfs.add_command(grow)
+gfs.add_command(trim)
 gfs.add_command(tune)
 gfs.add_command(freeze)
 gfs.add_command(thaw)

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, final
 
 from corral.api.gfs import O_SYNC, ROOT, Caller, Changes, Entry, Filesystem, LockRange, Opened, is_mappable
 from corral.base.world import Buffer
-from corral.fuse import freezing, growing, replies
+from corral.fuse import freezing, growing, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 
@@ -256,14 +256,16 @@ class FuseOperations:
         return replies.seek_out(await self.filesystem.seek(node, handle, offset, whence))
 
     async def ioctl(self, node: int, head: p.Head, body: Body) -> Payload:
-        """Serves the ioctls of `corral gfs`. Any other gets ENOSYS, which the kernel changes to ENOTTY."""
+        """Serves FITRIM and the ioctls of `corral gfs`. Any other gets ENOSYS, which the kernel changes to ENOTTY."""
         handle, _, command, argument, _, _, request = body
-        if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND):
+        if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND, trimming.COMMAND):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:
             raise OSError(errno.EPERM, "only root may change the filesystem")
         if command == freezing.COMMAND:
             return replies.ioctl_out(0) + await freezing.serve(self.freezes, handle, request)
+        if command == trimming.COMMAND:
+            return replies.ioctl_out(0) + await trimming.serve(self.filesystem, request)
         if command == growing.COMMAND:
             return replies.ioctl_out(0) + await growing.serve(self.filesystem, request)
         return replies.ioctl_out(await self.filesystem.add_journals(argument))

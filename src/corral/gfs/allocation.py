@@ -7,7 +7,7 @@ that freed it is durable (GFS-5).
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from errno import EIO, ENOSPC
 from typing import Final, final
 
@@ -33,6 +33,7 @@ class Allocation:
     def __init__(self, volume: Volume, totals: Totals) -> None:
         self.volume: Final = volume
         self.totals: Final = totals
+        self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
         self._order = GroupOrder(0, 1, 0)
         self._full = 0  # number of groups at the start of this order that were full in the last search
         self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
@@ -81,6 +82,12 @@ class Allocation:
                 self._loaded[index] = rgrp
             else:
                 rgrp.drop_bitmap()
+
+    def give_back(self, rgrp: Rgrp) -> None:
+        """Ends the visit of a borrowed group. Its bitmap and its lock stay only if others have needed them."""
+        if self.volume.rgrps.end_loan(rgrp):
+            self._loaded.pop(rgrp.index, None)
+            self.volume.locks.discard(rgrp.glock)
 
     async def count(self, rgrp: Rgrp) -> bool:
         """Makes `free` and `unlinked` of a group right, until the caller waits. Returns False if it is damaged."""
@@ -196,6 +203,8 @@ class Allocation:
         """The commit that freed these blocks is durable, so they can be given out again."""
         rgrp.make_available(number, count)
         self._full = min(self._full, self._current_order().place_of(rgrp.index))
+        if self.freed is not None:
+            self.freed(rgrp, number, count)
 
 
 @final

@@ -22,6 +22,7 @@ Which part does what:
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
     journals     the journals of all slots, and new ones
     grower       enlarges the filesystem; it and `journals` change the superblock through `superblocks`
+    discards     discards free blocks on the device
     recovery     replays the journals of failed nodes
     freezing     stops and resumes all changes, for a snapshot
 
@@ -45,6 +46,7 @@ from corral.gfs.changes import OPEN
 from corral.gfs.commits import PeriodicCommits
 from corral.gfs.creation import Creation
 from corral.gfs.demotion import Demotion
+from corral.gfs.discards import Discards
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
@@ -105,6 +107,7 @@ class GfsFilesystem:
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
         self.grower = Grower(self.superblocks)
+        self.discards = Discards(volume, self.allocation)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         volume.locks.demote = Demotion(volume, self.records, self.references.reclaim_quietly).demote
@@ -141,6 +144,7 @@ class GfsFilesystem:
         self.statfs = self.totals.usage
         self.add_journals = self.journals.add
         self.grow = self.grower.grow
+        self.trim = self.discards.trim
         self.fallocate = self.files.fallocate
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk
@@ -262,6 +266,7 @@ class GfsFilesystem:
         self.commits.stop()
         if volume.withdrawn is None:
             await self._write_all(volume.journal.commit)  # first, because the other steps may wait for locks
+        await self.discards.stop()
         if volume.withdrawn is None:
             await self._stop_tidying()
             await self.superblocks.stop()

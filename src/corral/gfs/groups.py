@@ -20,6 +20,7 @@ class Groups:
         self._table: Final = table
         self._entries: list[Entry] = []
         self._starts: list[int] = []
+        self._lent: dict[int, Rgrp] = {}
 
     def take_rindex(self, entries: list[Entry]) -> None:
         self._entries = entries
@@ -40,10 +41,40 @@ class Groups:
         rgrp = self.used.get(index)
         if rgrp is None:
             index = range(len(self))[index]
-            address, data0, blocks = self._entries[index] if index < self.made else self.grown.entry(index - self.made)
-            rgrp = self.used.setdefault(index, Rgrp(address, data0, blocks, index, self._table.get(RGRP, address)))
+            rgrp = self.used[index] = self.borrow(index)
+            self._lent.pop(index, None)
+        return rgrp
+
+    def borrow(self, index: int) -> Rgrp:
+        """Returns a group for one visit, which ends with `end_loan`. It enters `used` only if others need it too."""
+        rgrp = self.used.get(index) or self._lent.get(index)
+        if rgrp is None:
+            address, data0, blocks = self._entry(index)
+            rgrp = self._lent[index] = Rgrp(address, data0, blocks, index, self._table.get(RGRP, address))
             rgrp.glock.cached = rgrp
         return rgrp
+
+    def end_loan(self, rgrp: Rgrp) -> bool:
+        """Returns whether the group is forgotten. If so, the caller unlocks its glock."""
+        if self._lent.pop(rgrp.index, None) is None:
+            return False
+        if rgrp.damaged or not rgrp.glock.is_idle:
+            self.used[rgrp.index] = rgrp
+            return False
+        rgrp.glock.cached = None
+        return True
+
+    def _entry(self, index: int) -> Entry:
+        return self._entries[index] if index < self.made else self.grown.entry(index - self.made)
+
+    def between(self, first: int, end: int) -> range:
+        """Returns the indexes of the groups that may have data blocks in [first, end)."""
+        indexes = range(len(self))
+        after = bisect_right(indexes, first, key=self._entry_start)
+        return indexes[max(0, after - 1) : bisect_right(indexes, end - 1, key=self._entry_start)]
+
+    def _entry_start(self, index: int) -> int:
+        return self._entry(index)[1]
 
     def containing(self, number: int) -> Rgrp | None:
         """Returns the group that has this data block, or None."""

@@ -51,7 +51,8 @@ class VolumeOptions:
     fsync. `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is.
     It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
     keep the names of much used directories for a moment (kernel/keptnames.py). `damaged(description)` is called once
-    for each of the first DAMAGED_MAX damaged blocks."""
+    for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
+    `discard_failed(reason)` reports an error of that."""
 
     def __init__(
         self,
@@ -62,6 +63,8 @@ class VolumeOptions:
         read_only: bool = False,
         keep_names: bool = True,
         damaged: Callable[[str], None] | None = None,
+        discard: bool = False,
+        discard_failed: Callable[[str], None] | None = None,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -69,6 +72,8 @@ class VolumeOptions:
         self.read_only = read_only
         self.keep_names = keep_names
         self.damaged = damaged
+        self.discard = discard
+        self.discard_failed = discard_failed
 
 
 @final
@@ -476,6 +481,7 @@ class Volume:
                 "writes": self.device.writes,
                 "write_bytes": self.device.write_bytes,
                 "flushes": self.device.flushes,
+                "discard_bytes": self.device.discard_bytes,
             },
             **self.counts,
         }

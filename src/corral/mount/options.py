@@ -19,6 +19,8 @@ SWITCHES: Final = {
     "norecovery": ("recovery", False),
     "keepnames": ("keep_names", True),
     "nokeepnames": ("keep_names", False),
+    "discard": ("discard", True),
+    "nodiscard": ("discard", False),
     "autoremount": ("returns", True),
     NO_RETURN: ("returns", False),
     "lockproto=lock_nolock": ("local", True),
@@ -51,11 +53,12 @@ class MountOptions(NamedTuple):
     recovery: bool = True  # False: nothing is written, and the journals are replayed in memory
     keep_names: bool = True  # the kernel may keep the names of much used directories for a moment
     returns: bool = True  # corrald mounts it again after the cluster has removed it
+    discard: bool = False  # freed blocks are discarded on the device
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
         own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
-        own[NO_RETURN] = not self.returns
+        own |= {NO_RETURN: not self.returns, "discard": self.discard}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 
     @property

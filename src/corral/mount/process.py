@@ -117,8 +117,16 @@ def _volume_options(
         if not withdrawn.done():
             withdrawn.set_result(reason)
 
+    def discard_failed(reason: str) -> None:
+        log.warning("the option `discard` leaves freed blocks on the device: %s", reason)
+
     return VolumeOptions(
-        withdrawn=withdraw, damaged=damaged, read_only=options.read_only, keep_names=options.keep_names
+        withdrawn=withdraw,
+        damaged=damaged,
+        read_only=options.read_only,
+        keep_names=options.keep_names,
+        discard=options.discard,
+        discard_failed=discard_failed,
     )
 
 

@@ -205,10 +205,9 @@ class WatchedDisk:
     async def flush(self) -> None:
         await self.write_in_order((Write(0, (), flush=True),), always)
 
-    async def discard(self, offset: int, length: int) -> None:
-        if self._unflushed is not None:
-            self._unflushed.add_unknown()
-        await self._carry_out(_Request(writes=True), lambda: self._disk.discard(offset, length))
+    async def discard(self, offset: int, length: int) -> bool:
+        """Waits and is repeated like a write. It is no unflushed write, because the loss of a discard does no harm."""
+        return await self._carry_out(_Request(writes=True), lambda: self._disk.discard(offset, length))
 
     async def write_in_order(self, writes: Sequence[Write], may_go_on: Callable[[], bool]) -> int:
         """Writes in order. A repeat starts at the failed write, because a later one may have replaced an earlier

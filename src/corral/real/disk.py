@@ -225,13 +225,11 @@ class RealDisk:
         if self._failed is not None:
             raise OSError(self._failed.errno, f"{self._failed.strerror} (and nothing was durable since)")
 
-    async def discard(self, offset: int, length: int) -> None:
-        """Best effort: a device that does not support it keeps the blocks."""
+    async def discard(self, offset: int, length: int) -> bool:
         self._check_range(offset, length)
         if offset + length > self._size:
             await self._check_end(offset, length)
-        if length:
-            await self._submit_write(self._discard, offset, length)
+        return not length or bool(await self._submit_write(self._discard, offset, length))
 
     def close(self) -> None:
         """Closes the file when all transfers under way have ended."""
@@ -379,7 +377,7 @@ class RealDisk:
         except OSError as error:
             raise self.flush_failed(error) from None
 
-    def _discard(self, offset: int, length: int) -> None:
+    def _discard(self, offset: int, length: int) -> bool:
         try:
             if self._device:
                 fcntl.ioctl(self._fd, BLKDISCARD, struct.pack("=QQ", offset, length))
@@ -389,6 +387,8 @@ class RealDisk:
         except OSError as error:
             if error.errno not in NO_DISCARD:
                 raise self._error("discard", length, offset, error) from None
+            return False
+        return True
 
     def _error(self, what: str, length: int, offset: int, error: OSError) -> OSError:
         return OSError(error.errno, f"{self.path}: {what} of {length} bytes at {offset} failed: {error.strerror}")

@@ -248,11 +248,12 @@ class SimDisk:
         self._check(0, 0)
         await DiskFlush(self._device, self._process).submit(0)
 
-    async def discard(self, offset: int, length: int) -> None:
+    async def discard(self, offset: int, length: int) -> bool:
         """Later reads return zeros or the old data; the device decides."""
         self._check(offset, length)
         if self._device.rng.random() < 0.5:
             await DiskWrite(self._device, self._process, offset, bytes(length)).submit(0)
+        return True
 
     def close(self) -> None:
         """Writes under way still complete."""

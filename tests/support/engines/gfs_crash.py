@@ -28,6 +28,7 @@ from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from tests.support.engines.gfs_story import tell, told
 from tests.support.engines.notation import Story
+from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 SECTOR = 512
@@ -468,13 +469,17 @@ def record(seed: int, operations: int, story: Story | None = None) -> Recording:
         )
     )
     disk.log = []
-    options = VolumeOptions(commit_ns=rng.choice([1, 50, 10_000]))
+    options = VolumeOptions(commit_ns=rng.choice([1, 50, 10_000]), discard=discards_in(seed))
+    check_discards(disk, lambda: filesystem.volume)
     filesystem = world.run(mount(world, disk, None, slot=0, options=options))
     world.run(filesystem.start(None))
     filesystem.finish(None)
     world.run(filesystem.go_live())
     workload = Workload(world, told(filesystem, "user", disk.log.__len__, story), disk, rng)
-    world.run(workload.run(operations))
+    for done in range(0, operations, 10):
+        world.run(workload.run(min(10, operations - done)))
+        if options.discard:  # Time passes only in a pause. The discards that are due then run beside the workload.
+            world.run(world.sleep_until(world.now() + options.commit_ns))
     world.run(filesystem.sync())
     workload._durable()
     return workload.recording

@@ -24,6 +24,7 @@ from corral.gfs.volume import VolumeOptions
 from tests.support.engines.gfs_crash import ViolationError, Workload, forget_removed, read_tree, shape
 from tests.support.engines.gfs_story import tell, told
 from tests.support.engines.notation import Story
+from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.enginelocks import Engines, Member
 from tests.support.gfs.fakelocks import Client, Manager
 from tests.support.gfs.limits import small_limits
@@ -153,8 +154,11 @@ class Node:
             self.client,  # type: ignore[arg-type]
             slot=self.slot,
             notifier=self.notifier,
-            options=VolumeOptions(commit_ns=self.cluster.commit_ns, min_hold_ns=self.cluster.min_hold_ns),
+            options=VolumeOptions(
+                commit_ns=self.cluster.commit_ns, min_hold_ns=self.cluster.min_hold_ns, discard=self.cluster.discard
+            ),
         )
+        check_discards(disk, lambda: filesystem.volume)
         self.filesystem = told(filesystem, f"mount {self.slot}", self.world.now, self.cluster.story)
 
 
@@ -170,6 +174,7 @@ class Cluster:
         self.min_hold_ns = rng.choice([0, 3, 30])
         self.nodes: list[Node] = []
         self.round = 0
+        self.discard = False
         self.story: Story | None = None
         self.unreplayed: dict[int, bytes] = {}  # block -> its newest image, in the journal of a dead node
 
@@ -441,6 +446,7 @@ def cluster_of(seed: int) -> Iterator[tuple[Cluster, Random]]:
     rng = Random(seed)
     world = World(Random(seed + 1), delay=True)
     cluster = Cluster(world, rng)
+    cluster.discard = discards_in(seed)
     with small_limits(seed):
         try:
             yield cluster, rng

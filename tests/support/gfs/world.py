@@ -193,6 +193,7 @@ class MemoryDisk:
         self.content = content if content is not None else bytearray(blocks * BLOCK)
         self.log: list[tuple[str, int, bytes]] | None = None
         self.fail_writes: Callable[[int], bool] | None = None
+        self.discards = 0
 
     @property
     def size(self) -> int:
@@ -235,8 +236,14 @@ class MemoryDisk:
         if self.log is not None:
             self.log.append(("flush", covered, b""))
 
-    async def discard(self, offset: int, length: int) -> None:
-        return
+    async def discard(self, offset: int, length: int) -> bool:
+        """Zeroes the blocks of two requests in three, and leaves the others as they are."""
+        self.discards += 1
+        if self.discards % 3:
+            await self.write(offset, [bytes(length)])
+        else:
+            await self._later()
+        return True
 
     def close(self) -> None:
         return

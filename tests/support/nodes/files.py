@@ -40,6 +40,7 @@ from corral.participant.participant import Participant
 from corral.sim.disk import Flushed, Landed
 from corral.sim.faults import Pause, Scope, Timed, draw_outages, draw_plan, inject
 from corral.sim.simulation import Simulation
+from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.models.registers import Operation, complaint
 from tests.support.nodes.nodes import DETECT, DISK_TIMEOUT, PATHS, RECOVER, Cluster, Violation, survivable
 
@@ -125,6 +126,13 @@ class FileCluster(Cluster):
                     lines.append(f"    {glock} demote={STATE_NAMES[glock.demote]} blocked={glock.blocked} {queue}")
         return "\n".join(lines)
 
+    async def new_mount(self, world: World, participant: Participant, withdrawn: Any) -> NativeMount:
+        disk = await world.disk(DEVICE)
+        options = VolumeOptions(withdrawn=withdrawn.set_result, discard=discards_in(self.sim.seed))
+        member = NativeMount(world, participant, disk, options)
+        check_discards(disk, lambda: member.filesystem.volume)
+        return member
+
     def attached(self, number: NodeId) -> Any:
         async def main(world: World) -> int:
             while True:
@@ -137,8 +145,7 @@ class FileCluster(Cluster):
                     await world.sleep_until(world.now() + DETECT // 2)
             withdrawn = world.future()
             participant.disk = self.disk
-            disk = await world.disk(DEVICE)
-            member = NativeMount(world, participant, disk, VolumeOptions(withdrawn=withdrawn.set_result))
+            member = await self.new_mount(world, participant, withdrawn)
             machine = self.sim.machines[f"n{number}"]
             self.identities[participant.me] = world.process.me
             start = member.start

@@ -22,9 +22,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs.volume import VolumeOptions
 from corral.participant.endpoint import native_endpoint
-from corral.participant.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.faults import Scope, draw_outages, draw_plan, inject
 from corral.sim.kernel import PAGE, SimKernel
@@ -65,9 +63,7 @@ class MountCluster(FileCluster):
                     participant.close()
                     await world.sleep_until(world.now() + DETECT // 2)
             withdrawn = world.future()
-            member = NativeMount(
-                world, participant, await world.disk(DEVICE), VolumeOptions(withdrawn=withdrawn.set_result)
-            )
+            member = await self.new_mount(world, participant, withdrawn)
             kernel = SimKernel(process, may_reply=participant.may_act, busy=self.busy)
 
             async def serve() -> None:

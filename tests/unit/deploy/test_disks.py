@@ -114,6 +114,7 @@ def test_a_good_device_has_no_complaints_and_is_not_changed(site):
         ({"block/dm-9002/alignment_offset": 512}, {"SECTORS": "warning"}),
         ({"block/dm-9002/queue/write_cache": "write through"}, {"CACHE": "error"}),
         ({"block/sdzzza/device/scsi_disk/0/thin_provisioning": 1}, {"DISCARD": "warning"}),
+        ({"block/sdzzza/device/scsi_disk/0/thin_provisioning": 1, "block/dm-9002/queue/discard_max_bytes": 4096}, {}),
         ({"class/iscsi_session/session2/recovery_tmo": 120}, {"FAILOVER": "warning"}),
         ({"class/iscsi_session/session2/recovery_tmo": -1}, {"FAILOVER": "warning"}),
         ({"class/iscsi_session/session2/recovery_tmo": ""}, {"FAILOVER": "unknown"}),

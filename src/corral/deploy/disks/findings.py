@@ -80,8 +80,10 @@ def _cache(device: DeviceSettings, paths: list[PathSettings]) -> Finding:
 
 def _discard(device: DeviceSettings, paths: list[PathSettings]) -> Finding:
     text = f"the device {'supports' if device.discards else 'does not support'} discard"
+    if device.discards:
+        return Finding("DISCARD", Level.OK, f"{text}; `corral gfs trim` and `-o discard` return free space to it")
     if any(path.thin for path in paths):
-        text += "; the LUN is thin, and corral does not return the space of deleted files to it"
+        text += "; the LUN is thin, and corral cannot return the space of deleted files to it"
         return Finding("DISCARD", Level.WARNING, text, "keep room for the whole LUN in the array's pool")
     return Finding("DISCARD", Level.OK, f"{text}; corral does not need it")
 

@@ -1,8 +1,8 @@
 """Reads, writes and flushes of the shared disk, in blocks. Every write of a mount passes here.
 
-`guard` is called before each write. While the lease of this node has lapsed, it returns a future for which the write
-waits, and if the lease is lost for good, it raises an error. Writes in order are one call of the disk, which asks
-`may_write` between two of them. `unflushed` is true if a write has not been followed by a flush.
+`guard` is called before each write and discard. While the lease of this node has lapsed, it returns a future for
+which the write waits, and if the lease is lost for good, it raises an error. Writes in order are one call of the disk,
+which asks `may_write` between two of them. `unflushed` is true if a write has not been followed by a flush.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -43,6 +43,7 @@ class Device:
         "_under_way",
         "_writes_durable",
         "_written",
+        "discard_bytes",
         "disk",
         "flushed",
         "flushes",
@@ -67,6 +68,7 @@ class Device:
         self.read_bytes = 0
         self.writes = 0
         self.write_bytes = 0
+        self.discard_bytes = 0
         self.flushes = 0  # the number of flushes begun
         self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
         self.unplaced: dict[int, bytes] = {}  # images in a journal that a check without repair reads as the blocks
@@ -171,6 +173,20 @@ class Device:
         finally:
             self._under_way.remove(since)
         self._durable(begun, covered)
+
+    async def discard(self, number: int, count: int) -> bool:
+        """Discards blocks, and returns whether the device supports that. It needs no flush: a lost discard only leaves
+        old content in free blocks."""
+        while self.guard is not None and (wait := self.guard()) is not None:
+            await wait
+        since = self._begin()
+        try:
+            supported = await self.disk.discard(number * BLOCK, count * BLOCK)
+        finally:
+            self._under_way.remove(since)
+        if supported:
+            self.discard_bytes += count * BLOCK
+        return supported
 
     def _durable(self, flush: int, writes: int) -> None:
         """Records a flush that has succeeded. A later flush may have ended first."""

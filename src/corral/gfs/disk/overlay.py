@@ -45,8 +45,8 @@ class Overlay:
     async def flush(self) -> None:
         """Does nothing, because no write to an overlay is ever durable."""
 
-    async def discard(self, offset: int, length: int) -> None:
-        """The blocks stay, as on a device that cannot discard."""
+    async def discard(self, offset: int, length: int) -> bool:
+        return False
 
     def close(self) -> None:
         self._disk.close()
