@@ -1,9 +1,10 @@
 """One file worked on through several mounts in turn, beside a model in memory: the result of every read is known.
 
-In the manner of fsx (Apple, 1991): random writes, appends, truncations, mappings, reservations, and reads between them.
+In the manner of fsx (Apple, 1991): random writes, appends, truncations, mappings, reservations, holes, and reads.
 Each operation has returned before the next one begins, perhaps on another node, so nothing may be old or missing.
 """
 
+import ctypes
 import mmap
 import os
 import random
@@ -15,6 +16,10 @@ from typing import Final
 PAGE: Final = mmap.PAGESIZE
 SIZE_MAX: Final = 300_000
 LENGTHS: Final = (1, 100, PAGE, 5000, 40_000)
+PUNCH, ZERO, KEEP_SIZE = 0x02, 0x10, 0x01
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 class OneFile:
@@ -27,7 +32,7 @@ class OneFile:
         self.done: list[str] = []  # to investigate a failure
 
     def run(self, seconds: float) -> None:
-        operations = [self.write, self.append, self.truncate, self.map, self.reserve, self.read, self.read, self.read]
+        operations = [self.write, self.append, self.truncate, self.map, self.reserve, self.clear, *[self.read] * 3]
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             self.rng.choice(operations)(self.rng.randrange(len(self.files)))
@@ -96,3 +101,13 @@ class OneFile:
             self.note("reserve", node, offset, length)
             os.posix_fallocate(self.files[node], offset, length)
             self.grow(offset + length)
+
+    def clear(self, node: int) -> None:
+        offset, length = self.draw()
+        mode = self.rng.choice((PUNCH | KEEP_SIZE, ZERO | KEEP_SIZE, ZERO))
+        if length:
+            self.note(f"fallocate {mode:#x}", node, offset, length)
+            assert _libc.fallocate(self.files[node], mode, offset, length) == 0, os.strerror(ctypes.get_errno())
+            if mode == ZERO:
+                self.grow(offset + length)
+            self.model[offset : offset + length] = bytes(len(self.model[offset : offset + length]))

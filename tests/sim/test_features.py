@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, ROOT, Caller
 from corral.base.time import SECOND
 from corral.gfs.locking.features import FREEZE, GROW, Claim, Features, Unsupported
 from corral.gfs.ops.superblocks import REFUSAL_VALID
@@ -45,11 +46,22 @@ async def enable(cluster: MountsByHand, number: int) -> bool:
         return await filesystem.content.thin.enable()
 
 
+async def reserve_the_old_way(filesystem: Any) -> None:
+    entry, opened = await filesystem.create(ROOT, b"image", 0o644, 2, Caller(0, 0, 1))
+    await filesystem.fallocate(entry.ino, opened.handle, 0, 40_960, 0)
+    await filesystem.fallocate(entry.ino, opened.handle, 4096, 4096, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+    assert sum(count for _, _, count in filesystem.volume.inodes.known(entry.ino).extents.written()) == 9
+    with pytest.raises(OSError, match="an earlier version"):
+        await filesystem.fallocate(entry.ino, opened.handle, 0, 4096, FALLOC_ZERO_RANGE)
+    await filesystem.release(entry.ino, opened.handle, None)
+
+
 def test_unwritten_extents_begin_when_the_last_earlier_version_has_left() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(2)
         await cluster.mount(1, 2, 3)
         assert not await cluster.on(1, enable(cluster, 1)), "GFS-42"
+        await cluster.on(1, reserve_the_old_way(cluster.mounted[1]))
         await cluster.unmount(2)
         await cluster.sleep(REFUSAL_VALID)
         assert await cluster.on(1, enable(cluster, 1))

@@ -212,6 +212,10 @@ class FileUse(msgspec.Struct, gc=False):
 
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
+
+FALLOC_KEEP_SIZE: Final = 0x01
+FALLOC_PUNCH_HOLE: Final = 0x02
+FALLOC_ZERO_RANGE: Final = 0x10
 REPLY_HELD: Final = -1  # in `Notifier.runnable`: a reply to this thread is not written yet
 
 
@@ -318,7 +322,9 @@ class Filesystem(Protocol):
     async def add_journals(self, count: int) -> int:
         """Add journals, so that `count` more nodes can mount. Returns the new number of journals."""
 
-    async def fallocate(self, ino: int, handle: int, offset: int, length: int, mode: int) -> None: ...
+    async def fallocate(self, ino: int, handle: int, offset: int, length: int, mode: int) -> None:
+        """Reserve, free or zero a range. `mode` is that of fallocate(2)."""
+
     async def seek(self, ino: int, handle: int, offset: int, whence: int) -> int: ...
     async def getlk(self, ino: int, handle: int, owner: int, lock: LockRange) -> LockRange: ...
     async def setlk(self, ino: int, handle: int, owner: int, lock: LockRange, *, wait: bool, flock: bool) -> None: ...

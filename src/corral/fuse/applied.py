@@ -3,7 +3,7 @@
 The size in the reply to a SETATTR (chmod, utimes, truncate) or LINK replaces the kernel's size of the file when the
 calling thread runs again, which can be long after the reply was written. If another node has extended the file in the
 meantime, programs here miss the end of it, or overwrite it. So this node keeps the file's cluster lock until the reply
-is applied (FUSE-6).
+is applied (FUSE-6). The same holds for a FALLOCATE that clears a range, after which the kernel zeroes cached bytes.
 
 The thread holds the file's lock in the kernel (`i_rwsem`) from before the request until it has applied the reply. So a
 reply is applied when another holder has this lock. Two events show that:

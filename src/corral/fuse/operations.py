@@ -13,7 +13,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from fcntl import F_RDLCK, F_UNLCK, F_WRLCK
 from typing import Any, Final, TypeAlias, final
 
-from corral.api.gfs import O_SYNC, ROOT, Caller, Changes, Entry, Filesystem, LockRange, Opened, is_mappable
+from corral.api.gfs import (
+    FALLOC_KEEP_SIZE,
+    O_SYNC,
+    ROOT,
+    Caller,
+    Changes,
+    Entry,
+    Filesystem,
+    LockRange,
+    Opened,
+    is_mappable,
+)
 from corral.base.world import Buffer
 from corral.fuse import freezing, growing, replies, trimming
 from corral.fuse import protocol as p
@@ -246,6 +257,8 @@ class FuseOperations:
     async def fallocate(self, node: int, head: p.Head, body: Body) -> Payload:
         handle, offset, length, mode, _ = body
         await self.filesystem.fallocate(node, handle, offset, length, mode)
+        if mode & ~FALLOC_KEEP_SIZE:  # The kernel zeroes parts of its pages when it applies this reply.
+            self._setattrs.made(node)
         # The server must clear the setuid bits. The request does not show privileges, so only root keeps them.
         if head[4]:
             await self.filesystem.setattr(node, Changes(kill_suidgid=True), handle, _caller(head))

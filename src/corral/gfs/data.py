@@ -19,7 +19,7 @@ from typing import Any, Final, final
 
 from corral.base.world import Buffer, World
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.extent import ExtentOwner
+from corral.gfs.disk.extent import END, ExtentOwner
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.room import PLACE, Room
@@ -226,12 +226,17 @@ class FileData:
             offset += take
         return out
 
-    def cut(self, end_block: int) -> None:
-        """Drops the blocks from `end_block` on, which are about to be cut off the file. They are still mapped."""
-        index, at = divmod(end_block, CHUNK_BLOCKS)
-        for number in [number for number in self.chunks if number >= index]:
+    def cut(self, first: int, end: int = END) -> None:
+        """Drops the blocks [first, end), also dirty ones. The file loses their content in the same step."""
+        low, high = first // CHUNK_BLOCKS, (end + CHUNK_BLOCKS - 1) // CHUNK_BLOCKS
+        if high - low < len(self.chunks):
+            numbers = [number for number in range(low, high) if number in self.chunks]
+        else:
+            numbers = [number for number in self.chunks if low <= number < high]
+        for number in numbers:
             chunk = self.chunks[number]
-            gone = mask_of(0, CHUNK_BLOCKS) if number > index else mask_of(at, CHUNK_BLOCKS - at)
+            at = max(0, first - number * CHUNK_BLOCKS)
+            gone = mask_of(at, min(CHUNK_BLOCKS, end - number * CHUNK_BLOCKS) - at)
             lost = (chunk.dirty & gone).bit_count()
             chunk.dirty &= ~gone
             chunk.valid &= ~gone

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from corral.api.gfs import ROOT, Caller, Changes
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, ROOT, Caller, Changes
 from corral.base.time import SECOND
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
@@ -73,6 +73,7 @@ class Recording:
     durable: list[tuple[int, int]]  # (log length, step): from there on that step must survive
     contents: dict[int, list[tuple[int, bytes]]]  # file -> (step, all bytes) after each change
     exact: dict[int, list[tuple[int, int, bool]]]  # file -> (log length, index into contents, data only) of its fsyncs
+    cleared: dict[int, list[tuple[int, int, int]]] = field(default_factory=dict)  # file -> (step, first byte, end)
 
 
 async def forget_removed(filesystem: GfsFilesystem) -> None:
@@ -149,6 +150,7 @@ class Workload:
             (10, self.rename),
             (22, self.write),
             (6, self.truncate),
+            (10, self.fallocate),
             (10, self.fsync),
             (3, self.many),
         ]
@@ -266,12 +268,12 @@ class Workload:
             return
         ino, file = found
         size = self.rng.choice([1, 100, 3000, 4096, 5000, 20_000, 70_000])
-        offset = self.rng.choice([0, len(file.data), self.rng.randrange(60_000)])
+        offset = self.rng.choice([0, len(file.data), self.rng.randrange(60_000), self.rng.randrange(15) * BLOCK])
         data = file.mark * size
         await self._put(ino, file, offset, data)
 
     async def _put(self, ino: int, file: File, offset: int, data: bytes) -> None:
-        opened = await self.filesystem.open(ino, 2, ME)
+        opened = await self.filesystem.open(ino, self.rng.choice([2, 2, 2 | O_DIRECT]), ME)
         await self.filesystem.write(
             ino, opened.handle, offset, data, append=False, from_cache=False, kill_suidgid=False
         )
@@ -299,6 +301,28 @@ class Workload:
             self._step()
             await self._put(ino, file, size - 1, file.mark)
 
+    async def fallocate(self) -> None:
+        found = await self._file()
+        if found is None:
+            return
+        ino, file = found
+        rng = self.rng
+        offset = rng.choice([0, rng.randrange(len(file.data) + 1), rng.randrange(15) * BLOCK])
+        length = rng.choice([1, 3000, 4096, 9000, 20_480, 70_000])
+        kind = rng.choice([0, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE])
+        keep = FALLOC_KEEP_SIZE if kind == FALLOC_PUNCH_HOLE or rng.random() < 0.4 else 0
+        opened = await self.filesystem.open(ino, 2, ME)
+        await self.filesystem.fallocate(ino, opened.handle, offset, length, kind | keep)
+        await self.filesystem.release(ino, opened.handle, None)
+        if not keep:
+            file.data.extend(bytes(max(0, offset + length - len(file.data))))
+        if kind:
+            _zero(file.data, offset, offset + length)
+            self.recording.cleared.setdefault(file.number, []).append(
+                (len(self.recording.steps), offset, offset + length)
+            )
+        self._changed(file.number)
+
     async def fsync(self) -> None:
         found = await self._file()
         if found is None:
@@ -313,6 +337,10 @@ class Workload:
             self.recording.exact.setdefault(file.number, []).append((len(self.recording.log), before, data_only))
             return
         self._durable()
+
+
+def _zero(data: bytearray, first: int, end: int) -> None:
+    data[first:end] = bytes(len(data[first:end]))
 
 
 # --- the crash ------------------------------------------------------------------------------------------------------
@@ -434,7 +462,11 @@ def check_contents(
         synced = max((index for at, index, _ in recording.exact.get(file, ()) if at <= cut), default=-1)
         if 0 <= synced == len(versions) - 1 == len(recording.contents[file]) - 1 and content != versions[-1]:
             raise ViolationError(f"CRASH-FSYNC {path!r} differs from what was synced")
-        lost = lost_at(content, versions[-1])
+        kept = bytearray(versions[-1])
+        for at, first, end in recording.cleared.get(file, ()):
+            if at > step and recording.steps[at - 1].log_at <= cut:  # A later clearing may show, as a later write may.
+                _zero(kept, first, end)
+        lost = lost_at(content, bytes(kept))
         if lost >= 0:
             raise ViolationError(f"CRASH-BYTES {path!r} has zeros at {lost} where step {step} has data")
 
@@ -457,6 +489,7 @@ def record(seed: int, operations: int, story: Story | None = None) -> Recording:
     rng = Random(seed)
     world = World(Random(seed + 1))
     disk = MemoryDisk(world, BLOCKS)
+    disk.content[32 * BLOCK :] = b"\xff" * ((BLOCKS - 32) * BLOCK)  # No file has this byte.
     world.run(
         mkfs.format(
             world,

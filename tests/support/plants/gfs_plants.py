@@ -14,6 +14,7 @@ from corral.gfs.allocation import HeldGroups
 from corral.gfs.data import DataCache, FileData
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk.device import Device
+from corral.gfs.disk.extent import END
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.grants import Grant, Grants
@@ -163,7 +164,7 @@ def freed_and_counted_still(patch: pytest.MonkeyPatch) -> None:
 
 def dirty_beyond_the_end(patch: pytest.MonkeyPatch) -> None:
     """A truncation leaves what was cached of the blocks it frees."""
-    patch.setattr(FileData, "cut", lambda self, end_block: None)
+    patch.setattr(FileData, "cut", lambda self, first, end=END: None)
 
 
 def lowered_in_use(patch: pytest.MonkeyPatch) -> None:
@@ -244,12 +245,12 @@ def cut_before_written(patch: pytest.MonkeyPatch) -> None:
     """Blocks cut off a file are not written, although a commit under way still contains them."""
     real = FileData.cut
 
-    def cut(self: FileData, end_block: int) -> None:
+    def cut(self: FileData, first: int, end: int = END) -> None:
         extents, waiting = self.inode.extents, self.cache._next
         if extents is not None and waiting is not None:
-            gone = {place + at for _, place, count in extents.runs(end_block, 64) if place for at in range(count)}
+            gone = {place + at for _, place, count in extents.runs(first, 64) if place for at in range(count)}
             waiting.runs = [run for run in waiting.runs if run[0] not in gone]
-        real(self, end_block)
+        real(self, first, end)
 
     patch.setattr(FileData, "cut", cut)
 

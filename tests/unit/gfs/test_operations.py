@@ -426,7 +426,7 @@ def test_fallocate_gives_back_what_it_took_when_others_took_the_rest(
     with fails(errno.ENOSPC):
         m.run(m.fs.fallocate(ino, handle, 0, (before.blocks_free + 100) * 4096, mode))
     m.sync()
-    assert m.stat("f").blocks == (kept if mode else 24)
+    assert m.stat("f").blocks == kept
     assert m.read("f") == b"x" * 5000
     m.close(handle)
 
@@ -438,6 +438,7 @@ def test_a_failed_fallocate_keeps_what_others_wrote_between_its_steps(
     m.write("f", b"x" * 5000)
     ino, handle = m.open("f")
     monkeypatch.setattr(reserve, "_has_free", has_free)
+    monkeypatch.setattr(reserve, "STEP_RUNS", 1)
     right, steps = reserve._step, 0
 
     async def step(*arguments: Any, **more: Any) -> int:
@@ -456,7 +457,7 @@ def test_a_failed_fallocate_keeps_what_others_wrote_between_its_steps(
     monkeypatch.setattr(reserve, "_step", step)
     monkeypatch.setattr(m.volume, "throttle", throttle)
     with fails(errno.ENOSPC):
-        m.run(m.fs.fallocate(ino, handle, 0, 16 << 20, 0))
+        m.run(m.fs.fallocate(ino, handle, 0, 24 << 20, 0))
     assert m.get(handle, 1 << 20, 4) == b"data"
     m.close(handle)
 

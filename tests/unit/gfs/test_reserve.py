@@ -5,9 +5,9 @@ from tests.support.engines.gfs_nodes import ME
 from tests.support.gfs.mounted import Mounted
 from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair
 
-from corral.api.gfs import ROOT
+from corral.api.gfs import FALLOC_KEEP_SIZE, ROOT
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.ops.reserve import FALLOC_KEEP_SIZE, SPARE
+from corral.gfs.ops.reserve import SPARE, reserve
 from corral.gfs.totals import Totals
 
 
@@ -37,18 +37,22 @@ def test_a_failed_fallocate_leaves_what_another_node_has_appended_meanwhile(monk
     assert pair.read(pair.two, ino)[: 2 * BLOCK] == b"a" * BLOCK + b"b" * BLOCK
 
 
+@pytest.mark.parametrize("unwritten", [False, True])
 @pytest.mark.parametrize("how", ["write", "truncate", "fallocate"])
-def test_reserved_blocks_stay_and_read_as_zeros_when_the_file_grows_over_them(how: str) -> None:
+def test_reserved_blocks_stay_and_read_as_zeros_when_the_file_grows_over_them(how: str, unwritten: bool) -> None:
     """The blocks have other content on the disk, as after a crash during an append."""
     m = Mounted()
     m.write("file", b"a" * 5000)
     ino, handle = m.open("file")
-    m.run(m.fs.fallocate(ino, handle, 0, 700 * BLOCK, FALLOC_KEEP_SIZE))
+    if unwritten:
+        m.run(m.fs.fallocate(ino, handle, 0, 700 * BLOCK, FALLOC_KEEP_SIZE))
+    else:
+        m.run(reserve(m.fs.content, m.volume.inodes.known(ino), 0, 700 * BLOCK, keep_size=True))
     m.close(handle)
     extents, reserved = m.volume.inodes.known(ino).extents, m.stat("file").blocks
     assert extents is not None
     m.remount()
-    for _, physical, count in extents.runs(2, 698):
+    for _, physical, count in extents.places(2, 698):
         m.disk.content[physical * BLOCK : (physical + count) * BLOCK] = b"?" * (count * BLOCK)
     ino, handle = m.open("file")
     for size in (300 * BLOCK + 7, 650 * BLOCK + 9):

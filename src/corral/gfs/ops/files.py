@@ -3,7 +3,20 @@
 from errno import EEXIST, EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
 from typing import Final, final
 
-from corral.api.gfs import O_ACCMODE, O_EXCL, O_RDONLY, O_TRUNC, Attributes, Caller, Changes, Entry, Opened
+from corral.api.gfs import (
+    FALLOC_KEEP_SIZE,
+    FALLOC_PUNCH_HOLE,
+    FALLOC_ZERO_RANGE,
+    O_ACCMODE,
+    O_EXCL,
+    O_RDONLY,
+    O_TRUNC,
+    Attributes,
+    Caller,
+    Changes,
+    Entry,
+    Opened,
+)
 from corral.base.time import SECOND
 from corral.gfs.changes import OPEN
 from corral.gfs.disk.directory import Directory
@@ -11,8 +24,9 @@ from corral.gfs.disk.inode import S_IFREG, Inode
 from corral.gfs.freezing import give_up_written
 from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
+from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
-from corral.gfs.ops.reserve import FALLOC_KEEP_SIZE, reserve
+from corral.gfs.ops.reserve import reserve
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
@@ -210,15 +224,25 @@ class FileOperations:
     # --- reserved blocks ---------------------------------------------------------------------------------------------
 
     async def fallocate(self, ino: int, handle: int, offset: int, length: int, mode: int) -> None:
-        """Allocates blocks by writing zeros into the holes. Other modes are not supported."""
-        if mode & ~FALLOC_KEEP_SIZE:
+        kind, keep_size = mode & ~FALLOC_KEEP_SIZE, bool(mode & FALLOC_KEEP_SIZE)
+        if kind not in (0, FALLOC_ZERO_RANGE) and mode != FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE:
             raise OSError(EOPNOTSUPP, "fallocate mode not supported")
         if offset < 0 or length <= 0:
             raise OSError(EINVAL, "impossible range")
-        if offset + length > SIZE_MAX:
+        content, inode, end = self.content, self.handles.get(handle).inode, offset + length
+        if kind == FALLOC_PUNCH_HOLE:
+            await clear(content, inode, offset, min(end, SIZE_MAX), punch=True)
+            return
+        if end > SIZE_MAX:
             raise OSError(EFBIG, "file too large")
-        inode = self.handles.get(handle).inode
-        await reserve(self.content, inode, offset, offset + length, keep_size=bool(mode & FALLOC_KEEP_SIZE), gated=True)
+        with await self.volume.changes.enter():
+            await self.volume.throttle()
+            unwritten = await content.thin.enable()
+        if kind == FALLOC_ZERO_RANGE and not unwritten:
+            raise OSError(EOPNOTSUPP, "an earlier version of corral has the filesystem mounted")
+        await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
+        if kind == FALLOC_ZERO_RANGE:
+            await clear(content, inode, offset, end, punch=False)
 
 
 def _apply(inode: Inode, changes: Changes, now: int) -> None:

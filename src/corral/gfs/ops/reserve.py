@@ -1,9 +1,12 @@
 """fallocate: allocates the blocks of a range of a file, all or none, with zeros where there were holes.
 
-A range with larger holes than the free space is refused before anything is allocated and filled with zeros. The space
-can still run out, because other operations allocate blocks at the same time. Then the blocks that this call has added
-behind the old end of the file are freed, unless another operation has changed the file between two steps: the blocks
-may then contain its data.
+The holes become unwritten extents. For a journal, or while a mount of an earlier version could not read such extents,
+they are filled with zeros instead.
+
+A range with larger holes than the free space is refused before anything is allocated. The space can still run out,
+because other operations allocate blocks at the same time. Then the blocks that this call has added behind the old end
+of the file are freed, unless another operation has changed the file between two steps: the blocks may then contain its
+data.
 """
 
 from contextlib import nullcontext
@@ -16,7 +19,7 @@ from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
 
-FALLOC_KEEP_SIZE: Final = 1
+STEP_RUNS: Final = 64  # unwritten runs that one hold of the glock allocates
 FETCHED_MAX: Final = 1000  # resource groups; so many cover 62 GiB
 SPARE: Final = 2  # blocks of each group that data never gets: an extent may need them for nodes
 
@@ -30,7 +33,14 @@ class _Before(NamedTuple):
 
 
 async def reserve(
-    content: Content, inode: Inode, offset: int, end: int, *, keep_size: bool, gated: bool = False
+    content: Content,
+    inode: Inode,
+    offset: int,
+    end: int,
+    *,
+    keep_size: bool,
+    gated: bool = False,
+    unwritten: bool = False,
 ) -> None:
     """Allocates the bytes [offset, end) of a file. Raises OSError(ENOSPC). With `gated`, each step is a separate
     change, so a freeze need not wait for the whole call. Otherwise the caller has passed the gate."""
@@ -44,7 +54,7 @@ async def reserve(
             await volume.hold(inode, EX)
             try:
                 undo = undo and inode.content_version == version
-                at = await _step(content, inode, at, end, keep_size=keep_size)
+                at = await _step(content, inode, at, end, keep_size=keep_size, unwritten=unwritten)
                 version = inode.content_version
                 if at >= end and not keep_size:
                     inode.view.extension_sent(before.size if undo else inode.size, inode.size, end)
@@ -98,9 +108,8 @@ async def _has_free(content: Content, count: int, according_to_totals: bool) -> 
     return False
 
 
-async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
-    """Allocates one run, and returns the end of the range that is allocated now. Unless `keep_size`, the size grows
-    with each step, so that no blocks lie behind the end."""
+async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool, unwritten: bool) -> int:
+    """Allocates a part of the range, and returns the end of what is allocated now."""
     volume = content.volume
     await content.before_change(inode)
     inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
@@ -112,6 +121,33 @@ async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size:
                 volume.touch(inode)
             return end
         await content.unstuff(inode)
+    if unwritten:
+        return await _unwritten_runs(content, inode, at, end, keep_size=keep_size)
+    return await _zeroed_run(content, inode, at, end, keep_size=keep_size)
+
+
+async def _unwritten_runs(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
+    """Allocates some runs. Unless `keep_size`, the size grows after the last one of the range."""
+    volume, extents = content.volume, inode.extents
+    assert extents is not None
+    block, last = at // BLOCK, (end + BLOCK - 1) // BLOCK
+    for _ in range(STEP_RUNS):
+        await volume.load_extents(extents, block, block + 1)
+        logical, physical, count, _ = extents.find(block)
+        upto = min(last, logical + count)
+        block = upto if physical else await content.thin.reserve(inode, block, upto)
+        if block == last:
+            if not keep_size and end > inode.size:
+                await content.zero_tail(inode, end)
+                inode.size = end
+                volume.touch(inode)
+            break
+    return block * BLOCK
+
+
+async def _zeroed_run(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
+    """Allocates one run. Unless `keep_size`, the size grows with each run, so that no block is zeroed twice."""
+    volume = content.volume
     assert inode.extents is not None
     first = at // BLOCK
     blocks = min(ZERO_STEP, (end - 1) // BLOCK - first + 1)

@@ -466,8 +466,12 @@ class Checker:
             for node in inode.extents.nodes():
                 self._claim(node.number, 1, USED, inode.number)
                 total += 1
-            self._claim_extents(inode)
-            total += sum(count for _, _, count in inode.extents.extents())
+            extents = inode.extents.extents()
+            for _, physical, count in extents:
+                self._claim(physical, count, USED, inode.number)
+                total += count
+            if not self.superblock.incompatible & fmt.UNWRITTEN_EXTENTS and extents != inode.extents.written():
+                await self._allow_unwritten(inode.number)
         if inode.directory is not None:
             for meta in await inode.directory.blocks(self.device.read):
                 self._claim(meta.number, 1, USED, inode.number)
@@ -480,10 +484,15 @@ class Checker:
                 inode.blocks = total
                 await self.write_meta(inode)
 
-    def _claim_extents(self, inode: Inode) -> None:
-        assert inode.extents is not None
-        for _, physical, count in inode.extents.extents():
-            self._claim(physical, count, USED, inode.number)
+    async def _allow_unwritten(self, number: int) -> None:
+        """Sets the missing feature bit, which an old copy of the superblock may lack (GFS-42)."""
+        message = f"inode {number} has unwritten extents, but the superblock lacks their feature"
+        self.found("superblock", fmt.SUPERBLOCK_AT, message, repaired=self.repair)
+        old = self.superblock
+        self.superblock = msgspec.structs.replace(old, incompatible=old.incompatible | fmt.UNWRITTEN_EXTENTS)
+        for place in (fmt.SUPERBLOCK_AT, old.copy_1, old.copy_2):
+            if place and self.repair:
+                await self.device.write(place, [self.superblock.image(place)], flush=True)
 
     def _claim(self, number: int, count: int, state: int, owner: int) -> None:
         if not self.bitmaps.covers(number, count):

@@ -1,0 +1,108 @@
+"""fallocate with PUNCH_HOLE or ZERO_RANGE: a range of a file reads as zeros afterwards.
+
+A punch frees the whole blocks of the range, and needs no feature of the format. A zeroing keeps them as unwritten
+extents. Both write zeros into the blocks at the two ends that the range covers in part.
+
+The kernel writes its changed pages of the range back before the request, and drops its pages after the reply.
+
+Invariant GFS-43: a block that a file gives up, or that becomes unwritten, leaves the cache in the same step.
+"""
+
+from errno import EINVAL
+from typing import Final
+
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX
+from corral.gfs.ops.content import Content
+
+STEP_EXTENTS: Final = 128  # extents and holes that one hold of the glock passes
+
+
+async def clear(content: Content, inode: Inode, offset: int, end: int, *, punch: bool) -> None:
+    """Makes the bytes [offset, end) zeros, and leaves the size. Each step is a separate change, so a freeze or another
+    node need not wait for the whole call. Raises ENOSPC if an extent must be divided and there is no block for a
+    node."""
+    volume = content.volume
+    at = offset
+    try:
+        while at < end:
+            with await volume.changes.enter():
+                await volume.throttle()
+                await volume.hold(inode, EX)
+                try:
+                    at = await _step(content, inode, offset, at, end, punch=punch)
+                finally:
+                    volume.drop(inode, EX)
+    except BaseException:
+        # The kernel keeps its pages after an error, although a part of the range may have changed.
+        kernel = volume.kernel
+        if kernel.notifier is not None and inode.glock.state == EX and volume.refusal is None:
+            kernel.notify(inode, kernel.notifier.invalidate_inode(kernel.ino_of(inode.number), offset - offset % BLOCK))
+        raise
+
+
+async def _step(content: Content, inode: Inode, offset: int, at: int, end: int, *, punch: bool) -> int:
+    """Clears the range from byte `at` on, and returns how far it has come."""
+    volume = content.volume
+    if not inode.is_regular:
+        raise OSError(EINVAL, "not a regular file")
+    await content.before_change(inode)
+    inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+    volume.touch(inode, times_only=True)
+    extents = inode.extents
+    if extents is None:
+        inode.payload[offset:end] = bytes(max(0, min(end, len(inode.payload)) - offset))
+        volume.touch(inode)
+        return end
+    block, last = (at + BLOCK - 1) // BLOCK, end // BLOCK
+    if end >= inode.size > last * BLOCK:
+        last += 1  # The rest of this block lies behind the end of the file.
+    for _ in range(STEP_EXTENTS):
+        if block >= last:
+            # These come last, because the kernel zeroes the same parts of its pages after the reply (FUSE-6).
+            head = min(end, offset + -offset % BLOCK)
+            await _write_zeros(content, inode, extents, offset, head)
+            await _write_zeros(content, inode, extents, max(head, last * BLOCK), end)
+            return end
+        await volume.load_extents(extents, block, block + 1)
+        logical, physical, count, written = extents.find(block)
+        upto = min(last, logical + count)
+        if physical and punch:
+            await _free(content, inode, extents, block, upto)
+        elif written:
+            await content.thin.convert(inode, block, upto, False)
+            volume.data_of(inode).cut(block, upto)
+        block = upto
+    return min(block * BLOCK, end - 1)
+
+
+async def _free(content: Content, inode: Inode, extents: ExtentTree, first: int, end: int) -> None:
+    """Frees the blocks [first, end) of one loaded extent."""
+    volume, thin = content.volume, content.thin
+    logical, physical, count, _ = extents.find(first)
+    if logical < first and end < logical + count:
+        nodes = await thin.space_for_nodes(inode, extents.cost(first, 1))
+        try:
+            extents.divide(nodes or thin.no_blocks, first)
+            volume.touch(inode)
+        finally:
+            if nodes is not None:
+                nodes.done()
+    number = physical + first - logical
+    space = await content.allocation.space_of([number, *extents.emptied(first)], inode)
+    try:
+        volume.data_of(inode).cut(first, end)
+        extents.remove(space, first, end)
+        space.free_run(number, end - first)
+        volume.touch(inode)
+    finally:
+        space.done()
+
+
+async def _write_zeros(content: Content, inode: Inode, extents: ExtentTree, offset: int, end: int) -> None:
+    """Zeroes a part of one block, if it has content."""
+    end = min(end, inode.size)
+    if offset < end and (await content.volume.run_end(extents, offset // BLOCK))[0]:
+        await content.write_held(inode, offset, bytes(end - offset))
