@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-peers bench-lockpeers bench-growth bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-peers bench-vm bench-lockpeers bench-growth bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -159,6 +159,9 @@ bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is
 
 bench-peers: $(STAMP)  ## file operations beside a C server without a cluster and MooseFS, where they are installed (root; five minutes)
 	$(BIN)/python -m bench.wheel peers
+
+bench-vm: $(STAMP)  ## images of virtual machines beside ext4, the least FUSE server and MooseFS (root; ten minutes; OPTIONS)
+	$(BIN)/python -m bench.wheel vm $(OPTIONS)
 
 bench-lockpeers: $(STAMP)  ## locks of threads beside Redis and etcd, an idle node beside corosync, where they are installed (five minutes)
 	$(BIN)/python -m bench.wheel lockpeers

@@ -26,7 +26,7 @@ from corral.localcluster.layout import Layout
 from corral.mount import processes
 
 RESULTS = Path(__file__).parent / "results"
-LESS_IS_BETTER = ("µs", "ms", "s", "bytes", "ms/s")
+LESS_IS_BETTER = ("µs", "ms", "s", "bytes", "ms/s", "MB", "times")
 
 
 class Missing(Exception):

@@ -47,7 +47,7 @@ ADDRESS: Final = "192.0.2.1"  # of MooseFS, which refuses the loopback; it exist
 MARKS: Final = {
     "create": 5000, "stat": 18000, "ls -l, entries": 25000, "rename": 7000, "unlink": 8000, "4 KiB files": 5000,
     "4 KiB files + fsync": 800, "fsync of an overwritten block": 2500, "random read, O_DIRECT": 10000,
-    "random write, O_DIRECT": 13000, "sequential write": 480, "sequential read, cold": 600, "dbench": 50, "untar": 0.3,
+    "sequential write": 480, "sequential read, cold": 600, "dbench": 50, "untar": 0.3,
     "git clone": 0.9, "rm -rf": 0.12,
     "stat of another node's files": 8000, "unlink of another node's files": 4000, "locked append in turn": 2000,
     "changed data handed over": 1500, "record lock in turn": 12000,
@@ -280,8 +280,6 @@ class Work:
         buffer = mmap.mmap(-1, PAGE)
         places = [self._random.randrange(MEGABYTES * MIB // PAGE) * PAGE for _ in range(self._files)]
         self._measure("random read, O_DIRECT", self._files, lambda n: os.preadv(file, [buffer], places[n]))
-        with contextlib.suppress(OSError):  # the C server passes on a buffer that its own disk refuses
-            self._measure("random write, O_DIRECT", self._files, lambda n: os.pwritev(file, [buffer], places[n]))
         os.close(file)
 
     def _two_nodes(self, one: Path, two: Path) -> None:

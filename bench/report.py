@@ -19,6 +19,8 @@ COLUMNS = {  # by bench: the peers, with their headings
     "peers": {"corral": "corral", "passthrough": "C passthrough", "MooseFS": "MooseFS"},
     "lockpeers": {name: name for name in ("corral", "Redis", "etcd", "corosync")},
 }
+VM_COLUMNS = {"plain": "ext4", "floor": "floor", "corral": "corral", "MooseFS": "MooseFS"}
+VM = ["vm"] if (RESULTS / "vm.json").exists() else []
 
 
 def committed(path: Path, revision: str) -> dict[str, Any] | None:
@@ -81,6 +83,23 @@ def peers_table(bench: str = "peers") -> str:
     return "\n".join(lines)
 
 
+def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
+    """The rows of all peers, with the CPU time for each request in brackets, and then those of corral alone."""
+    rows = json.loads(path.read_text())["rows"]
+    found: dict[str, dict[str, dict[str, Any]]] = {}
+    for row in rows:
+        title, _, peer = row["name"].partition(": ")
+        if peer:
+            found.setdefault(f"{title}, {row['unit']}", {})[peer] = row
+    lines = [f"| | {' | '.join(VM_COLUMNS.values())} | corral reaches | target |", "|---" * 7 + "|"]
+    for title, beside in found.items():
+        cells = [_cell(beside[peer]) if peer in beside else "" for peer in VM_COLUMNS]
+        own = beside.get("corral", {})
+        cells += [f"{_ratio(own)} of {VM_COLUMNS[own['of']]}", f"{own['mark']:g}"] if "ratio" in own else ["", ""]
+        lines.append(f"| {title} | {' | '.join(cells)} |")
+    return ["\n".join(lines), _table_of([row for row in rows if ": " not in row["name"]])]
+
+
 def growth_table() -> str:
     """For each figure: its value at the smallest size, and how many times as much it is at the larger ones."""
     found: dict[tuple[str, str], list[tuple[str, dict[str, Any]]]] = {}
@@ -97,9 +116,13 @@ def growth_table() -> str:
 
 
 def rows_table(bench: str) -> str:
-    """Every row of a result: its median, and the comparison and the target if it has them."""
+    return _table_of(json.loads((RESULTS / f"{bench}.json").read_text())["rows"])
+
+
+def _table_of(rows: list[dict[str, Any]]) -> str:
+    """Each row with its median, and the comparison and the target if it has them."""
     lines = ["| | median | beside | target |", "|---|---|---|---|"]
-    for row in json.loads((RESULTS / f"{bench}.json").read_text())["rows"]:
+    for row in rows:
         beside = f"{_number(row['beside'])} ({row['of']})" if "beside" in row else ""
         target = _number(row["mark"]) + (" of that" if row["marked"] == "ratio" else "") if "mark" in row else ""
         lines.append(f"| {row['name']}, {row['unit']} | {_number(row['median'])} | {beside} | {target} |")
@@ -109,7 +132,7 @@ def rows_table(bench: str) -> str:
 def runs_table() -> str:
     """When and on what each table was measured."""
     lines = ["| result | date | commit | Python | Linux | load before |", "|---" * 6 + "|"]
-    for bench in (*COLUMNS, *SINGLE, "growth"):
+    for bench in (*VM, *COLUMNS, *SINGLE, "growth"):
         about = json.loads((RESULTS / f"{bench}.json").read_text())["about"]
         cells = (about["date"][:10], f"`{about['commit']}`", about["python"], about["kernel"].split("-")[0])
         lines.append(f"| `{bench}.json` | {' | '.join(cells)} | {about['load_before']:.1f} |")
@@ -117,7 +140,8 @@ def runs_table() -> str:
 
 
 def readme_tables() -> list[str]:
-    return [runs_table(), *map(peers_table, COLUMNS), *map(rows_table, SINGLE), growth_table()]
+    vm = vm_tables() if VM else []
+    return [runs_table(), *vm, *map(peers_table, COLUMNS), *map(rows_table, SINGLE), growth_table()]
 
 
 def _number(value: float) -> str:

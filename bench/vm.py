@@ -1,0 +1,425 @@
+"""What virtual machines ask of their images: fio with O_DIRECT and libaio, on each peer in turn.
+
+    plain     a directory of the filesystem that has all backing files ($TMPDIR), usually ext4
+    floor     bench/floor.c: one thread of C behind the same FUSE interface, without cluster or journal
+    corral    three mounts of a local cluster; the guests run on node 1
+    MooseFS   as in bench/peers.py
+
+Every backing file and every image is fully written before it is measured, except the thin image itself. A row that
+writes ends with an fsync, which counts. `CPU µs` is what the servers spent for each request of fio.
+
+These rows are measured on all peers:
+
+    randread, randwrite   4 KiB, 32 in flight
+    single                random reads of 4 KiB, one at a time
+    sync                  random writes of 4 KiB, each followed by fdatasync
+    read, write           sequential, 1 MiB, 4 in flight
+    thin                  random writes of 64 KiB into a new sparse file, 8 in flight
+
+These are measured on corral alone, and the last four only once:
+
+    eight     eight guests on one node, each as `randwrite` on an image of its own, beside one guest
+    watched   `randwrite` while node 2 runs `ls -l`, `du` and `qemu-img info -U` every second, beside an unwatched guest
+    base      lock requests while guests on all nodes read one image
+    beside    the longest fsync of another file, and read of it by node 2, beside 64 writes of 1 MiB in flight
+    extents   `randread` and `randwrite` on an image of 1 TiB with --extents extents, beside the ordinary image
+    install   eight guests on three nodes fill sparse images at once with writes of 64 KiB: how often a node asks for a
+              lock that another one has, and the mean size of an extent in the worst image
+
+Each peer is skipped with the reason if it is not installed. Needs root, /dev/fuse, fio, and five times --mib of space.
+`python -m bench.vm` measures the corral of that interpreter, and `make bench-vm` the compiled wheel.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import mmap
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from bench import common
+from bench.common import HEADING, Missing, Results, Row, cpu_of, until
+from bench.peers import MIB, PAGE, Peer, moosefs
+from bench.report import vm_tables
+
+from corral.gfs.disk.device import Device
+from corral.gfs.tools.fsck.check import Checker
+from corral.localcluster.cluster import LocalCluster, ask
+from corral.localcluster.layout import Layout
+from corral.mount import images
+
+NODES: Final = (1, 2, 3)
+GUESTS: Final = 8
+DETECT: Final = 2.0  # the default of a real cluster
+RANDOM_READ: Final = "--rw=randread --bs=4k --iodepth=32"
+RANDOM_WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32 --end_fsync=1"
+
+
+class Load(NamedTuple):
+    title: str
+    options: str  # of fio
+    goal: float  # the rate of corral, as a part of the rate of the peer `of`
+    unit: str = "/s"
+    of: str = "floor"
+
+
+LOADS: Final = {
+    "randread": Load("random read 4 KiB, 32 in flight", RANDOM_READ, 0.75),
+    "randwrite": Load("random write 4 KiB, 32 in flight", RANDOM_WRITE, 0.75),
+    "single": Load("random read, one at a time", "--rw=randread --bs=4k --iodepth=1", 0.9),
+    "sync": Load("write and fdatasync", "--rw=randwrite --bs=4k --iodepth=1 --fdatasync=1", 0.9),
+    "read": Load("read 1 MiB", "--rw=read --bs=1M --iodepth=4", 0.85, "MB/s"),
+    "write": Load("write 1 MiB", "--rw=write --bs=1M --iodepth=4 --end_fsync=1", 0.85, "MB/s"),
+    "thin": Load(
+        "random write 64 KiB into a thin image", "--rw=randwrite --bs=64k --iodepth=8 --end_fsync=1", 0.6, of="plain"
+    ),
+}
+
+
+# --- fio -------------------------------------------------------------------------------------------------------------
+
+
+class Run(NamedTuple):
+    rates: list[float]  # requests a second, of each guest
+    megabytes: float  # a second, of all guests
+    cpu_us: float
+
+    @property
+    def rate(self) -> float:
+        return sum(self.rates)
+
+
+def fio(paths: Sequence[Path], options: str, seconds: float, pids: Sequence[int] = (), *, once: bool = False) -> Run:
+    """Runs one guest on each of these images. `once`: a guest ends early when it has passed through its image."""
+    command = ["fio", "--output-format=json", "--thread", "--direct=1", "--ioengine=libaio", "--fallocate=none"]
+    command += ["--randrepeat=0", "--norandommap", "--invalidate=0", f"--runtime={seconds * 1000:.0f}ms"]
+    command += options.split() + ([] if once else ["--time_based"])
+    for number, path in enumerate(paths):
+        command += [f"--name=guest{number}", f"--filename={path}"]
+    before = cpu_of(pids)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 300, check=False)
+    cpu = cpu_of(pids) - before
+    if done.returncode:
+        raise SystemExit(f"{' '.join(command)} failed: {done.stderr.strip() or done.stdout[:500]}")
+    rates, megabytes, requests = [], 0.0, 0
+    for job in json.loads(done.stdout[done.stdout.index("{") :])["jobs"]:
+        side = job["read"] if job["read"]["io_bytes"] else job["write"]
+        wall = max(job["job_runtime"], side["runtime"], 1) / 1000
+        rates.append(side["total_ios"] / wall)
+        megabytes += side["io_bytes"] / wall / 1e6
+        requests += side["total_ios"]
+    return Run(rates, megabytes, cpu / max(requests, 1) * 1e6)
+
+
+def fill(path: Path, size: int) -> Path:
+    """Writes every block of a file, past the page cache."""
+    piece = mmap.mmap(-1, MIB)
+    piece.write(os.urandom(MIB))
+    file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DIRECT, 0o600)
+    try:
+        for offset in range(0, size, MIB):
+            if os.pwrite(file, piece, offset) != MIB:
+                raise SystemExit(f"{path} has no room for {size // MIB} MiB")
+        os.fsync(file)
+    finally:
+        os.close(file)
+    return path
+
+
+def sparse(path: Path, size: int) -> Path:
+    with path.open("wb") as file:
+        file.truncate(size)
+    return path
+
+
+@contextlib.contextmanager
+def removed(paths: list[Path]) -> Iterator[list[Path]]:
+    yield paths
+    for path in paths:
+        path.unlink()
+
+
+# --- the peers -------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def floor(directory: Path, size: int) -> Iterator[Peer]:
+    if not all(map(shutil.which, ("gcc", "pkg-config"))) or subprocess.call(["pkg-config", "--exists", "fuse3"]):
+        raise Missing("install libfuse3-dev, pkg-config and gcc")
+    server, mount = directory / "floor", directory / "mount"
+    flags = subprocess.check_output(["pkg-config", "--cflags", "--libs", "fuse3"], text=True).split()
+    subprocess.run(["gcc", "-O2", "-Wall", Path(__file__).with_name("floor.c"), "-o", server, *flags], check=True)
+    mount.mkdir()
+    with subprocess.Popen([server, fill(directory / "backing", size), mount]) as process:
+        try:
+            until(lambda: os.path.ismount(mount), "the floor")
+            yield Peer([mount], [process.pid])
+        finally:
+            subprocess.run(["umount", "--lazy", mount], check=False)
+            process.terminate()
+
+
+@contextlib.contextmanager
+def written_cluster(size: int) -> Iterator[Layout]:
+    """Three mounts on a backing file without holes, so that the filesystem below it allocates nothing."""
+    with common.cluster(detect=DETECT) as layout:
+        size = size // MIB * MIB
+        fill(layout.disk, size)
+        common.corral("gfs", "mkfs", str(layout.disk), f"--table={layout.load().name}:home", "--journals=3", "--yes")
+        if layout.disk.stat().st_blocks * 512 < size:
+            raise SystemExit(f"mkfs has left holes in {layout.disk}, so corral would not be measured as its peers are")
+        common.corral("up", "--mount", "--dir", str(layout.root))
+        yield layout
+
+
+def servers_of(layout: Layout) -> list[int]:
+    return common.participants(layout, 1) + common.corralds(layout, 1)
+
+
+# --- the rows of all peers -------------------------------------------------------------------------------------------
+
+
+def compare(load: Load, peers: dict[str, Peer], options: argparse.Namespace) -> list[Row]:
+    thin = load is LOADS["thin"]
+    rows = {name: Row(f"{load.title}: {name}", load.unit) for name in peers if not (thin and name == "floor")}
+    for _ in range(options.runs):
+        for name, row in rows.items():  # in turn, so that all have the same minutes of the machine
+            directory, pids = peers[name].mounts[0], peers[name].pids
+            with removed([sparse(directory / "thin.img", options.mib * MIB)] if thin else []) as new:
+                run = fio(new or [directory / "vm.img"], load.options, options.seconds, pids)
+            row.add(run.rate if load.unit == "/s" else run.megabytes, cpu_us=run.cpu_us if pids else None)
+    if "corral" in rows and load.of in rows:
+        own = rows["corral"]
+        own.beside, own.of, own.mark, own.marked_ratio = rows[load.of].runs, load.of, load.goal, True
+    return list(rows.values())
+
+
+# --- the rows of corral alone ----------------------------------------------------------------------------------------
+
+
+def single(name: str, unit: str, figure: float, mark: float | None = None) -> Row:
+    return Row(name, unit, mark, runs=[figure])
+
+
+class Guests:
+    """Each public method measures the rows of its name."""
+
+    def __init__(self, layout: Layout, options: argparse.Namespace) -> None:
+        self._layout = layout
+        self._options = options
+        self._mounts = [layout.node(node).mount for node in NODES]
+        self._image = self._mounts[0] / "vm.img"
+        self._share = options.mib // GUESTS * MIB
+
+    def _fio(self, paths: Sequence[Path], options: str, *, once: bool = False) -> Run:
+        return fio(paths, options, self._options.seconds, servers_of(self._layout), once=once)
+
+    def _lock_count(self, name: str) -> int:
+        """Returns the sum of a counter of the locks of all mounts."""
+        answers = [asyncio.run(ask(str(self._layout.node(node).socket), "figures")) for node in NODES]
+        mounts = [each["figures"]["gfs:home"] for answer in answers for each in answer if "fuse" in each["figures"]]
+        assert len(mounts) == len(NODES)
+        return sum(figures["glock"][name] for figures in mounts)
+
+    def eight(self) -> list[Row]:
+        together = Row("eight guests, together", "/s", 0.9, "one guest", marked_ratio=True)
+        least = Row("eight guests, the slowest", "/s", 0.5, "an equal share", marked_ratio=True)
+        process = Path(f"/proc/{common.mount_process(self._layout, 1)}")
+        with removed([fill(self._mounts[0] / f"guest{n}.img", self._share) for n in range(GUESTS)]) as paths:
+            (process / "clear_refs").write_text("5")  # the peak begins anew
+            for _ in range(self._options.runs):
+                one, run = self._fio([self._image], RANDOM_WRITE), self._fio(paths, RANDOM_WRITE)
+                together.add(run.rate, cpu_us=run.cpu_us, beside=one.rate)
+                least.add(min(run.rates), beside=run.rate / GUESTS)
+            peak = int(re.findall(r"VmHWM:\s+(\d+)", (process / "status").read_text())[0]) * 1024
+        return [together, least, single("eight guests, peak memory of the mount", "MB", peak / 1e6, 200)]
+
+    def watched(self) -> list[Row]:
+        there = self._mounts[1]
+        commands: list[list[Any]] = [["ls", "-l", there], ["du", there], ["qemu-img", "info", "-U", there / "vm.img"]]
+        if shutil.which("qemu-img") is None:
+            print("  without qemu-img: install qemu-utils")
+            commands.pop()
+
+        def look() -> None:
+            for command in commands:
+                subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+        row = Row("a guest that another node watches", "/s", 0.9, "unwatched", marked_ratio=True)
+        for _ in range(self._options.runs):
+            alone = self._fio([self._image], RANDOM_WRITE)
+            with repeated(look, 1.0):
+                run = self._fio([self._image], RANDOM_WRITE)
+            row.add(run.rate, cpu_us=run.cpu_us, beside=alone.rate)
+        return [row]
+
+    def base(self) -> list[Row]:
+        paths = [mount / "vm.img" for mount in self._mounts]
+        with contextlib.ExitStack() as stack:
+            for path in paths:  # the locks that a guest takes at its start do not count
+                stack.enter_context(path.open("rb", buffering=0)).read(PAGE)
+            fio(paths, RANDOM_READ, 0.1)
+            before = self._lock_count("requests")
+            run = self._fio(paths, RANDOM_READ)
+            requests = self._lock_count("requests") - before
+        return [
+            single("a base image on three nodes, reads", "/s", run.rate),
+            single("a base image on three nodes, lock requests", "times", requests, 0),
+        ]
+
+    def beside(self) -> list[Row]:
+        here, there = (mount / "other" for mount in self._mounts[:2])
+        syncs, reads = [], []
+
+        def probe() -> None:
+            begun = time.perf_counter()
+            with here.open("ab", buffering=0) as file:
+                file.write(bytes(PAGE))
+                os.fsync(file)
+            synced = time.perf_counter()
+            there.read_bytes()
+            syncs.append(synced - begun)
+            reads.append(time.perf_counter() - synced)
+
+        with removed([here]), repeated(probe, 0.1):
+            self._fio([self._image], "--rw=randwrite --bs=1M --iodepth=64 --end_fsync=1")
+        return [
+            single("beside load, longest fsync of another file", "ms", max(syncs) * 1000, 1000),
+            single("beside load, longest read by another node", "ms", max(reads) * 1000, 1000),
+        ]
+
+    def extents(self) -> list[Row]:
+        count, rows = self._options.extents, []
+        apart = (1 << 40) // count // PAGE * PAGE
+        with removed([sparse(self._mounts[0] / "scattered.img", apart * count)]) as paths:
+            with paths[0].open("r+b", buffering=0) as file:
+                for number in range(count):
+                    os.pwrite(file.fileno(), b"x" * PAGE, number * apart)
+                os.fsync(file)
+            for what, load in (("read", RANDOM_READ), ("write", RANDOM_WRITE)):
+                plain, run = self._fio([self._image], load), self._fio(paths, f"{load} --blockalign={apart}")
+                rows.append(Row(f"1 TiB in {count:,} extents, random {what}", "/s", 0.9, "an ordinary image", True))
+                rows[-1].add(run.rate, cpu_us=run.cpu_us, beside=plain.rate)
+        return rows
+
+    def install(self) -> list[Row]:
+        """Unmounts, because only the disk shows the extents. So this is the last row."""
+        paths = [sparse(self._mounts[n % len(NODES)] / f"new{n}.img", self._share) for n in range(GUESTS)]
+        inodes = [path.stat().st_ino for path in paths]
+        before = self._lock_count("blocking")
+        run = self._fio(paths, "--rw=write --bs=64k --iodepth=8 --end_fsync=1", once=True)
+        handed = self._lock_count("blocking") - before
+        cluster = LocalCluster(self._layout, self._layout.load(), print)
+        for node in NODES:
+            cluster.mounts.unmount(node)
+        return [
+            single("eight installations, together", "MB/s", run.megabytes),
+            single("eight installations, hand-overs", "times", handed),
+            single("eight installations, mean extent", "MiB", min(mean_extents(self._layout.disk, inodes)) / MIB, 1),
+        ]
+
+
+@contextlib.contextmanager
+def repeated(call: Callable[[], None], seconds: float) -> Iterator[None]:
+    """Calls a function in a thread, at once and then at this interval."""
+    ended = threading.Event()
+
+    def repeat() -> None:
+        due = time.monotonic()
+        while not ended.wait(max(0, due - time.monotonic())):
+            call()
+            due += seconds
+
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            ended.set()
+        running.result()
+
+
+def mean_extents(image: Path, inodes: list[int]) -> list[float]:
+    """Returns the mean bytes of an extent for each of these files of an unmounted filesystem."""
+
+    async def read(world: Any, disk: Any, _claim: Any) -> list[float]:
+        checker = Checker(world, Device(world, disk), repair=False, progress=None)
+        await checker.run()
+        if not checker.report.clean:
+            raise SystemExit(f"fsck found an error: {checker.report.findings[0].message}")
+        trees = [(await checker.read_inode(number)).extents for number in inodes]
+        counts = [[count for _, _, count in tree.extents()] for tree in trees if tree is not None]
+        return [sum(each) / len(each) * PAGE for each in counts]
+
+    return images._on_disk(image, read, print, writes=False)
+
+
+PEERS: Final = ("plain", "floor", "corral", "MooseFS")
+OWN_ROWS: Final = ("eight", "watched", "base", "beside", "extents", "install")
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    rows = (*LOADS, *OWN_ROWS)
+    parser.add_argument("--rows", nargs="+", choices=rows, default=rows, metavar="ROW", help="default: all")
+    parser.add_argument("--peers", nargs="+", choices=PEERS, default=PEERS)
+    parser.add_argument("--seconds", type=float, default=4, help="of each run (default: 4)")
+    parser.add_argument("--runs", type=int, default=3, help="of each row (default: 3)")
+    parser.add_argument("--mib", type=int, default=2048, help="the size of an image (default: 2048)")
+    parser.add_argument("--extents", type=int, default=1_000_000, help="each needs 4 KiB more space (default: 1000000)")
+    parser.add_argument("--json", type=Path, help="default: bench/results/vm.json, if all rows are measured")
+    options = parser.parse_args()
+    if options.mib < 64 or options.runs < 1 or options.seconds < 0.1 or not 1 <= options.extents <= 1 << 27:
+        parser.error("the least values are --mib 64, --runs 1, --seconds 0.1 and --extents 1; --extents ends at 2^27")
+    options.is_whole = options.rows is rows and options.peers is PEERS
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    if os.geteuid() or shutil.which("fio") is None:
+        sys.exit("this needs root, to mount, and the package fio")
+    size = options.mib * MIB
+    results = Results("vm", mib=options.mib, seconds=options.seconds, runs=options.runs)
+    with contextlib.ExitStack() as stack:
+        peers: dict[str, Peer] = {}
+        for name in (name for name in PEERS if name in options.peers):
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corral-bench-")))
+            try:
+                if name == "corral":
+                    scattered = options.extents * PAGE * 9 // 8 if "extents" in options.rows else 0
+                    layout = stack.enter_context(written_cluster(size + max(size, scattered) * 5 // 4 + 1024 * MIB))
+                    peers[name] = Peer([layout.node(1).mount], servers_of(layout))
+                elif name == "plain":
+                    peers[name] = Peer([directory], [])
+                else:
+                    peers[name] = stack.enter_context(floor(directory, size) if name == "floor" else moosefs(directory))
+            except Missing as reason:
+                print(f"without {name}: {reason}")
+            else:
+                fill(peers[name].mounts[0] / "vm.img", size)
+        print(HEADING)
+        for name, load in LOADS.items():
+            if name in options.rows:
+                results.add(*compare(load, peers, options))
+        for name in OWN_ROWS:
+            if name in options.rows and "corral" in peers:
+                results.add(*getattr(Guests(layout, options), name)())
+    if options.json or options.is_whole:
+        results.write(options.json)
+        print("", *vm_tables(options.json or common.RESULTS / "vm.json"), sep="\n\n")
+
+
+if __name__ == "__main__":
+    main()
