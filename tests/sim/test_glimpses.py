@@ -9,7 +9,7 @@ import pytest
 from corral.api.gfs import ROOT, Attributes
 from corral.base.time import SECOND
 from corral.gfs.disk.inode import Inode
-from corral.gfs.locking.glock import EX, INODE, SH
+from corral.gfs.locking.glock import EX, INODE, SH, Glock
 from corral.gfs.ops.glimpses import Glimpses
 from corral.participant import directwriters
 from corral.sim import harness
@@ -54,9 +54,17 @@ class Writer:
     def state(self) -> int:
         return self.filesystem.volume.locks.table.glocks[INODE, self.ino].state
 
-    @property
-    def demotions(self) -> int:
-        return self.filesystem.volume.locks.table.counts["demotions"]
+    def record_demotions(self) -> list[tuple[int, int]]:
+        """The glocks that the writer's node lowers from now on, by kind and number."""
+        locks, lowered = self.filesystem.volume.locks, []
+        demote = locks.demote
+
+        def recorded(glock: Glock, target: int) -> Any:
+            lowered.append((glock.kind, glock.number))
+            return demote(glock, target)
+
+        locks.demote = recorded
+        return lowered
 
 
 async def stat(cluster: MountsByHand, node: int, name: bytes = b"image") -> Attributes:
@@ -95,13 +103,13 @@ def test_ls_and_du_leave_the_glock_with_the_writer() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
         writer = await Writer(cluster, 1).create()
+        lowered = writer.record_demotions()
         for name in (b"a", b"b", b"c"):
             await cluster.work(1, name)
         await cluster.mount(3)  # it learns of the writer in its first round
         await cluster.sleep(SECOND)
         for name in (b"a", b"b", b"c"):  # these lookups fetch the files beside them
             await stat(cluster, 3, name)
-        before = writer.demotions
         for size in range(STEP, 4 * STEP, STEP):
             await writer.grow(size)
             for node in (2, 3):
@@ -109,11 +117,11 @@ def test_ls_and_du_leave_the_glock_with_the_writer() -> None:
                 assert await stat(cluster, node) == await stat(cluster, 1)
                 assert (await stat(cluster, node)).size == size
                 assert writer.state == EX
-        assert writer.demotions == before
         for name in (b"a", b"b"):  # the second removal fetches the files beside it in EX
             await cluster.on(2, cluster.mounted[2].unlink(ROOT, name, CALLER))
         await cluster.sleep(SECOND)
-        assert writer.state == EX
+        assert lowered
+        assert (INODE, writer.ino) not in lowered
 
     run(body)
 
