@@ -153,7 +153,7 @@ class Image:
         filesystem, rng, world = node.filesystem, self.rng, node.world
         for _ in range(steps):
             await world.sleep_until(world.now() + rng.randrange(3000))
-            kind = rng.choice(("truncate", "cache", "cache", "other"))
+            kind = rng.choice(("punch", "punch", "truncate", "cache", "cache", "other"))
             flags = O_RDWR | (0 if kind == "cache" else O_DIRECT)
             handle = (await filesystem.open(self.ino, flags, ME)).handle
             if kind == "punch":
@@ -171,8 +171,8 @@ class Image:
             await filesystem.release(self.ino, handle, None)
 
     async def cut(self, filesystem, blocks):
-        for size in (blocks, BLOCKS):
-            await filesystem.setattr(self.ino, Changes(size=size * BLOCK), None, ME)
+        """Truncates the image. Later writes extend it again, and blocks behind its end count as zeros."""
+        await filesystem.setattr(self.ino, Changes(size=blocks * BLOCK), None, ME)
 
     async def use_free_blocks(self, node):
         filesystem, name, data = node.filesystem, b"other%d" % self.tick(), b"o" * 8 * BLOCK

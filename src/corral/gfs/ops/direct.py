@@ -4,12 +4,13 @@ A request holds the glock only to find its blocks and to make the file's grant. 
 beside any number of others. A server may use the grant for later requests without calling the filesystem.
 
 A request that no grant can cover goes through the data cache, as the requests of other files do: one that is not
-aligned, that crosses the end of the file, or whose pages the kernel may have. Such a write is written back at once.
+aligned, that touches a partial last block, or whose pages the kernel may have. Such a write is written back at once.
 
   GFS-40  A write with O_DIRECT has reached the device when it returns.
 """
 
 from collections.abc import Coroutine, Sequence
+from enum import Enum, auto
 from errno import EIO, ENOSPC
 from typing import Any, Final, final
 
@@ -22,6 +23,16 @@ from corral.gfs.grants import Grant
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import S_ISGID, S_ISUID, SIZE_MAX, Content
 from corral.gfs.ops.handles import OpenHandle
+
+TRIES: Final = 3  # After so many grants that were withdrawn under it, a write goes through the cache.
+
+
+class Outcome(Enum):
+    """The result of an attempt to write under a grant."""
+
+    WRITTEN = auto()
+    WITHDRAWN = auto()
+    NOT_COVERED = auto()
 
 
 @final
@@ -76,22 +87,23 @@ class Direct:
         inode = volume.inodes.by_number[grant.number]
         try:
             with await volume.changes.enter():
-                return await self._convert(inode, grant, offset // BLOCK, (offset + size) // BLOCK)
+                outcome = await self._convert(inode, grant, offset // BLOCK, (offset + size) // BLOCK)
         except OSError:
             return False  # The repeat raises the error if it lasts.
+        return outcome is Outcome.WRITTEN
 
     # --- grants ------------------------------------------------------------------------------------------------------
 
-    def _may_grant(self, inode: Inode, handle: int, end: int) -> bool:
-        if inode.extents is None or end * BLOCK > inode.size or inode.mappable or inode.flags & TRUNCATING:
+    def _may_grant(self, inode: Inode, handle: int) -> bool:
+        if inode.mappable or inode.flags & TRUNCATING:
             return False
         return handle in self._handles and not self._grants.is_closed
 
     async def _grant(self, inode: Inode, handle: int, first: int, end: int) -> Grant | None:
         """Returns the grant of a file whose glock is held, with the extents of the blocks [first, end) in memory.
-        Returns None if these blocks can have no grant."""
+        Returns None if the file can have no grant."""
         volume, grants, extents = self._volume, self._grants, inode.extents
-        while extents is not None and self._may_grant(inode, handle, end):
+        while extents is not None and self._may_grant(inode, handle):
             grant = grants.by_file.get(inode.number)
             if not extents.is_loaded(first, end):
                 await volume.load_extents(extents, first, end)
@@ -124,7 +136,8 @@ class Direct:
         volume, first, count = self._volume, offset // BLOCK, size // BLOCK
         await volume.hold(inode, SH)
         try:
-            grant = await self._grant(inode, handle, first, first + count)
+            is_within = offset + size <= inode.size
+            grant = await self._grant(inode, handle, first, first + count) if is_within else None
             runs = [] if grant is None else grant.extents.runs(first, count)
         finally:
             volume.drop(inode, SH)
@@ -146,15 +159,18 @@ class Direct:
         self, ino: int, handle: int, found: OpenHandle, offset: int, data: Buffer, append: bool, kill_suidgid: bool
     ) -> int:
         volume, inode = self._volume, found.inode
-        if not append and _is_aligned(offset, len(data)) and not inode.paged_opens and not inode.mappable:
+        tries = TRIES if not append and _is_aligned(offset, len(data)) and offset + len(data) <= SIZE_MAX else 0
+        while tries and not inode.paged_opens and not inode.mappable:
             if inode.pages_dropped != inode.pages_used:
                 await self._drop_pages(ino, inode)
             with await volume.changes.enter(inode.number):
-                is_written = await self._write_granted(inode, handle, offset, data)
-            if is_written:
+                outcome = await self._write_granted(inode, handle, offset, data)
+            if outcome is Outcome.WRITTEN:
                 if found.sync:
                     await volume.sync_inode(inode, data_only=found.flags & O_SYNC != O_SYNC)
                 return len(data)
+            # A write through the cache withdraws the grant of others, which would then follow it there.
+            tries = tries - 1 if outcome is Outcome.WITHDRAWN else 0
         written = await self._content.write(
             ino, handle, offset, data, append=append, from_cache=False, kill_suidgid=kill_suidgid
         )
@@ -179,8 +195,7 @@ class Direct:
             await dropped
         inode.pages_dropped = max(inode.pages_dropped, used)
 
-    async def _write_granted(self, inode: Inode, handle: int, offset: int, data: Buffer) -> bool:
-        """Writes under the file's grant. Returns False if the write must go through the cache instead."""
+    async def _write_granted(self, inode: Inode, handle: int, offset: int, data: Buffer) -> Outcome:
         volume, thin = self._volume, self._content.thin
         first, end = offset // BLOCK, (offset + len(data)) // BLOCK
         if not thin.enabled:
@@ -189,26 +204,44 @@ class Direct:
             await volume.throttle()
         await volume.hold(inode, EX)
         try:
-            grant = await self._grant(inode, handle, first, end) if _may_overwrite(inode, end) else None
-            runs = [] if grant is None else grant.extents.runs(first, end - first)
-            converts = grant is None or not all(physical for _, physical, _ in runs)
+            extends = end * BLOCK > inode.size
+            if not _may_write(inode, end) or (extends and not await self._may_extend(inode, first)):
+                return Outcome.NOT_COVERED
+            grant = await self._grant(inode, handle, first, end)
+            if grant is None:
+                return Outcome.NOT_COVERED
+            runs = grant.extents.runs(first, end - first)
+            converts = not all(physical for _, physical, _ in runs)
             if converts:
-                runs = await self._fill(inode, first, end)  # A write that extends the file gets whole units too.
-            if grant is None or not runs or not grant.is_active or not _may_overwrite(inode, end):
-                return False
+                runs = await self._fill(inode, first, end)
+            if not runs or not _may_write(inode, end):
+                return Outcome.NOT_COVERED
+            if not grant.is_active:
+                return Outcome.WITHDRAWN
             self._allow_writes(inode, grant)
         finally:
             volume.drop(inode, EX)
         if not await self._begin(grant, len(data)):
-            return False
+            return Outcome.WITHDRAWN
         await self._transfer(grant, runs, bytes(data))
-        return not converts or await self._convert(inode, grant, first, end)
+        return await self._convert(inode, grant, first, end) if converts or extends else Outcome.WRITTEN
+
+    async def _may_extend(self, inode: Inode, first: int) -> bool:
+        """Returns whether the file can grow to block `first` without zeros being written behind its present end."""
+        extents, block = inode.extents, inode.size // BLOCK
+        if extents is None or inode.size % BLOCK:
+            return False
+        while block < first:
+            is_written, block = await self._volume.run_end(extents, block)
+            if is_written:
+                return False
+        return True
 
     async def _fill(self, inode: Inode, first: int, end: int) -> list[Extent]:
         """Gives the blocks [first, end) places, and returns them. Returns none if there are no unwritten extents or too
         little space. The write through the cache then takes what it can get."""
         thin = self._content.thin
-        if not thin.enabled or inode.extents is None or end * BLOCK > SIZE_MAX:
+        if not thin.enabled:
             return []
         try:
             return await thin.fill(inode, first, end)
@@ -251,33 +284,39 @@ class Direct:
         if failure is not None:
             raise failure
 
-    async def _convert(self, inode: Inode, grant: Grant, first: int, end: int) -> bool:
-        """Marks blocks as written, after their data has reached the device. Returns False if the grant has ended since,
-        because the file may then have other blocks there."""
+    async def _convert(self, inode: Inode, grant: Grant, first: int, end: int) -> Outcome:
+        """Marks blocks as written and extends the file to them, after their data has reached the device. If the grant
+        has ended since, the file may have other blocks there."""
         volume = self._volume
         if volume.must_throttle:
             await volume.throttle()
         await volume.hold(inode, EX)
         try:
             if not grant.is_active:
-                return False
+                return Outcome.WITHDRAWN
             await self._content.thin.mark_written(inode, first, end)
+            if end * BLOCK > inode.size:
+                before, inode.size = inode.size, end * BLOCK
+                inode.view.extension_sent(before, inode.size, inode.size)
+                grant.blocks = end
+                volume.touch(inode)
+                volume.journal.running.flush_first = volume.device.flushes + 1  # GFS-6
         except OSError as error:
             if error.errno != ENOSPC:
                 raise
-            return False
+            return Outcome.NOT_COVERED
         finally:
             volume.drop(inode, EX)
-        return True
+        return Outcome.WRITTEN
 
 
 def _is_aligned(offset: int, size: int) -> bool:
     return size > 0 and offset >= 0 and not (offset | size) % BLOCK
 
 
-def _may_overwrite(inode: Inode, end: int) -> bool:
-    """Returns whether a write up to block `end` changes nothing but data and times: neither the mode, nor pages or the
-    size in the kernel."""
+def _may_write(inode: Inode, end: int) -> bool:
+    """Returns whether a write up to block `end` leaves the mode alone, and needs no notification: the kernel has no
+    pages, and its size is right as far as the write reaches."""
     if inode.paged_opens or inode.pages_dropped != inode.pages_used or inode.mode & (S_ISUID | S_ISGID):
         return False
-    return not inode.view.too_small_to_set(end * BLOCK)
+    return not inode.view.too_small_to_set(min(end * BLOCK, inode.size))
