@@ -12,17 +12,36 @@ from corral.cli.over import over_option
 @json_option
 @click.option("--no-fuse", is_flag=True, help="Use files through corral's library, as on a machine without FUSE.")
 @click.option("--quick", is_flag=True, help="Use a small tree and write less, with the same steps and checks.")
+@click.option("--vm", is_flag=True, help="Run a virtual machine in QEMU, migrate it, and kill the nodes below it.")
+@click.option(
+    "--kernel",
+    type=click.Path(path_type=Path),
+    help="The guest's ROOT/boot/vmlinuz-VERSION, with modules in ROOT/lib/modules. The default is the newest in /boot.",
+)
 @over_option
 @click.option("--keep-logs", type=click.Path(path_type=Path), help="The directory for the logs if a check fails.")
-def demo(as_json: bool, no_fuse: bool, quick: bool, over: str, keep_logs: Path | None) -> None:
+def demo(
+    as_json: bool, no_fuse: bool, quick: bool, vm: bool, kernel: Path | None, over: str, keep_logs: Path | None
+) -> None:
     """Run a demo with three nodes. It uses one filesystem on this machine, kills one node with -9, and checks every
     promise.
 
-    The exit status is 0 only if every check passed. Without FUSE the demo uses corral's library and reports that."""
-    from corral.localcluster.demo.supervisor import run
+    The exit status is 0 only if every check passed. Without FUSE the demo uses corral's library and reports that.
 
+    With --vm a small guest writes numbered blocks to a thin image. It migrates live, survives the failure of its first
+    node, and starts on a third one when the second fails. This needs FUSE, a kernel for the guest, and the packages
+    qemu-system-x86, qemu-utils and busybox-static. Without KVM the guest is emulated."""
+    from corral.localcluster.demo.supervisor import run
+    from corral.localcluster.demo.vm import parts
+
+    if vm and no_fuse:
+        raise click.UsageError("--vm needs a mount, so it cannot be combined with --no-fuse")
+    if kernel is not None and not vm:
+        raise click.UsageError("--kernel names the kernel of a guest, so it needs --vm")
     options = [option for option, given in (("--no-fuse", no_fuse), ("--quick", quick)) if given]
     options.append(f"--over={over}")
+    if vm:
+        options.append(f"--vm={parts.find(kernel).kernel}")
     outcome = run(options, tell, keep_logs)
     if as_json:
         results = [{"what": what, "result": result} for what, result in outcome.rows]

@@ -1,6 +1,6 @@
 """The steps of the demo, in order. Every wait has a bound.
 
-    python -m corral.localcluster.demo.story DIR RESULTS [--no-fuse] [--quick] [--over=PROVIDER]
+    python -m corral.localcluster.demo.story DIR RESULTS [--no-fuse] [--quick] [--over=PROVIDER] [--vm=KERNEL]
 
 Runs under `supervisor.py`, which ends all processes that remain. RESULTS is a file descriptor for one JSON document per
 line: ["row", NAME, RESULT] as soon as a result is known, and ["end", ERROR or ""] at the end.
@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -30,6 +31,7 @@ from corral.localcluster.demo.applications import Writers
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.messages import Talkers
 from corral.localcluster.demo.reach import Library, Mounted, Reach
+from corral.localcluster.demo.vm.steps import VmDemo
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
 
@@ -46,6 +48,7 @@ EXIT_SECONDS: Final = 10.0
 NO_FUSE_OPTION: Final = "--no-fuse"
 QUICK_OPTION: Final = "--quick"
 OVER_OPTION: Final = "--over="
+VM_OPTION: Final = "--vm="  # runs the steps of vm/steps.py instead
 
 ShowRow = Callable[[str, str], None]
 
@@ -259,14 +262,16 @@ def main(directory: Path, results: int, options: list[str]) -> None:
             out.write(json.dumps(words) + "\n")
             out.flush()
 
-        demo = Demo(
-            directory,
-            lambda what, result: put("row", what, result),
-            lambda line: put("progress", line),
-            fuse=NO_FUSE_OPTION not in options,
-            quick=QUICK_OPTION in options,
-            over=next((word.removeprefix(OVER_OPTION) for word in options if word.startswith(OVER_OPTION)), "native"),
-        )
+        def value(option: str) -> str:
+            return next((word.removeprefix(option) for word in options if word.startswith(option)), "")
+
+        show, tell = partial(put, "row"), partial(put, "progress")
+        quick, over = QUICK_OPTION in options, value(OVER_OPTION) or "native"
+        demo: Demo | VmDemo
+        if kernel := value(VM_OPTION):
+            demo = VmDemo(directory, show, tell, kernel=Path(kernel), quick=quick, over=over)
+        else:
+            demo = Demo(directory, show, tell, fuse=NO_FUSE_OPTION not in options, quick=quick, over=over)
         try:
             demo.run()
         except (Failed, ClusterError, OSError, subprocess.SubprocessError) as error:

@@ -143,6 +143,8 @@ def _keep_logs(directory: Path, keep: Path, tell: Callable[[str], None]) -> None
     layout = Layout(directory / "cluster")
     if layout.config.exists():
         LocalCluster(layout, layout.load(), tell).keep_logs(keep)
+        for log in directory.glob("*.log"):  # of QEMU
+            shutil.copy(log, keep)
 
 
 # --- processes and mounts that remain ---------------------------------------------------------------------------------

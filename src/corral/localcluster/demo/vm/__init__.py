@@ -1,0 +1,1 @@
+"""Shows a virtual machine that migrates and survives the failure of two nodes (`corral demo --vm`)."""
