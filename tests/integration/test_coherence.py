@@ -4,10 +4,13 @@ import mmap
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from random import Random
 
 import pytest
 
+from corral.fuse.negotiation import linux_version
 from tests.integration.differential import Differential
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.onefile import OneFile
@@ -76,3 +79,42 @@ def test_ls_and_du_leave_a_file_with_its_direct_writer(mounted):
         until(three_in_a_row, "listings without a hand-over, after a read")
     finally:
         os.close(file)
+
+
+@pytest.mark.parametrize("flag", [os.O_DIRECT, os.O_APPEND], ids=["direct", "append"])
+def test_mappings_of_direct_descriptors_agree_with_reads_and_writes(mounted: Mounted, flag: int) -> None:
+    page, rng = mmap.PAGESIZE, Random(flag)
+    model = bytearray(8 * page)
+    paths = [mounted.mount(node) / f"mapped{flag}" for node in mounted.config.node_ids[:2]]
+    paths[0].write_bytes(model)
+    with ExitStack() as stack:
+        fds = [os.open(path, os.O_RDWR | flag) for path in paths]
+        for fd in fds:
+            stack.callback(os.close, fd)
+        if linux_version() < (6, 6):
+            with pytest.raises(OSError, match="No such device"):
+                mmap.mmap(fds[0], page)
+            return
+        mappings = [stack.enter_context(mmap.mmap(fd, len(model))) for fd in fds]
+        buffer = stack.enter_context(mmap.mmap(-1, page))
+
+        # Another descriptor fills the page, so the store sends no request.
+        assert paths[0].read_bytes() == model
+        mappings[0][:5] = model[:5] = b"first"
+        assert os.preadv(fds[0], [buffer], 0) == page
+        assert buffer[:5] == mappings[1][:5] == b"first"
+
+        for step in range(200):
+            node, at, action = rng.randrange(2), rng.randrange(8) * page, rng.randrange(4)
+            if action == 0:
+                mappings[node][at + step : at + step + 9] = model[at + step : at + step + 9] = rng.randbytes(9)
+            elif action == 1:
+                assert mappings[node][at : at + page] == model[at : at + page], step
+            elif action == 2:
+                assert os.preadv(fds[node], [buffer], at) == page
+                assert buffer[:] == model[at : at + page], step
+            else:
+                at = len(model) if flag == os.O_APPEND else at
+                buffer[:] = model[at : at + page] = rng.randbytes(page)
+                assert os.pwrite(fds[node], buffer, at) == page
+    assert [path.read_bytes() for path in paths] == [model, model]

@@ -93,8 +93,8 @@ class Opened(msgspec.Struct, gc=False):
 
 
 def is_mappable(flags: int, *, direct: bool) -> bool:
-    """Returns whether a program can change pages in the kernel's cache by a mapping of a file that was opened with
-    `flags`. The kernel grants such a mapping only for reading and writing."""
+    """Returns whether a file that was opened with `flags` counts as mapped for changes from the start. The kernel
+    grants such a mapping only for reading and writing. A direct file counts from its first read that fills pages."""
     return flags & O_ACCMODE == O_RDWR and not direct
 
 

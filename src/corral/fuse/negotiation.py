@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from typing import Final, NamedTuple
 
 from corral.base.errors import ClusterError
@@ -58,7 +59,7 @@ def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: 
     if minor >= p.SINCE_KILLPRIV_V2 and offered & p.HANDLE_KILLPRIV_V2:
         wanted |= p.HANDLE_KILLPRIV_V2  # otherwise the kernel clears setuid bits itself
     if minor >= p.SINCE_INIT_EXT:
-        wanted |= p.INIT_EXT
+        wanted |= p.INIT_EXT | p.DIRECT_IO_ALLOW_MMAP
     payload = replies.init_out(
         minor,
         flags=offered & wanted,
@@ -67,6 +68,11 @@ def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: 
         max_write=limits.max_write,
     )
     return Negotiated(minor, payload)
+
+
+def offered_flags(low: int, rest: bytes) -> int:
+    """Returns all flags of the kernel's INIT. `rest` follows their low word, and may begin with the high word."""
+    return low | int.from_bytes(rest[:4], sys.byteorder) << 32 if low & p.INIT_EXT else low
 
 
 def linux_version() -> tuple[int, int]:

@@ -23,7 +23,6 @@ from corral.api.gfs import (
     Filesystem,
     LockRange,
     Opened,
-    is_mappable,
 )
 from corral.base.world import Buffer
 from corral.fuse import freezing, growing, replies, trimming
@@ -187,7 +186,7 @@ class FuseOperations:
         if opened.direct:
             flags |= p.FOPEN_DIRECT_IO | (p.FOPEN_PARALLEL_DIRECT_WRITES if self.parallel_writes else 0)
             self._direct[opened.handle] = asked & O_SYNC
-        if is_mappable(asked, direct=opened.direct):
+        if asked & os.O_ACCMODE == os.O_RDWR:  # Only the kernel knows whether a direct file is mapped.
             self.mappable[opened.handle] = node
         self.opened[opened.handle] = node
         return replies.open_out(opened.handle, flags)

@@ -106,6 +106,8 @@ MAX_PAGES: Final = 1 << 22
 EXPLICIT_INVAL_DATA: Final = 1 << 25
 HANDLE_KILLPRIV_V2: Final = 1 << 28
 INIT_EXT: Final = 1 << 30
+# INIT, high word
+DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # Linux 6.6
 
 GETATTR_FH: Final = 1 << 0
 LK_FLOCK: Final = 1 << 0

@@ -51,7 +51,7 @@ from corral.fuse.errors import Withdrawn
 from corral.fuse.freezing import Freezes
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
-from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, unsupported
+from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.window import STALLED_NS, TransferWindow
@@ -537,11 +537,11 @@ class Session:
             self._loop.call_soon(self._forget, batch)
 
     def _init(self, unique: int, body: tuple[Any, ...]) -> None:
-        major, minor, max_readahead, offered, _ = body
+        major, minor, max_readahead, offered, rest = body
         try:
             if self._minor:  # a kernel sends no second INIT after the agreement
                 raise unsupported(major, minor)
-            agreed = negotiate(major, minor, max_readahead, offered, self._limits)
+            agreed = negotiate(major, minor, max_readahead, offered_flags(offered, bytes(rest)), self._limits)
         except UnsupportedKernel as error:
             self._answer(unique, p.INIT, 0, errno.EPROTO, b"")
             self._end(error)

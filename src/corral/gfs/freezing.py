@@ -95,7 +95,7 @@ class Freezing:
             await self._totals.publish()
         written = [inode for inode in volume.inodes.by_number.values() if inode.write_opens]
         for inode in written:
-            if inode.mappable and volume.locks.table.local:  # A local lock table never hands a file over.
+            if inode.may_be_mapped() and volume.locks.table.local:  # A local lock table never hands a file over.
                 gate.invalidating(inode.number)
                 await volume.kernel.take_mapped(inode, 0)
         await give_up_written(volume, written)

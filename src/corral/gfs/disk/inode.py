@@ -39,6 +39,7 @@ class Inode(ExtentOwner):
         "content_version",
         "ctime_ns",
         "data",
+        "direct_opens",
         "directory",
         "filled",
         "flags",
@@ -94,7 +95,8 @@ class Inode(ExtentOwner):
         self.loaded = False
         self.view = KernelView()
         self.mappable = 0  # opens through which a program may change the file by a mapping
-        self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this while the file is `mappable`.
+        self.direct_opens = 0  # direct opens for reading and writing that do not count as `mappable` yet
+        self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this if the file `may_be_mapped`.
         self.grant: Grant | None = None  # the newest grant, which may have been withdrawn
         self.paged_opens = 0  # opens without O_DIRECT
         self.pages_used = 0  # rises whenever the kernel may begin to cache pages
@@ -235,6 +237,11 @@ class Inode(ExtentOwner):
     @property
     def is_regular(self) -> bool:
         return self.mode & S_IFMT == S_IFREG
+
+    def may_be_mapped(self) -> bool:
+        """Returns whether the kernel may have pages that a mapping has changed. The mapping of a direct file sends no
+        request for a page that another open file has filled."""
+        return self.mappable > 0 or (self.direct_opens > 0 and self.pages_used > 0)
 
     def in_use(self) -> bool:
         """True if a process on this node may use the file, with or without a name."""

@@ -178,7 +178,7 @@ class KernelCaches:
 
     def _writes_late(self, inode: Inode) -> bool:
         """Returns whether the kernel may write pages of this file back after an invalidation has ended."""
-        return inode.mappable > 0 and self.notifier is not None and not self.notifier.waits_for_writes
+        return inode.may_be_mapped() and self.notifier is not None and not self.notifier.waits_for_writes
 
     async def _take_write_backs(self, inode: Inode, notifier: Notifier) -> None:
         """Serves the copies of pages that the kernel had made before the invalidation. The sweep still holds back the

@@ -65,7 +65,7 @@ class Content:
         found = self._handle(handle)
         inode = found.inode if found is not None else volume.inodes.known(ino)
         glock, view, version = inode.glock, inode.view, inode.content_version
-        direct = found is not None and found.direct
+        direct = found is not None and found.direct and not from_cache
         if not from_cache:
             if self._kernel.is_crowded:
                 raise OSError(ENOBUFS, "too many notifications wait for the kernel")
@@ -80,7 +80,7 @@ class Content:
         in_order = append or from_cache
         changes = self._changes
         if changes.is_busy:
-            await self._enter(inode, paged=from_cache or not direct, from_cache=from_cache)
+            await self._enter(inode, paged=not direct, from_cache=from_cache)
         else:
             changes.under_way += 1
         try:
@@ -91,7 +91,7 @@ class Content:
                     await volume.throttle()
             if view.sweeping and not direct and not from_cache:
                 await self._kernel.sweeps[inode.number].admit(offset, len(data))
-            if direct and not from_cache:
+            if direct:
                 await volume.hold(inode, EX)  # A direct write locks no page, so a hand-over need not serve it.
             elif not self._try_hold_io(glock, EX):
                 await volume.hold(inode, EX, IO)
@@ -426,7 +426,7 @@ class Content:
 
     async def seek(self, ino: int, handle: int, offset: int, whence: int) -> int:
         inode = self.handles.inode_of(ino, handle)
-        if inode.mappable:
+        if inode.may_be_mapped():
             await self._kernel.take_mapped(inode, offset)
         await self.volume.hold(inode, SH)
         try:

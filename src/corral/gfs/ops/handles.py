@@ -3,7 +3,7 @@
 from errno import EBADF
 from typing import Final, final
 
-from corral.api.gfs import O_ACCMODE, O_APPEND, O_DIRECT, O_DSYNC, O_RDONLY, Opened, is_mappable
+from corral.api.gfs import O_ACCMODE, O_APPEND, O_DIRECT, O_DSYNC, O_RDONLY, O_RDWR, Opened, is_mappable
 from corral.gfs.disk.inode import Inode
 from corral.gfs.inodetable import InodeTable
 
@@ -24,6 +24,18 @@ class OpenHandle:
         self.direct = direct
         self.mappable = is_mappable(flags, direct=direct)
 
+    @property
+    def may_become_mappable(self) -> bool:
+        return not self.mappable and self.direct and self.flags & O_ACCMODE == O_RDWR
+
+    def pages_read(self) -> None:
+        """A read through this file fills pages. The kernel does not report mappings, so for a direct file this is the
+        first sign of one. Most such files are never mapped, and keep the direct path."""
+        if self.may_become_mappable:
+            self.mappable = True
+            self.inode.mappable += 1
+            self.inode.direct_opens -= 1
+
 
 @final
 class Handles:
@@ -41,6 +53,7 @@ class Handles:
         direct = bool(flags & O_DIRECT) or (writable and bool(flags & O_APPEND))
         handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
+        inode.direct_opens += handle.may_become_mappable
         if not flags & O_DIRECT:
             inode.paged_opens += 1
             inode.pages_used += 1
@@ -65,7 +78,8 @@ class Handles:
         if handle.writable:
             handle.inode.write_opens -= 1
             handle.inode.mappable -= handle.mappable
-            if not handle.inode.mappable:
+            handle.inode.direct_opens -= handle.may_become_mappable
+            if not handle.inode.may_be_mapped():
                 handle.inode.filled = None  # the kernel releases a handle after the pages written back through it
             if not handle.inode.write_opens:
                 handle.inode.view.writers_closed()

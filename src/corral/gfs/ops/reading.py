@@ -33,7 +33,10 @@ class Reading:
         inode = found.inode if found is not None else self.volume.inodes.known(ino)
         glock, view = inode.glock, inode.view
         direct = found is not None and found.direct and not paged
-        inode.pages_used += paged
+        if paged:
+            inode.pages_used += 1
+            if found is not None:
+                found.pages_read()
         if direct and inode.mappable:
             await self._kernel.take_mapped(inode, offset, size)
         if view.sweeping and not direct:
