@@ -4,8 +4,8 @@
 answers them. The data of a request stays in the buffer into which the kernel has put it. Only a write into unwritten
 blocks calls the filesystem, before its reply (docs/design/direct.md).
 
-The loop handles only success. A transfer that has failed, or that the disk cannot take without waiting, is handed to
-the session as if it had just arrived. So the rules for errors and repeats exist once.
+The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
+the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
 
   FUSE-12  The loop submits a write only while the mount may write and corrald holds no writes. It replies only while
            the session may reply. A write that has failed keeps its grant until the disk's watch has let it go.
@@ -13,15 +13,15 @@ the session as if it had just arrived. So the rules for errors and repeats exist
 
 import asyncio
 import errno
+import logging
 import mmap
 import os
 import struct
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, final
+from typing import Final, Protocol, final
 
-from corral.base.coroutines import resume
 from corral.base.hitters import HeavyHitters
 from corral.base.time import Nanoseconds
 from corral.fuse import protocol as p
@@ -53,13 +53,15 @@ _pack_header: Final = replies.HEADER.pack_into
 _readv: Final = os.readv
 _write: Final = os.write
 
+log = logging.getLogger("corral.fuse")
+
 
 class Granter(Protocol):
     """The filesystem, as the maker of grants (gfs/ops/direct.py)."""
 
     def needs_only_a_flush(self, grant: Grant) -> bool: ...
 
-    def mark_written(self, grant: Grant, offset: int, size: int) -> Coroutine[Any, Any, bool]: ...
+    def mark_written(self, grant: Grant, offset: int, size: int) -> bool: ...
 
 
 class DiskWatch(Protocol):
@@ -69,13 +71,16 @@ class DiskWatch(Protocol):
         """Returns 0 if no such transfer may pass it by now. A transfer counts only if the result at its end equals the
         result at its beginning."""
 
-    async def wait_after(self, error: OSError, *, writes: bool) -> None:
-        """Returns when a transfer that has failed can have no further effect, and may be repeated."""
+    def note_failure(self, error: OSError) -> None:
+        """Changes the clearance at once, if the error means that the disk may have lost its cache."""
+
+    async def wait_after(self, error: OSError, *, writes: bool) -> bool:
+        """Returns when a transfer that has failed can have no further effect. Returns False if the error is final."""
 
 
 @final
 class _Slot:
-    """A buffer, and the request in it. `grant` is None unless the disk may still carry the request out."""
+    """A buffer, and the request in it. `grant` is None unless the request is a transfer of the loop."""
 
     def __init__(self, index: int, memory: memoryview, room: int) -> None:
         self.index: Final = index
@@ -91,6 +96,8 @@ class _Slot:
         self.length = 0  # This is the length of the request, and `size` that of its transfer.
         self.offset = 0
         self.size = 0
+        self.place = 0  # This is the offset on the disk.
+        self.waits = False  # The transfer was submitted without RWF_NOWAIT.
         self.converts = False  # The request writes to unwritten blocks.
         self.covers = 0  # A flush covers so many writes of the loop.
         self.clearance = 0
@@ -118,6 +125,7 @@ class DirectLoop:
         self._watch: Final = watch
         self._is_usable = disk.direct
         self._is_closed = False
+        self._in_thread = False  # The device does not support RWF_NOWAIT.
         self._queue: Queue | None = None
         self._memory: mmap.mmap
         self._slots: Final[list[_Slot]] = []
@@ -126,13 +134,11 @@ class DirectLoop:
         self._under_way = 0
         self._bytes = 0
         self._failures: Final[set[asyncio.Task[None]]] = set()
-        self._conversions: Final[set[asyncio.Task[None]]] = set()
         self._fuse: FuseDevice
         self._hitters: HeavyHitters[int]
         self._may_reply: Callable[[], bool]
         self._serve: Callable[[int], None]
         self._answered: Callable[[], None]
-        self._end: Callable[[BaseException], None]
 
     def attach(
         self,
@@ -141,12 +147,10 @@ class DirectLoop:
         may_reply: Callable[[], bool],
         serve: Callable[[int], None],
         answered: Callable[[], None],
-        end: Callable[[BaseException], None],
     ) -> None:
-        """Connects the session. `serve(length)` serves the request in the buffers of `fuse`, and `end(bug)` withdraws
-        the mount."""
+        """Connects the session. `serve(length)` serves the request in the buffers of `fuse`."""
         self._fuse, self._hitters = fuse, hitters
-        self._may_reply, self._serve, self._answered, self._end = may_reply, serve, answered, end
+        self._may_reply, self._serve, self._answered = may_reply, serve, answered
 
     @property
     def is_wanted(self) -> bool:
@@ -164,30 +168,29 @@ class DirectLoop:
         try:
             self._memory = mmap.mmap(-1, SLOTS * room, flags=mmap.MAP_PRIVATE)
         except OSError:
-            self._is_usable = False
-            return False
+            return self._give_up("there is no memory for its buffers")
         with suppress(OSError):  # A kernel without huge pages refuses the advice.
             self._memory.madvise(mmap.MADV_NOHUGEPAGE)
         memory = memoryview(self._memory)
         self._queue = open_queue(asyncio.get_running_loop(), SLOTS, memory, self._completed)
         if self._queue is None:
-            self._is_usable = False
-            return False
-        self._queue.aim(self._disk.lend(), waits=not self._disk.is_device)
+            return self._give_up("the kernel gives no asynchronous I/O; see the limit fs.aio-max-nr")
+        self._queue.fd = self._disk.lend()
         self._slots.extend(_Slot(index, memory, room) for index in range(SLOTS))
         self._large.extend(self._slots[:LARGE_SLOTS])
         self._small.extend(self._slots[LARGE_SLOTS:])
         return True
 
+    def _give_up(self, cause: str) -> bool:
+        if self._is_usable:
+            log.warning("reads and writes with O_DIRECT are slower on this mount, because %s", cause)
+        self._is_usable = False
+        return False
+
     def close(self) -> None:
         """Takes no further request, and gives the disk back when the last transfer has ended."""
         self._is_usable = False
         self._is_closed = True
-        for task in self._conversions:
-            asyncio.get_running_loop().call_soon(task.cancel)  # It may wait for a lock that is never granted.
-        self._close_if_idle()
-
-    def _close_if_idle(self) -> None:
         if self._queue is not None and not self._under_way:
             self._queue.close()
             self._queue = None
@@ -198,8 +201,7 @@ class DirectLoop:
     def receive(self) -> int:
         """Serves the requests that grants cover. It returns and raises as `FuseDevice.receive` does, with the first
         other request."""
-        queue, fd = self._queue, self._fuse.fd
-        assert queue is not None
+        fd = self._fuse.fd
         batch: list[_Slot] = []
         length = 0
         try:
@@ -210,7 +212,7 @@ class DirectLoop:
                     length = _readv(fd, slot.buffers)
                 except (BlockingIOError, FileNotFoundError):  # The kernel may have withdrawn a request.
                     break
-                if self._under_way == SLOTS - 1 or self._bytes >= BYTES_MAX or not self._admit(queue, slot, length):
+                if self._under_way == SLOTS - 1 or self._bytes >= BYTES_MAX or not self._admit(slot, length):
                     break
                 batch.append(free.pop())
                 self._under_way += 1
@@ -218,14 +220,14 @@ class DirectLoop:
                 length = 0
         finally:
             if batch:
-                self._submit(queue, batch)
+                self._submit(batch, in_thread=self._in_thread)
         if length:
             self._fuse.take(slot.view[:length])
             self._shrink(slot, length)
         return length
 
-    def _admit(self, queue: Queue, slot: _Slot, length: int) -> bool:
-        """Begins and prepares the transfer for the request in a slot, if a grant covers it."""
+    def _admit(self, slot: _Slot, length: int) -> bool:
+        """Begins the transfer for the request in a slot, if a grant covers it."""
         fields: tuple[int, int, int, int, int, int, int, int, int] = _unpack_request(slot.view)
         stated, opcode, unique, extensions, handle, offset, size, kind, flags = fields
         grant = self._granted.get(handle)
@@ -244,29 +246,31 @@ class DirectLoop:
                 converts = True
                 place = grant.admit(offset, size, True, False)
         elif opcode == p.FSYNC and length == _FSYNC_SIZE and offset & p.FSYNC_DATA_ONLY:
-            if not self._disk.can_flush or not self._granter.needs_only_a_flush(grant):
+            if not grant.is_active or not self._disk.can_flush or not self._granter.needs_only_a_flush(grant):
                 return False
             place = size = 0
             grant.begin(size)
             slot.covers = self.written
-            queue.prepare_flush(slot.index)
         else:
             return False
-        if place:
-            queue.prepare(slot.index, opcode == p.WRITE, slot.at, size, place)
-        elif opcode != p.FSYNC:
+        if not place and opcode != p.FSYNC:
             return False
         slot.grant, slot.file, slot.opcode, slot.unique = grant, grant.number, opcode, unique
-        slot.length, slot.offset, slot.size, slot.converts = length, offset, size, converts
+        slot.length, slot.offset, slot.size, slot.place, slot.converts = length, offset, size, place, converts
         return True
 
     def _clearance(self, *, writes: bool) -> int:
         return 1 if self._watch is None else self._watch.clearance(writes=writes)
 
-    def _submit(self, queue: Queue, batch: list[_Slot]) -> None:
+    def _submit(self, batch: list[_Slot], *, in_thread: bool) -> None:
+        queue = self._queue
+        assert queue is not None
+        # The filesystem under an image refuses RWF_NOWAIT for each write that changes the image's times.
+        waits = in_thread or not self._disk.is_device
         for_reads = for_writes = -1
         now = time.monotonic_ns()
-        refused: list[tuple[int, int]] = []
+        indexes: list[int] = []
+        uncleared: list[_Slot] = []
         for slot in batch:
             if slot.opcode == p.READ:
                 if for_reads < 0:
@@ -276,41 +280,48 @@ class DirectLoop:
                 if for_writes < 0:
                     for_writes = self._clearance(writes=True) if self._device.may_write() else 0
                 slot.clearance = for_writes
-            if slot.clearance:
-                slot.sent = now
-                queue.add(slot.index)
+            if not slot.clearance:
+                uncleared.append(slot)
+                continue
+            if slot.opcode == p.FSYNC:
+                queue.prepare_flush(slot.index)
             else:
-                refused.append((slot.index, -errno.EAGAIN))
-        refused += queue.submit()
-        for index, result in refused:
-            self._fail(self._slots[index], result)
+                queue.prepare(slot.index, slot.opcode == p.WRITE, slot.at, slot.size, slot.place, waits)
+            slot.sent, slot.waits = now, waits
+            indexes.append(slot.index)
+        if in_thread and indexes:
+            queue.submit_in_thread(indexes)
+        elif refused := queue.submit(indexes):
+            self._completed(refused)
+        for slot in uncleared:
+            self._pass_on(slot)
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def _completed(self, results: list[tuple[int, int]]) -> None:
         """Answers the transfers that have ended. Each result has the index of a slot, and a length or -errno."""
+        for index, result in results:  # Errors come first, because they can void a flush of the same batch.
+            if result < 0 and -result not in _NOT_BEGUN:
+                self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
         clearance = self._reply_clearance()
-        others: list[tuple[_Slot, int]] = []
+        again: list[_Slot] = []
+        others: list[_Slot] = []
         for index, result in results:
             slot = self._slots[index]
             slot.sent = 0
-            if result != slot.size or slot.clearance != clearance:
-                others.append((slot, result))
+            if result < 0:
+                if -result in _NOT_BEGUN:
+                    (again if self._may_try_waiting(slot, -result) else others).append(slot)
+            elif result != slot.size or slot.clearance != clearance:
+                others.append(slot)
             elif slot.opcode == p.READ:
                 self._reply_to_read(slot)
-            elif slot.opcode == p.FSYNC:
-                self._reply_to_flush(slot)
-            else:
-                self.written += 1
-                if slot.converts:
-                    others.append((slot, result))
-                else:
-                    self._reply_to_write(slot)
-        for slot, result in others:  # These run code of the filesystem, which can take long.
-            if slot.converts and result == slot.size and slot.clearance == clearance:
-                self._convert(slot)
-            else:
-                self._fail(slot, result)
+            elif not (self._reply_to_write(slot) if slot.opcode == p.WRITE else self._reply_to_flush(slot)):
+                others.append(slot)
+        if again:
+            self._submit(again, in_thread=True)
+        for slot in others:  # These come last, because the session can take long.
+            self._pass_on(slot)
         self._answered()
 
     def _reply_clearance(self) -> int:
@@ -327,8 +338,12 @@ class DirectLoop:
         self._count_use(slot.file, size, 0)
         self._free(slot)
 
-    def _reply_to_write(self, slot: _Slot) -> None:
-        size, device = slot.size, self._device
+    def _reply_to_write(self, slot: _Slot) -> bool:
+        size, device, grant = slot.size, self._device, slot.grant
+        assert grant is not None
+        self.written += 1
+        if slot.converts and not self._granter.mark_written(grant, slot.offset, size):
+            return False
         self._send(_pack_written(_WRITTEN.size, 0, slot.unique, size, 0))
         self.writes += 1
         self.write_bytes += size
@@ -336,16 +351,17 @@ class DirectLoop:
         device.write_bytes += size
         self._count_use(slot.file, 0, size)
         self._free(slot)
+        return True
 
-    def _reply_to_flush(self, slot: _Slot) -> None:
+    def _reply_to_flush(self, slot: _Slot) -> bool:
         if not self._disk.can_flush:  # Another flush may have taken the error of this one.
-            self._pass_on(slot)
-            return
+            return False
         self._send(replies.reply(slot.unique, b""))
         self.flushes += 1
         self.durable = max(self.durable, slot.covers)
         self._count_use(slot.file, 0, 0)
         self._free(slot)
+        return True
 
     def _send(self, reply: bytes | memoryview) -> None:
         try:
@@ -363,61 +379,32 @@ class DirectLoop:
             hitter.read_bytes += read
             hitter.write_bytes += written
 
-    # --- unwritten blocks --------------------------------------------------------------------------------------------
-
-    def _convert(self, slot: _Slot) -> None:
-        """Has the blocks of a write marked as written. The transfer ends first, because that may wait for a lock whose
-        holder drains the grant."""
-        grant, slot.grant = slot.grant, None
-        assert grant is not None
-        grant.end(slot.size)
-        marking = self._granter.mark_written(grant, slot.offset, slot.size)
-        try:
-            first = marking.send(None)
-        except StopIteration as end:
-            self._converted(slot, end.value)
-        except Exception as bug:
-            self._end(bug)
-            self._converted(slot, False)
-        else:
-            _start(self._conversions, self._go_on_converting(slot, marking, first))
-
-    async def _go_on_converting(self, slot: _Slot, marking: Coroutine[Any, Any, bool], first: Any) -> None:
-        try:
-            is_marked = await resume(marking, first)
-        except asyncio.CancelledError:
-            is_marked = False
-        except Exception as bug:
-            self._end(bug)
-            is_marked = False
-        self._converted(slot, is_marked)
-
-    def _converted(self, slot: _Slot, is_marked: bool) -> None:
-        if is_marked and slot.clearance == self._reply_clearance():
-            self._reply_to_write(slot)
-        else:
-            self._pass_on(slot)
-
     # --- everything but success --------------------------------------------------------------------------------------
 
-    def _fail(self, slot: _Slot, result: int) -> None:
-        slot.sent = 0
-        if -result in UNSUPPORTED:
-            self._is_usable = False
-        if result >= 0 or -result in _NOT_BEGUN:
-            self._pass_on(slot)
-            return
-        error = OSError(-result, os.strerror(-result))
+    def _may_try_waiting(self, slot: _Slot, number: int) -> bool:
+        """Returns whether a transfer that the kernel has refused is to be submitted again, by a thread."""
+        if number in UNSUPPORTED:
+            self._in_thread = True
+            if slot.waits:
+                self._give_up(f"the disk refuses asynchronous I/O ({os.strerror(number)})")
+        return not slot.waits and not self._is_closed
+
+    def _fail(self, slot: _Slot, error: OSError) -> None:
         if slot.opcode == p.FSYNC:
             self._disk.flush_failed(error)
-        if self._watch is None:
-            self._pass_on(slot)
-        else:
-            _start(self._failures, self._wait_after(self._watch, slot, error))
+        if self._watch is not None:
+            self._watch.note_failure(error)
+        task = asyncio.get_running_loop().create_task(self._wait_after(slot, error))
+        self._failures.add(task)
+        task.add_done_callback(self._failures.discard)
 
-    async def _wait_after(self, watch: DiskWatch, slot: _Slot, error: OSError) -> None:
-        await watch.wait_after(error, writes=slot.opcode != p.READ)
-        self._pass_on(slot)
+    async def _wait_after(self, slot: _Slot, error: OSError) -> None:
+        may_repeat = self._watch is not None and await self._watch.wait_after(error, writes=slot.opcode != p.READ)
+        if may_repeat or slot.opcode != p.FSYNC:
+            self._pass_on(slot)
+        else:  # A second flush could succeed without the data that this one has lost.
+            self._send(replies.error(slot.unique, errno.EIO))
+            self._free(slot)
 
     def _pass_on(self, slot: _Slot) -> None:
         """Hands a request to the session. Its caller has no reply yet, so a write may be carried out again."""
@@ -431,17 +418,11 @@ class DirectLoop:
         self._bytes -= slot.size
         self._shrink(slot, slot.size)
         (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
-        if grant is not None:
-            grant.end(slot.size)
+        assert grant is not None
+        grant.end(slot.size)
         if self._is_closed:
-            self._close_if_idle()
+            self.close()
 
     def _shrink(self, slot: _Slot, used: int) -> None:
         if used > SMALL + p.HEADER_BUFFER and slot.index >= LARGE_SLOTS:
             self._memory.madvise(mmap.MADV_DONTNEED, slot.at + SMALL, slot.room - SMALL)
-
-
-def _start(tasks: "set[asyncio.Task[None]]", work: Coroutine[Any, Any, None]) -> None:
-    task = asyncio.get_running_loop().create_task(work)
-    tasks.add(task)
-    task.add_done_callback(tasks.discard)

@@ -192,7 +192,7 @@ class Session:
 
     def serve_directly(self, direct: DirectLoop) -> None:
         """Connects the direct loop, which the session closes."""
-        direct.attach(self._device, self._hitters, self._may_reply, self._serve, self._polling.sent, self._end)
+        direct.attach(self._device, self._hitters, self._may_reply, self._serve, self._polling.sent)
         self._direct = direct
 
     def _may_reply(self) -> bool:

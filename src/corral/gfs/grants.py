@@ -64,6 +64,10 @@ class Grant:
             self.begin(size)
         return physical * BLOCK
 
+    def refuse(self) -> None:
+        """Lets no further transfer begin. `Grants.withdraw` waits for those under way."""
+        self.is_active = self.is_writable = False
+
     def begin(self, size: int) -> None:
         assert self.is_active, "GFS-38"
         self.weight += max(size, WEIGHT_MIN)
@@ -141,6 +145,6 @@ class Grants:
 
     def _deactivate(self, grant: Grant) -> None:
         self.withdrawals += grant.is_active
-        grant.is_active = grant.is_writable = False
+        grant.refuse()
         while grant.handles:
             del self.by_handle[grant.handles.pop()]

@@ -173,17 +173,23 @@ class WatchedDisk:
             return 0
         return self._doubts + 1
 
-    async def wait_after(self, error: OSError, *, writes: bool) -> None:
-        """Handles the error of a transfer as that of a first attempt here (DISK-3, DISK-4). The caller then repeats the
-        transfer here, which raises a lasting error."""
+    def note_failure(self, error: OSError) -> None:
+        """Doubts the cache at once, so that no flush counts between an error and its `wait_after` (DISK-3)."""
+        self._doubts += error.errno in TRANSPORT and self._unflushed is not None
+
+    async def wait_after(self, error: OSError, *, writes: bool) -> bool:
+        """Handles the error of a transfer as that of a first attempt here (DISK-4). Returns whether such an error is
+        followed by a repeat."""
         request = _Request(writes=writes)
         request.since = self._world.now()
         self._requests[request] = None
         try:
-            with suppress(OSError):
-                await self._pause(request, error, writes=writes)
+            await self._pause(request, error, writes=writes)
+        except OSError:
+            return False
         finally:
             del self._requests[request]
+        return True
 
     def _bypass_ages(self) -> list[tuple[Nanoseconds, bool]]:
         return [] if self.bypass is None else self.bypass.ages()

@@ -5,8 +5,8 @@ the kernel wakes the loop itself, through an eventfd. `Queue` has the system cal
 reads of a disk, and the direct loop of a mount has another.
 
 io_submit runs in the loop, and would sleep there while the queue of a device is full or frozen. So a request has
-RWF_NOWAIT, with which it fails instead, and the caller repeats it in a thread. Where the kernel or the device does not
-support that flag, all transfers go to threads.
+RWF_NOWAIT, with which it fails instead. The caller then repeats it in a thread, and so it does with all transfers of a
+device that does not support that flag, such as multipath.
 """
 
 import asyncio
@@ -16,10 +16,11 @@ import mmap
 import os
 import platform
 import struct
+from array import array
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, final
 
-from corral.real.workers import Ended
+from corral.real.workers import Ended, Workers
 
 SLOTS: Final = 32
 SLOT_SIZE: Final = 64 << 10  # bytes; a longer read gains nothing
@@ -69,51 +70,49 @@ class Queue:
         self._address: Final = _address_of(memory)
         self._iocbs: Final = bytearray(slots * _IOCB_SIZE)
         self._iocbs_at: Final = _address_of(self._iocbs)
-        self._pointers: Final = (ctypes.c_uint64 * slots)()
         self._counts: Final = [ctypes.c_long(count) for count in range(slots + 1)]
-        self._added: list[int] = []
         self._events: Final = memoryview(bytearray(slots * _EVENT_SIZE))
         events = ctypes.c_void_p(_address_of(self._events))
         self._collect: Final = collect, self._context, self._counts[0], self._counts[slots], events, None
         self._completed: Final = completed
-        self._fd = -1
-        self._flags = _NOWAIT
+        self.fd = -1  # The caller sets this to the descriptor of the disk.
+        self._thread: Final = Workers(loop, "aio", 1)
         self._eventfd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         loop.add_reader(self._eventfd, self._readable)
 
-    def aim(self, fd: int, *, waits: bool = False) -> None:
-        """Names the disk. With `waits`, `submit` may sleep: the filesystem under an image refuses RWF_NOWAIT for each
-        write that changes the image's times."""
-        self._fd = fd
-        self._flags = 0 if waits else _NOWAIT
-
-    def prepare(self, index: int, writes: bool, at: int, length: int, offset: int) -> None:
-        """Describes a transfer between byte `at` of the memory and byte `offset` of the disk."""
+    def prepare(self, index: int, writes: bool, at: int, length: int, offset: int, waits: bool) -> None:
+        """Describes a transfer between byte `at` of the memory and byte `offset` of the disk. With `waits`, its
+        submission may sleep."""
+        flags = 0 if waits else _NOWAIT
         _pack_iocb(
             self._iocbs, index * _IOCB_SIZE,
-            index, 0, self._flags, writes, 0, self._fd, self._address + at, length, offset, 0, _RESFD, self._eventfd,
+            index, 0, flags, writes, 0, self.fd, self._address + at, length, offset, 0, _RESFD, self._eventfd,
         )  # fmt: skip
 
     def prepare_flush(self, index: int) -> None:
-        _pack_iocb(
-            self._iocbs, index * _IOCB_SIZE, index, 0, 0, _FDSYNC, 0, self._fd, 0, 0, 0, 0, _RESFD, self._eventfd
-        )
+        _pack_iocb(self._iocbs, index * _IOCB_SIZE, index, 0, 0, _FDSYNC, 0, self.fd, 0, 0, 0, 0, _RESFD, self._eventfd)
 
-    def add(self, index: int) -> None:
-        """Adds a prepared transfer to the next `submit`."""
-        self._added.append(index)
-
-    def submit(self) -> Results:
-        """Begins the transfers that were added, and returns those that the kernel has refused."""
+    def submit(self, indexes: list[int]) -> Results:
+        """Begins prepared transfers, and returns those that the kernel has refused. Any thread may call this."""
         refused: Results = []
-        left, self._added = self._added, []
-        while left:
-            self._pointers[: len(left)] = [self._iocbs_at + index * _IOCB_SIZE for index in left]
-            taken: int = _syscall(self._submit, self._context, self._counts[len(left)], self._pointers)
+        while indexes:
+            pointers = array("Q", [self._iocbs_at + index * _IOCB_SIZE for index in indexes]).tobytes()
+            taken: int = _syscall(self._submit, self._context, self._counts[len(indexes)], pointers)
             if taken <= 0:
-                refused.append((left[0], -(ctypes.get_errno() if taken else errno.EAGAIN)))
-            left = left[max(taken, 1) :]
+                refused.append((indexes[0], -(ctypes.get_errno() if taken else errno.EAGAIN)))
+            indexes = indexes[max(taken, 1) :]
         return refused
+
+    def submit_in_thread(self, indexes: list[int]) -> None:
+        """Begins prepared transfers whose submission may sleep. A refusal arrives as a result."""
+        try:
+            self._thread.submit(self.submit, indexes).add_done_callback(self._submitted)
+        except OSError:
+            self._loop.call_soon(self._completed, [(index, -errno.EAGAIN) for index in indexes])
+
+    def _submitted(self, job: "asyncio.Future[Results]") -> None:
+        if job.result():
+            self._completed(job.result())
 
     def _readable(self) -> None:
         try:
@@ -127,6 +126,7 @@ class Queue:
     def close(self) -> None:
         """Releases the kernel's context. No transfer may be under way."""
         self._loop.remove_reader(self._eventfd)
+        self._thread.close()
         os.close(self._eventfd)
         _syscall(self._destroy, self._context)
 
@@ -164,10 +164,9 @@ class DirectReads:
         if queue is None or not self._supported or not self._free or length > SLOT_SIZE:
             return None
         slot = self._free[-1]
-        queue.aim(fd)
-        queue.prepare(slot, False, slot * SLOT_SIZE, length, offset)
-        queue.add(slot)
-        for _, result in queue.submit():
+        queue.fd = fd
+        queue.prepare(slot, False, slot * SLOT_SIZE, length, offset, False)
+        for _, result in queue.submit([slot]):
             self._supported = -result not in UNSUPPORTED
             return None
         del self._free[-1]

@@ -106,7 +106,7 @@ class Image:
             disk = filesystem.volume.device.disk
             found = await (disk.read(place, size) if data is None else disk.write(place, [memoryview(data)]))
             grant.end(size)
-            if not converts or await filesystem.direct.mark_written(grant, offset, size):
+            if not converts or filesystem.direct.mark_written(grant, offset, size):
                 return found
         if data is None:
             return b"".join(await filesystem.read(self.ino, handle, offset, size))

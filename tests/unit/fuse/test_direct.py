@@ -17,7 +17,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.grants import Grants
 from corral.gfs.locking.glock import INODE, Glock
-from corral.real.disk import BLOCK, open_disk
+from corral.real.disk import BLOCK, RealDisk, open_disk
 from corral.real.workers import Workers
 from tests.support.gfs.world import World
 from tests.support.plants.beside import caught_by
@@ -40,17 +40,15 @@ class Rig:
         extents.insert(None, BLOCKS - 1, FIRST + BLOCKS - 1, 1, False)
         self.grant = grants.grant(7, extents, BLOCKS, HANDLE)
         grants.allow_writes(self.grant)
-        self.is_committed, self.marked = True, asyncio.get_running_loop().create_future()
+        self.is_committed = self.is_marked = self.repeats = True
         self.loop = direct.DirectLoop(grants, self, Device(World(), disk, None, lambda: self.may_write), disk, self)
-        self.loop.attach(
-            self.fuse, HeavyHitters(), lambda: self.may_reply, self.serve, lambda: None, self.errors.append
-        )
+        self.loop.attach(self.fuse, HeavyHitters(), lambda: self.may_reply, self.serve, lambda: None)
 
     def needs_only_a_flush(self, grant):
         return self.is_committed
 
-    async def mark_written(self, grant, offset, size):
-        return await self.marked
+    def mark_written(self, grant, offset, size):
+        return self.is_marked
 
     def sync(self, unique, flags):
         request = p.HEADER.pack(56, p.FSYNC, unique, 7, 0, 0, 1, 0, 0) + struct.pack("=QII", HANDLE, flags, 0)
@@ -63,6 +61,22 @@ class Rig:
     async def wait_after(self, error, *, writes):
         self.errors.append(error.errno)
         await self.let_go.wait()
+        return self.repeats
+
+    def note_failure(self, error):
+        self.doubts += 1
+
+    def falsify(self, results):
+        """Holds the results back until there are as many as `results`, and reports those in their place."""
+        arrived, completed = [], self.loop._completed
+
+        def report(batch):
+            arrived.extend(batch)
+            if len(arrived) == len(results):
+                self.loop._queue._completed = completed
+                completed([(index, results[self.loop._slots[index].unique]) for index, _ in sorted(arrived)])
+
+        self.loop._queue._completed = report
 
     def serve(self, length):
         self.served.append((bytes(self.fuse.header) + bytes(self.fuse.data))[:length])
@@ -90,8 +104,8 @@ class Rig:
             except BlockingIOError:
                 return found
             length, error, unique = struct.unpack_from("=IiQ", reply)
-            assert (length, error) == (len(reply), 0)
-            found[unique] = reply[16:]
+            assert length == len(reply)
+            found[unique] = error or reply[16:]
 
 
 @asynccontextmanager
@@ -186,6 +200,53 @@ def test_no_reply_follows_a_lapse_of_the_lease_or_a_doubt_about_the_cache(tmp_pa
     asyncio.run(body())
 
 
+@pytest.mark.interpreted
+def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            rig.falsify({1: -errno.EIO, 2: 0})
+            sent = {rig.send(1, 0, BLOCK), rig.sync(2, p.FSYNC_DATA_ONLY)}
+            rig.let_go.set()
+            rig.receive()
+            await rig.drained()
+            assert (rig.replies(), set(rig.served)) == ({}, sent)
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+def test_a_flush_with_a_final_error_fails_and_is_not_repeated(tmp_path):
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            rig.falsify({1: -errno.ENODATA})
+            rig.repeats = False
+            rig.sync(1, p.FSYNC_DATA_ONLY)
+            rig.let_go.set()
+            rig.receive()
+            await rig.drained()
+            assert (rig.replies(), rig.served) == ({1: -errno.EIO}, [])
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("refusal", [errno.EAGAIN, errno.EOPNOTSUPP])
+def test_a_thread_submits_what_a_device_does_not_take_without_waiting(tmp_path, monkeypatch, refusal):
+    monkeypatch.setattr(RealDisk, "is_device", True)
+
+    async def body():
+        async with rigged(tmp_path / "image") as rig:
+            rig.falsify({1: -refusal})
+            for unique in (1, 2):
+                rig.send(unique, 0, BLOCK)
+                rig.receive()
+                await rig.drained()
+            assert (rig.replies(), rig.served) == ({1: bytes(BLOCK), 2: bytes(BLOCK)}, [])
+            assert rig.loop._in_thread == (refusal == errno.EOPNOTSUPP)
+
+    asyncio.run(body())
+
+
 def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path):
     async def body():
         async with rigged(tmp_path / "image", read_only=True) as rig:
@@ -222,13 +283,11 @@ def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_p
 def test_a_write_into_unwritten_blocks_is_answered_only_when_they_are_marked(tmp_path, is_marked):
     async def body():
         async with rigged(tmp_path / "image") as rig:
+            rig.is_marked = is_marked
             read = rig.send(1, (BLOCKS - 1) * BLOCK, BLOCK)
             write = rig.send(2, (BLOCKS - 1) * BLOCK, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
-            assert (rig.replies(), rig.served) == ({}, [read])
-            rig.marked.set_result(is_marked)
-            await asyncio.gather(*rig.loop._conversions)
             assert (list(rig.replies()), rig.served) == (([2], [read]) if is_marked else ([], [read, write]))
 
     asyncio.run(body())

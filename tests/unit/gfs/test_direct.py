@@ -110,6 +110,13 @@ def test_a_setuid_file_gets_no_grant_for_writes():
     assert m.stat("image").mode & 0o7777 == 0o755
 
 
+def test_a_file_that_can_be_mapped_loses_its_grant():
+    m = Mounted()
+    _, _, grant = image(m)
+    m.open("image", O_RDWR)
+    assert not admits(grant, write=False)
+
+
 def test_a_freeze_withdraws_the_grants():
     m = Mounted()
     _, _, grant = image(m)

@@ -79,18 +79,18 @@ class Direct:
         inode = volume.inodes.by_number[grant.number]
         return inode.metadata_transaction <= volume.journal.durable and (inode.data is None or inode.data.is_clean)
 
-    async def mark_written(self, grant: Grant, offset: int, size: int) -> bool:
-        """Completes a write into unwritten blocks, whose transfer has ended. Returns False if it must be repeated."""
+    def mark_written(self, grant: Grant, offset: int, size: int) -> bool:
+        """Completes a write into unwritten blocks, whose data is on the device. Returns False if that would have to
+        wait, or if the grant has ended. The write must then be repeated."""
         volume = self._volume
-        if not grant.is_active:
+        if not grant.is_active or volume.changes.is_busy or volume.must_throttle:
             return False
         inode = volume.inodes.by_number[grant.number]
-        try:
-            with await volume.changes.enter():
-                outcome = await self._convert(inode, grant, offset // BLOCK, (offset + size) // BLOCK)
-        except OSError:
-            return False  # The repeat raises the error if it lasts.
-        return outcome is Outcome.WRITTEN
+        if not volume.locks.try_hold(inode.glock, EX):
+            return False
+        is_marked = self._content.thin.mark_written_nowait(inode, offset // BLOCK, (offset + size) // BLOCK)
+        volume.drop(inode, EX)
+        return is_marked
 
     # --- grants ------------------------------------------------------------------------------------------------------
 
@@ -298,6 +298,7 @@ class Direct:
             if end * BLOCK > inode.size:
                 before, inode.size = inode.size, end * BLOCK
                 inode.view.extension_sent(before, inode.size, inode.size)
+                inode.content_version += 1
                 grant.blocks = end
                 volume.touch(inode)
                 volume.journal.running.flush_first = volume.device.flushes + 1  # GFS-6

@@ -35,6 +35,7 @@ class OpenHandle:
             self.mappable = True
             self.inode.mappable += 1
             self.inode.direct_opens -= 1
+            _refuse_direct(self.inode)
 
 
 @final
@@ -54,6 +55,8 @@ class Handles:
         handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
         inode.direct_opens += handle.may_become_mappable
+        if handle.mappable:
+            _refuse_direct(inode)
         if not flags & O_DIRECT:
             inode.paged_opens += 1
             inode.pages_used += 1
@@ -98,3 +101,9 @@ class Handles:
             if found is not None:
                 return found.inode
         return self._inodes.known(ino)
+
+
+def _refuse_direct(inode: Inode) -> None:
+    """Ends the use of a file's grant, because a mapping can now have newer bytes than the device."""
+    if inode.grant is not None:
+        inode.grant.refuse()

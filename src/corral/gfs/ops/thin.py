@@ -14,7 +14,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import Extent, ExtentTree
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
-from corral.gfs.disk.meta import Meta
+from corral.gfs.disk.meta import BlockSource, Meta
 from corral.gfs.locking.features import UNWRITTEN
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
@@ -143,6 +143,24 @@ class Thin:
                     await self._join(inode, extents, upto)
             first = upto
 
+    def mark_written_nowait(self, inode: Inode, first: int, end: int) -> bool:
+        """Does what `mark_written` does, for the blocks of one loaded extent. Returns False and changes nothing if that
+        may need a node or a neighbouring leaf."""
+        extents = inode.extents
+        assert extents is not None
+        logical, physical, count, written = extents.find(first)
+        if not physical or end > logical + count:
+            return False
+        if written:
+            return True
+        has_head, has_tail = first > logical, end < logical + count
+        if (not has_head and extents.begins_leaf(first)) or (not has_tail and extents.begins_leaf(end)):
+            return False
+        if extents.cost(first, int(has_head) + int(has_tail)):
+            return False
+        self._convert(inode, extents, self.no_blocks, first, end, True)
+        return True
+
     async def _join(self, inode: Inode, extents: ExtentTree, block: int) -> None:
         """Merges the extents on both sides of the border between two leaves, if one continues the other."""
         await self.volume.load_extents(extents, block - 1, block + 1)
@@ -169,13 +187,19 @@ class Thin:
             inode, extents.cost(first, int(first > logical) + int(end < logical + count))
         )
         try:
-            extents.convert(space or self.no_blocks, first, end, written)
-            volume.touch(inode)
-            if written:  # The commit must flush the content first, whoever has written it (GFS-41).
-                volume.journal.running.flush_first = volume.device.flushes + 1
+            self._convert(inode, extents, space or self.no_blocks, first, end, written)
         finally:
             if space is not None:
                 space.done()
+
+    def _convert(
+        self, inode: Inode, extents: ExtentTree, blocks: BlockSource, first: int, end: int, written: bool
+    ) -> None:
+        volume = self.volume
+        extents.convert(blocks, first, end, written)
+        volume.touch(inode)
+        if written:  # The commit must flush the content first, whoever has written it (GFS-41).
+            volume.journal.running.flush_first = volume.device.flushes + 1
 
     async def space_for_nodes(self, inode: Inode, count: int) -> HeldGroups | None:
         """Holds a group with room for `count` nodes, unless that is 0. Raises ENOSPC."""
