@@ -53,9 +53,7 @@ class Allocation:
                     raise OSError(EIO, rgrp.damaged)
                 block = await volume.read_block(rgrp.number)
                 if not rgrp.loaded:
-                    rgrp.load(block)
-                    self._loaded[rgrp.index] = rgrp
-                    self._shed()
+                    self._load(rgrp, block)
             except BlockDamaged as error:
                 locks.drop(rgrp.glock, state)
                 damage = volume.damage(error, f"resource group {rgrp.index}")
@@ -71,6 +69,37 @@ class Allocation:
             except BaseException:
                 locks.drop(rgrp.glock, state)
                 raise
+
+    def _load(self, rgrp: Rgrp, block: bytearray) -> None:
+        rgrp.load(block)
+        self._loaded[rgrp.index] = rgrp
+        self._shed()
+
+    async def load_ahead(self, count: int) -> None:
+        """Fetches the glocks and the bitmaps of the next `count` groups together, for a caller that will fill them. It
+        waits for glocks while it holds none of them."""
+        volume, locks, order = self.volume, self.volume.locks, self._current_order()
+        places = range(self._full, min(order.count, self._full + 1 + count))
+        rgrps = [rgrp for rgrp in [volume.rgrps[order.group_at(place)] for place in places] if not rgrp.counted]
+        requested = [locks.fetch(rgrp.glock, EX) for rgrp in rgrps]
+        locks.pump()
+        for granted in requested:
+            if granted is not None:
+                await granted
+        held = [
+            rgrp
+            for rgrp in rgrps
+            if volume.journal.newest_image(rgrp.number) is None and locks.try_hold(rgrp.glock, EX)
+        ]
+        try:
+            blocks = await volume.device.read_runs([(rgrp.number, 1) for rgrp in held])
+            for rgrp, block in zip(held, blocks, strict=True):
+                if not rgrp.loaded and not rgrp.damaged:
+                    self._load(rgrp, block)
+        except BlockDamaged:
+            pass  # `hold_rgrp` reports the damage when the group is needed.
+        finally:
+            self._drop(held)
 
     def _shed(self) -> None:
         """Drops bitmaps while there are too many, a few at each call. Glocks and counts stay, so a search on a full

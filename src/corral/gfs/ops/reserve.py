@@ -131,10 +131,14 @@ async def _unwritten_runs(content: Content, inode: Inode, at: int, end: int, *, 
     volume, extents = content.volume, inode.extents
     assert extents is not None
     block, last = at // BLOCK, (end + BLOCK - 1) // BLOCK
+    fetched = False
     for _ in range(STEP_RUNS):
         await volume.load_extents(extents, block, block + 1)
         logical, physical, count, _ = extents.find(block)
         upto = min(last, logical + count)
+        if not physical and not fetched and (groups := (upto - block) // volume.superblock.rgrp_blocks) > 1:
+            await content.allocation.load_ahead(min(groups, STEP_RUNS))
+            fetched = True
         block = upto if physical else await content.thin.reserve(inode, block, upto)
         if block == last:
             if not keep_size and end > inode.size:
