@@ -181,6 +181,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.records": Body("mounts:records", 60, 2, True),
     "mounts.shared": Body("mounts:shared", 500, 2, True),
     "mounts.stripes": Body("mount_views:stripes", 60, 2, True),
+    "mounts.holes": Body("mount_views:holes", 60, 2, True),
     "mounts.crowds": Body("mount_crowds:crowds", 60, 2, True),
     "mounts.trees": Body("mount_views:trees", 60, 2, True),
 }

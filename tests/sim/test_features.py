@@ -56,13 +56,17 @@ async def reserve_the_old_way(filesystem: Any) -> None:
     await filesystem.release(entry.ino, opened.handle, None)
 
 
-def test_unwritten_extents_begin_when_the_last_earlier_version_has_left() -> None:
+def test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(2)
         await cluster.mount(1, 2, 3)
         assert not await cluster.on(1, enable(cluster, 1)), "GFS-42"
         await cluster.on(1, reserve_the_old_way(cluster.mounted[1]))
         await cluster.unmount(2)
+        await cluster.sleep(REFUSAL_VALID)
+        assert not await cluster.on(1, enable(cluster, 1)), "node 2 may return as it was"
+        cluster.earlier.remove(2)
+        await cluster.mount(2)
         await cluster.sleep(REFUSAL_VALID)
         assert await cluster.on(1, enable(cluster, 1))
         await cluster.on(3, cluster.mounted[3].volume.learn_size())
@@ -71,7 +75,24 @@ def test_unwritten_extents_begin_when_the_last_earlier_version_has_left() -> Non
     run(body)
 
 
-@caught_by("GFS-42", test_unwritten_extents_begin_when_the_last_earlier_version_has_left)
+@pytest.mark.interpreted
+def test_an_earlier_version_that_does_not_return_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corral.gfs.locking.features.RETURN_TIME", 3 * SECOND)
+
+    async def body(cluster: MountsByHand) -> None:
+        await cluster.mount(1)
+        cluster.earlier.add(2)
+        await cluster.mount(2)
+        await cluster.sleep(4 * SECOND)
+        await cluster.unmount(2)
+        assert not await cluster.on(1, enable(cluster, 1))
+        await cluster.sleep(REFUSAL_VALID)
+        assert await cluster.on(1, enable(cluster, 1))
+
+    run(body)
+
+
+@caught_by("GFS-42", test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded)
 def test_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
     async def everybody(self: Features, _feature: str) -> Any:
         return self._mounts

@@ -56,6 +56,10 @@ def test_a_record_is_read_whole_beside_a_write_that_extends_the_file() -> None:
     assert harness.run(1, mount_views.calm_stripes).result["operations"] > 20
 
 
+def test_a_cleared_range_reads_as_zeros_and_leaves_the_records_in_its_pages() -> None:
+    assert harness.run(3, mount_views.calm_holes).result["operations"] > 10
+
+
 def test_a_call_by_path_gets_no_error_from_a_tree_that_is_rebuilt() -> None:
     assert harness.run(1, mount_views.calm_trees).result["operations"] > 100
 

@@ -15,7 +15,18 @@ import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from corral.api.gfs import RENAME_EXCHANGE, ROOT, Attributes, Caller, Changes, Dirent, Entry, Filesystem, LockRange
+from corral.api.gfs import (
+    FALLOC_KEEP_SIZE,
+    RENAME_EXCHANGE,
+    ROOT,
+    Attributes,
+    Caller,
+    Changes,
+    Dirent,
+    Entry,
+    Filesystem,
+    LockRange,
+)
 from corral.sim.kernel import PAGE, REQUEST_MAX, CachedPage, KernelInode, SimKernel, fail
 
 if TYPE_CHECKING:
@@ -58,6 +69,18 @@ def _put(page: CachedPage, index: int, data: bytes, offset: int) -> None:
     """Copies the part of a write at `offset` that lies in this page."""
     start, end = max(offset, index * PAGE), min(offset + len(data), (index + 1) * PAGE)
     page.data[start - index * PAGE : end - index * PAGE] = data[start - offset : end - offset]
+
+
+async def _clear_pages(inode: KernelInode, offset: int, end: int) -> None:
+    """Drops the pages of a range, and zeroes the parts of those at its ends."""
+    for index in sorted(index for index in inode.pages if offset // PAGE <= index and index * PAGE < end):
+        while (page := inode.pages.get(index)) is not None and page.locked:
+            await page.wait_unlocked()
+        first, last = max(offset, index * PAGE), min(end, (index + 1) * PAGE)
+        if page is not None and last - first == PAGE:
+            inode.pages.pop(index).dirty = False
+        elif page is not None:
+            _put(page, index, bytes(last - first), first)
 
 
 @contextlib.asynccontextmanager
@@ -414,6 +437,9 @@ class Syscalls:
     async def ftruncate(self, file: OpenFile, size: int) -> None:
         await self._call(self._setattr(file.inode, Changes(size=size), file.handle))
 
+    async def fallocate(self, file: OpenFile, offset: int, length: int, mode: int = 0) -> None:
+        await self._call(self._fallocate(file, offset, offset + length, mode))
+
     async def chmod(self, path: bytes | str, mode: int) -> None:
         await self._call(self._chmod(path, mode))
 
@@ -594,6 +620,28 @@ class Syscalls:
                 if truncated is not None:
                     inode.truncated = None
                     truncated.set_result(None)
+
+    async def _fallocate(self, file: OpenFile, offset: int, end: int, mode: int) -> None:
+        kernel, inode = self._kernel, file.inode
+        clears, grows = bool(mode & ~FALLOC_KEEP_SIZE), not mode & FALLOC_KEEP_SIZE
+
+        async def change(filesystem: Filesystem) -> None:
+            await filesystem.fallocate(inode.ino, file.handle, offset, end - offset, mode)
+            inode.resized |= clears
+
+        async with inode.writing.held(exclusive=True):
+            if clears:
+                await self._write_back_all(inode)
+            inode.resizing += grows
+            try:
+                await kernel.request("fallocate", change, locked=(inode,))
+                if grows:
+                    inode.size = max(inode.size, end)
+                kernel.outdate(inode)
+                if clears:
+                    await _clear_pages(inode, offset, end)
+            finally:
+                inode.resizing -= grows
 
     async def _map_write(self, file: OpenFile, data: bytes, offset: int) -> None:
         if not (file.readable and file.writable):

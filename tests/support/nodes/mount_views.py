@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any
 
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE
 from corral.base.time import MILLISECOND
 from corral.sim.simulation import Simulation
 from corral.sim.syscalls import OpenFile
@@ -67,11 +68,14 @@ class Striper(Application):
             first = place % RECORDS * RECORD
             await self.calls.lock(file, kind, first, first + RECORD - 1, wait=True)
 
+    async def put(self, file: OpenFile, place: int) -> None:
+        await self.calls.pwrite(file, record(place), place % RECORDS * RECORD)
+
     async def write(self) -> None:
         stripes = self.cluster.stripes
         place, stripes.taken = stripes.taken, stripes.taken + 1
         file = await self.begin(place, 1)
-        await self.calls.pwrite(file, record(place), place % RECORDS * RECORD)
+        await self.put(file, place)
         await self.calls.fsync(file)
         await self.calls.fsync_directory("/")
         await self.lock(file, place, 2)
@@ -80,6 +84,21 @@ class Striper(Application):
         if not place % RECORDS:
             with suppress(FileNotFoundError):
                 await self.calls.unlink(f"/stripes{place // RECORDS - FILES_KEPT}")
+
+
+class Puncher(Striper):
+    """Writes a draft of each record and clears it first, while the records in the same pages are in use."""
+
+    async def put(self, file: OpenFile, place: int) -> None:
+        calls, rng, offset = self.calls, self.world.rng, place % RECORDS * RECORD
+        await calls.fallocate(file, offset, 4 * RECORD, rng.choice([0, FALLOC_KEEP_SIZE]))
+        await calls.pwrite(file, b"d" * RECORD, offset)
+        await calls.fallocate(
+            file, offset, RECORD, rng.choice([FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE])
+        )
+        if (await calls.pread(file, RECORD, offset)).strip(b"\0"):
+            raise Violation(f"GFS-43 {self.name} reads its draft of record {place} after it has cleared it")
+        await super().put(file, place)
 
 
 class StripeReader(Striper):
@@ -195,6 +214,12 @@ class StripeCluster(MountCluster):
         return Striper, StripeReader
 
 
+class PunchCluster(StripeCluster):
+    @property
+    def applications(self) -> tuple[type[Application], ...]:
+        return Puncher, StripeReader
+
+
 class TreeCluster(MountCluster):
     busy = 0.05
 
@@ -210,6 +235,15 @@ async def stripes(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
 
 async def calm_stripes(sim: Simulation) -> dict[str, int]:
     return await shared(sim, faults=False, quiet_seconds=0, kind=StripeCluster)
+
+
+async def holes(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+    """Records side by side in one file, whose ranges are reserved, punched and zeroed."""
+    return await shared(sim, faults=faults, kind=PunchCluster)
+
+
+async def calm_holes(sim: Simulation) -> dict[str, int]:
+    return await shared(sim, faults=False, quiet_seconds=0, kind=PunchCluster)
 
 
 async def trees(sim: Simulation, *, faults: bool = True) -> dict[str, int]:

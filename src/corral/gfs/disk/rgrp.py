@@ -90,7 +90,8 @@ def free_run(bits: bytes | bytearray, start: int, limit: int) -> int:
         count += 1
     if count >= limit:
         return limit
-    match = _NOT_FREE.search(bits, index >> 2, min(len(bits), (index + limit - count + 3) >> 2))
+    begin, end = index >> 2, min(len(bits), (index + limit - count + 3) >> 2)
+    match = None if bits[begin:end] == bytes(end - begin) else _NOT_FREE.search(bits, begin, end)
     if match is None:
         return limit
     at = match.start()

@@ -18,7 +18,7 @@ from typing import Final, TypeVar, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
-from corral.base.time import MILLISECOND, Nanoseconds
+from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.base.view import Round
 from corral.base.world import World
 
@@ -30,6 +30,7 @@ UNWRITTEN: Final = "unwritten"
 SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, UNWRITTEN)
 
 POLL: Final = 50 * MILLISECOND
+RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.
 
 T = TypeVar("T")
 Holders = Callable[[bytes], Awaitable[set[MemberId]]]
@@ -97,6 +98,8 @@ class Features:
         self._holders: Final = holders
         self._patience_ns: Final = patience_ns
         self._mounts: set[MemberId] = set()
+        # By feature: the nodes whose mounts lacked it, and the last time at which each had a mount.
+        self._earlier: Final[dict[str, dict[NodeId, Instant]]] = {}
 
     async def lacking(self, feature: str) -> list[NodeId]:
         """Returns the nodes with a mount that lacks the feature. An empty result is valid at the moment of return."""
@@ -109,9 +112,19 @@ class Features:
             await self._pause()
 
     async def is_common(self, feature: str) -> bool:
-        """Returns whether all mounts support the feature. It does not wait for a new mount to take its locks."""
+        """Returns whether the feature may begin without an operator's request. All mounts must support it, and no node
+        may be expected back with an earlier version, for example after a reboot. It does not wait for a new mount to
+        take its locks."""
         supporting = await self._supporting(feature)
-        return self._mounts <= supporting
+        self._note(feature, supporting, self._mounts - supporting)
+        return all(self._world.now() >= seen + RETURN_TIME for seen in self._earlier[feature].values())
+
+    def _note(self, feature: str, supporting: set[MemberId], lacking: set[MemberId]) -> None:
+        earlier = self._earlier.setdefault(feature, {})
+        for mount in supporting:
+            earlier.pop(mount.node, None)
+        for mount in sorted(lacking):
+            earlier[mount.node] = self._world.now()
 
     async def require(self, feature: str) -> None:
         """Raises Unsupported unless all mounts support the feature."""
@@ -131,6 +144,8 @@ class Features:
 
     async def start_lockspace(self, round: Round) -> None:
         """Ends the start of a round of the lockspace. A new mount joins the filesystem's group only after it."""
+        for earlier in self._earlier.values():
+            earlier.update({mount.node: self._world.now() for mount in self._mounts if mount.node in earlier})
         self._mounts = set(round.member_ids)
         while round.joined and (claim := next((each for each in self.claims if each.is_sealed), None)):
             await self._delay(f"the end of {claim.purpose}", self._pause())
@@ -140,7 +155,9 @@ class Features:
         `go_on()` lets this mount continue, because no journal waits for a replay in such a round."""
         older: dict[str, set[MemberId]] = {}
         for feature in SUPPORTED if round.joined else ():
-            older[feature] = set(round.joined) - await self._delay("the lock manager", self._supporting(feature))
+            supporting = await self._delay("the lock manager", self._supporting(feature))
+            older[feature] = set(round.joined) - supporting
+            self._note(feature, supporting, self._mounts - supporting)
         if any(older.values()) and not round.failed:
             go_on()
         for claim in [each for each in self.claims if older.get(each.feature)]:
