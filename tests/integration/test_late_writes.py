@@ -13,6 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from corral.real import marks
+from corral.real.procstat import fields_of
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.localdisk import loop_device
 from tests.support.plants.beside import caught_by
@@ -104,3 +105,37 @@ def test_a_process_is_not_gone_before_its_asynchronous_write_has_arrived(tmp_pat
 @caught_by("WORLD-11", test_a_process_is_not_gone_before_its_asynchronous_write_has_arrived)
 def test_plant_the_end_of_all_threads_is_enough(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(marks, "held", set)
+
+
+def test_the_mark_of_a_process_in_another_pid_namespace_is_followed(tmp_path: Path) -> None:
+    """This process holds the open file in place of a request."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root for a pid namespace")
+    script = "import sys; from corral.real import claim; claim.share(2, 'disk'); print(flush=True); sys.stdin.read()"
+    command = ["unshare", "--pid", "--fork", sys.executable, "-c", script]
+    with (
+        (tmp_path / "disk.img").open("w+b") as disk,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=disk) as parent,
+    ):
+        assert parent.stdout is not None
+        assert parent.stdout.readline() == b"\n"
+        (pid,) = (int(name) for name in os.listdir("/proc") if name.isdecimal() and _parent_of(name) == parent.pid)
+
+        async def body(bench: Bench) -> None:
+            corrald = bench.world().process
+            identity = corrald.identify(pid)
+            assert identity is not None
+            corrald.kill(identity)
+            waiting = asyncio.ensure_future(corrald.wait_gone(identity))
+            await eventually(lambda: parent.poll() is not None)
+            await asyncio.sleep(0.2)
+            assert not waiting.done()
+            disk.close()
+            await waiting
+
+        on_loop(tmp_path, body)
+
+
+def _parent_of(pid: str) -> int:
+    fields = fields_of(int(pid))
+    return int(fields[1]) if fields else 0
