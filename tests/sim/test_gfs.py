@@ -51,13 +51,14 @@ def test_processes_that_wait_for_each_others_record_locks_do_not_wait_for_ever(s
 # The seed that caught a bug when it was planted is tried first; all fifty are, before it counts as missed.
 FIRST = {
     "commit_without_flush": 2,
-    "hand_over_without_data": 5,
+    "hand_over_without_data": 19,
     "hand_over_without_revokes": 32,
     "no_gate": 2,
     "no_replay": 12,
     "no_revokes": 7,
-    "replay_what_may_be_lost": 3,
-    "write_over_what_was_cut_off": 12,
+    "replay_what_may_be_lost": 19,
+    "trust_torn_commits": 14,
+    "write_over_what_was_cut_off": 19,
 }
 BUSY_FIRST = {"cut_before_written": 110}
 RECORD_FIRST = {"believe_a_survivors_copy": 50, "void_all_after_a_death": 2, "write_over_an_unread_table": 9}
