@@ -187,6 +187,7 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
     event_socket: str = ""  # the same for events
     keeps_keys: bool = False  # this corrald registers the keys of the disks, and ends a mount whose key was taken
     disk_timeout_ns: int = 0  # This is 0 if corrald does not watch the disks.
+    waits_for_writes: bool = False  # A participant is gone for this corrald only after its asynchronous writes.
 
 
 class StopGroups(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):

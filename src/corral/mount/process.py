@@ -157,7 +157,7 @@ async def _serve(
         result.begin()
         if native.filesystem is not None and not isinstance(native, ReadingMount):
             mounted.session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
-        if disk is not None:
+        if disk is not None and (participant is None or participant.identity.waits_for_writes):  # WORLD-11
             _serve_directly(mounted, native, disk)
         take_name(mounted.entry.device)
         mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))

@@ -548,6 +548,7 @@ class Node:
             event_socket=self.paths.event_socket,
             keeps_keys=self.keys is not None,
             disk_timeout_ns=self.config.disk_limit_ns,
+            waits_for_writes=True,
         )
 
     def lease_until(self) -> Instant:
