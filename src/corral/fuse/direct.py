@@ -32,7 +32,7 @@ from corral.gfs.grants import Grant, Grants
 from corral.real.aio import UNSUPPORTED, Queue, open_queue
 from corral.real.disk import RealDisk
 
-SLOTS: Final = 512  # One buffer is for the next request, and the others are for transfers.
+SLOTS: Final = 192  # One buffer is for the next request, and the others are for transfers.
 BYTES_MAX: Final = 48 << 20  # All transfers together have at most so many bytes.
 LARGE_SLOTS: Final = 32  # These buffers keep all their memory. The others keep only SMALL bytes after a request.
 SMALL: Final = 64 << 10
