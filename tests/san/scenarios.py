@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from tests.san import faults, stories
+from tests.san import direct, faults, stories
 from tests.san.faults import MOMENTS, Fault
 from tests.san.stage import Scenario
 from tests.san.systems import Setup
@@ -65,6 +65,9 @@ STORIES: Final = {
     "grow-and-freeze": stories.released_mount,
     "coherence": stories.coherence,
     "check-device": stories.device_is_checked,
+    "direct-killed-slow": direct.killed_on_a_slow_disk,
+    "direct-killed-no-paths": direct.killed_without_paths,
+    "direct-paths-lost": direct.paths_lost,
 }
 
 # For each setup: its stories, the faults that come alone, and the faults that come at every moment.
@@ -77,7 +80,8 @@ PLAN: Final = {
         "former-keys all-power-lost frozen-600",
     ),
     TWO: (
-        "snapshot grow power-lost node-frozen last-alone cut-while-frozen cut-without-keys cuts",
+        "snapshot grow power-lost node-frozen last-alone cut-while-frozen cut-without-keys cuts "
+        "direct-killed-slow direct-killed-no-paths direct-paths-lost",
         "paths-lost frozen-30 frozen-90 keys-lost all-power-lost",
         "",
     ),
