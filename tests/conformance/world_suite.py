@@ -521,6 +521,7 @@ async def another_with_the_same_pid_is_never_killed(lab: Laboratory) -> None:
         assert process.is_gone(stranger)
     await asyncio.sleep(0.01)
     assert not process.is_gone(other)
+    assert process.identify(other.pid) == other
     process.kill(other)
     await process.wait_gone(other)
 

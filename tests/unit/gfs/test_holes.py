@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from random import Random
+from zlib import crc32
 
 import msgspec
 import pytest
@@ -55,7 +56,7 @@ def test_random_calls_agree_with_a_model(monkeypatch: pytest.MonkeyPatch) -> Non
             m.sync()
             m.crash()
         if step % 3 == 0:
-            assert m.read("f") == model, "GFS-43"
+            assert crc32(m.read("f")) == crc32(model), "GFS-43"  # A report of the differences would take minutes.
     fallocate(m, "f", 0, 1 << 62, PUNCH)
     assert (m.stat("f").blocks, m.read("f")) == (8, bytes(len(model)))
     m.unmount_clean()

@@ -1,6 +1,7 @@
 """Unwritten extents: how holes are filled and blocks become written, and what a crash shows of them (GFS-41)."""
 
 from random import Random
+from zlib import crc32
 
 import pytest
 from tests.support.gfs.mounted import Mounted
@@ -81,7 +82,7 @@ def test_a_crash_shows_zeros_around_what_was_written() -> None:
     expected[20 * BLOCK - 3 : 20 * BLOCK + 5] = b"buffered"
     m.sync()
     m.crash()
-    assert m.read("image") == expected, "GFS-41"
+    assert crc32(m.read("image")) == crc32(expected), "GFS-41"
     m.unmount_clean()
 
 

@@ -401,8 +401,15 @@ class ExtentTree:
         self._replace(blocks, path, index, index + 1, rest)
 
     def begins_leaf(self, block: int) -> bool:
-        """Returns whether this block is the first one of a leaf that has another leaf before it."""
-        return self.height > 0 and block > 0 and self._leaf(block - 1)[1] == block
+        """Returns whether this block is the first one of a leaf that has another leaf before it. Only this block or
+        the one before it needs to be loaded."""
+        items = self.root
+        for _ in range(self.height):
+            index = _index(items, block)
+            if index and items[index][0] == block:
+                return True
+            items = items[index][1].items
+        return False
 
     def can_join(self, block: int) -> bool:
         """Returns whether the first extent of a leaf, at `block`, continues the last extent of the leaf before."""
