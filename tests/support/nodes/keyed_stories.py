@@ -138,10 +138,9 @@ async def a_path_that_refuses_its_key_is_reported(sim):
     await run_for(cluster, 8)
     assert len(attempts) == 2
     assert "how many registrations" in cluster.node(2).fencing.watch.problems[0]
-    for _ in range(10):  # Each write takes the new path by chance, and is then repeated after a pause.
-        if works(cluster, 2):
-            break
-        await run_for(cluster, 1)
+    # Each write takes the new path by chance, and is then repeated after a pause. So an operator removes that path.
+    cluster.lun.paths["n2"].pop()
+    await run_for(cluster, 2)
     assert works(cluster, 2)
 
 
