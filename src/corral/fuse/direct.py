@@ -80,7 +80,7 @@ class DiskWatch(Protocol):
 
 @final
 class _Slot:
-    """A buffer, and the request in it. `grant` is None unless the request is a transfer of the loop."""
+    """The buffer for one FUSE request, and the fields of that request. `grant` is set while the loop serves it."""
 
     def __init__(self, index: int, memory: memoryview, room: int) -> None:
         self.index: Final = index

@@ -11,7 +11,7 @@ would make a transfer wrong (docs/design/direct.md).
 
 from typing import Any, Final, final
 
-from corral.base.time import SECOND, Instant
+from corral.base.time import SECOND
 from corral.base.world import World
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
@@ -91,7 +91,7 @@ class Grants:
         self.is_closed = False  # The mount ends, so no grant may be made.
         self.withdrawals = 0
         self._world: Final = world
-        self._times_due: Instant = 0
+        self._has_timer = False
 
     def grant(self, number: int, extents: ExtentTree, blocks: int, handle: int) -> Grant:
         """Returns the grant of a file, which the open file `handle` may use from now on. The caller holds the glock."""
@@ -109,12 +109,12 @@ class Grants:
     def allow_writes(self, grant: Grant) -> None:
         """Lets writes begin until the times of the file are due again. The caller has just set these times."""
         grant.is_writable = grant.was_writable = True
-        if not self._times_due:
-            self._times_due = self._world.now() + TIMES_NS
-            self._world.call_at(self._times_due, self._age_times)
+        if not self._has_timer:
+            self._has_timer = True
+            self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
 
     def _age_times(self) -> None:
-        self._times_due = 0
+        self._has_timer = False
         for grant in self.by_file.values():
             grant.is_writable = False
 

@@ -7,7 +7,6 @@ from typing import Annotated, Final, final
 
 import msgspec
 
-from corral.base.errors import PeerError
 from corral.base.ids import MemberId
 from corral.base.text import shortened
 from corral.base.time import MILLISECOND, SECOND, Nanoseconds
@@ -102,14 +101,9 @@ class DeviceSights:
         raise OSError(EIO, "the filesystem is being unmounted")
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Returns the payloads that are not messages of this module."""
-        others: list[bytes] = []
-        for payload in payloads:
-            try:
-                message = CODEC.decode(payload)
-            except PeerError:
-                others.append(payload)
-                continue
+        """Handles the messages about devices, and returns all other payloads."""
+        messages, others = CODEC.split(payloads)
+        for message in messages:
             if isinstance(message, LookAtDevice):
                 if peer not in self._questions:
                     self._world.spawn(self._answer(peer), "gfs: look at the device")

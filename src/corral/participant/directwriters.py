@@ -14,7 +14,7 @@ from typing import Annotated, Final, final
 import msgspec
 
 from corral.api.gfs import Attributes
-from corral.base.errors import ClusterError, PeerError
+from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.view import Round
@@ -74,7 +74,7 @@ CODEC: Final[Codec[Message]] = Codec((DirectWrites, Glimpse, Glimpsed, NotGlimps
 
 @final
 class _Question:
-    """A glimpse under way. `silent`: the mounts that were asked and have not answered."""
+    """A request for the attributes of a file. `silent` lists the mounts that were asked and have not answered."""
 
     def __init__(self, silent: list[MemberId], answer: "asyncio.Future[Glimpsed | None]") -> None:
         self.silent: Final = silent
@@ -201,14 +201,9 @@ class DirectWriters:
         return Glimpsed(question.number, mode, seen.nlink, seen.uid, seen.gid, seen.size, seen.blocks, *times)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Returns the payloads that are not messages of this module."""
-        others: list[bytes] = []
-        for payload in payloads:
-            try:
-                message = CODEC.decode(payload)
-            except PeerError:
-                others.append(payload)
-                continue
+        """Handles the messages about direct writes and glimpses, and returns all other payloads."""
+        messages, others = CODEC.split(payloads)
+        for message in messages:
             if isinstance(message, DirectWrites):
                 self._note(peer, message)
             elif isinstance(message, Glimpse):

@@ -174,7 +174,8 @@ class WatchedDisk:
         return self._doubts + 1
 
     def note_failure(self, error: OSError) -> None:
-        """Doubts the cache at once, so that no flush counts between an error and its `wait_after` (DISK-3)."""
+        """Records at once that the device may have lost its cache in a transport error. So the direct loop acknowledges
+        no flush before `wait_after` has handled that error (DISK-3)."""
         self._doubts += error.errno in TRANSPORT and self._unflushed is not None
 
     async def wait_after(self, error: OSError, *, writes: bool) -> bool:

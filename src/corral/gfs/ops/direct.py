@@ -238,8 +238,8 @@ class Direct:
         return True
 
     async def _fill(self, inode: Inode, first: int, end: int) -> list[Extent]:
-        """Gives the blocks [first, end) places, and returns them. Returns none if there are no unwritten extents or too
-        little space. The write through the cache then takes what it can get."""
+        """Allocates the holes among the file's blocks [first, end), and returns where these blocks lie on the device.
+        The result is empty if unwritten extents are switched off or the filesystem is full."""
         thin = self._content.thin
         if not thin.enabled:
             return []
