@@ -49,7 +49,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The first message. `role` is PARTICIPANT, which receives a serial and a line of the page, or CLIENT. `purpose` is
     for operators. With `answers`, the participant answers Inquire. `kind` is a ParticipantKind, and a mount also sends
     `mount`. With `watches_disk`, it answers HoldWrites, and sends DiskState while it has a filesystem. With
-    `follows`, the caller receives Reconfigured."""
+    `follows`, the caller receives Reconfigured. With `restarts`, a mount answers the questions of restart.py."""
 
     version: int
     role: str
@@ -59,6 +59,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     mount: MountRequest | None = None
     watches_disk: bool = False
     follows: bool = False
+    restarts: bool = False
 
     def described(self) -> tuple[ParticipantKind, MountRequest | None]:
         """Returns the kind and the mount. An earlier version sends only its purpose, in which a path may be cut."""

@@ -144,6 +144,7 @@ class Participant:
         purpose: str,
         kind: ParticipantKind = ParticipantKind.PROGRAM,
         mount: MountRequest | None = None,
+        restarts: bool = False,
     ) -> None:
         self._world = world
         self._socket = socket
@@ -151,8 +152,9 @@ class Participant:
         self._make_endpoint = make_endpoint
         self.purpose = excerpt(purpose, PURPOSE_MAX)
         self._attach = Attach(
-            IPC_VERSION, PARTICIPANT, self.purpose, True, kind, mount, watches_disk=True, follows=True
-        )
+            IPC_VERSION, PARTICIPANT, self.purpose, True, kind, mount, watches_disk=True, follows=True,
+            restarts=restarts,
+        )  # fmt: skip
         self.disk = MountedDisk("", 0)
         """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
         # A lost participant leaves its socket open until `close`. Otherwise corrald would kill the process at once,

@@ -1,0 +1,38 @@
+"""The state that a guardian shows while it keeps a mount alone.
+
+The guardian then has the name of the mount's process (servername.py). Its state is a file in memory, which corrald and
+the commands find in /proc, also while the mount does not answer.
+"""
+
+import contextlib
+import os
+from typing import Final, final
+
+import msgspec
+
+from corral.ipc.restart import WaitingMount
+
+NAME: Final = "corral-waiting"
+SIZE: Final = 1 << 15
+
+
+@final
+class ShownWait:
+    """The file of the calling guardian."""
+
+    def __init__(self) -> None:
+        self._file: Final = os.memfd_create(NAME)
+
+    def show(self, waiting: WaitingMount) -> None:
+        os.pwrite(self._file, msgspec.json.encode(waiting).ljust(SIZE), 0)
+
+
+def waiting_of(pid: int) -> WaitingMount | None:
+    """Returns None if the process is no guardian that keeps a mount alone, or cannot be examined."""
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(FileNotFoundError):
+                if os.readlink(f"/proc/{pid}/fd/{name}").startswith(f"/memfd:{NAME}"):
+                    with open(f"/proc/{pid}/fd/{name}", "rb") as file:
+                        return msgspec.json.decode(file.read(SIZE), type=WaitingMount)
+    return None

@@ -1,0 +1,36 @@
+"""The questions with which corrald restarts a mount, and the state of a mount that waits for its next process
+(docs/design/restart.md)."""
+
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+RESTART: Final = "restart"  # This is the group of both questions. Their error is the reason for a refusal.
+CHECK: Final = "check"  # This question changes nothing.
+BEGIN: Final = "begin"  # After the answer the mount hands over, leaves its groups, and its process ends.
+
+HAND_OVER_SECONDS: Final = 60  # A mount that has not handed over in this time ends as after a crash.
+
+
+class WaitKind(StrEnum):
+    RESTART = "restart"  # The other mounts keep its locks, and programs notice only a pause.
+    FAILURE = "failure"  # Programs that had a lock or a file open for writing get errors.
+
+
+class WaitingMount(msgspec.Struct, frozen=True):
+    """A mount point that its guardian keeps while no process serves it."""
+
+    kind: WaitKind
+    mountpoint: str
+    device: str
+    options: str
+    filesystem: str
+    since: int  # These two are seconds since 1970. `grace_ends` is 0 after a failure.
+    grace_ends: int = 0
+    reason: str = ""  # This is the cause of the failure.
+    attempts: int = 0  # So many processes were started to serve the mount.
+    starting: int = 0  # This is the pid of the process that is starting now.
+    error: str = ""  # This is the reason why the last attempt has failed, or why none begins.
+    barred: int = 0  # So many processes get errors until they end.
+    log: str = ""  # This is the path of the mount's log, if it has a file.
