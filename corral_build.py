@@ -131,6 +131,7 @@ COMPILED = (
     "corral/ipc/page.py",
     "corral/locks/arguments.py",
     "corral/locks/local.py",
+    "corral/locks/owners.py",
     "corral/locks/space.py",
     "corral/participant/comm.py",
     "corral/participant/lockspace.py",

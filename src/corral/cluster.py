@@ -5,7 +5,8 @@
         async with space.lock("invoice-42", corral.EX, timeout=5) as held:
             held.token, held.value
 
-`local()` has the same API for locks, groups and events in one process, without a daemon.
+The connection comes back after a restart of corrald (`client/link.py`). `local()` has the same API for locks, groups
+and events in one process, without a daemon.
 """
 
 import asyncio
@@ -23,18 +24,17 @@ from corral.api.dlm import VALUE_SIZE
 from corral.base.arguments import check_name, to_integer
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NAME_MAX
+from corral.base.time import Seconds
 from corral.base.view import View
-from corral.base.world import Connection, ConnectionHandler
-from corral.client.corrald import CorraldClient
+from corral.base.world import Connection, ConnectionHandler, World
 from corral.client.events import Channel, Channels
 from corral.client.groups.group import Group, Groups
 from corral.client.groups.state import Restore, Snapshot
-from corral.client.locks import SocketBackend
-from corral.ipc import end
-from corral.ipc.page import PAGE_SIZE
+from corral.client.link import CLOSED, Link, to_bound
+from corral.client.space import ConnectedSpace, open_space
+from corral.ipc.answers import CHANNELS
 from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
-from corral.locks.tracing import TracedBackend, traced
 from corral.real.fork import FORKED
 from corral.real.world import RealWorld
 
@@ -65,85 +65,79 @@ class Cluster:
 
     local: Final = False  # other nodes may have the same lockspaces
 
-    def __init__(self, socket: str) -> None:
+    def __init__(self, socket: str, reconnect: bool | Seconds = True) -> None:
         self._socket = socket
+        self._seconds = to_bound(reconnect)
         self._world: RealWorld
-        self._client: CorraldClient
-        self._page: memoryview
-        self._spaces: dict[str, LockSpace] = {}
+        self._link: Link
+        self._spaces: dict[str, ConnectedSpace] = {}
         self._groups: Groups
         self._channels: Channels
         self._forked = False
 
     async def _open(self) -> None:
         self._world = _guest_world()
-        self._client = CorraldClient(self._world, self._socket)
-        self._groups = Groups(partial(_connect, self._world, self._client, "group"))
-        self._channels = Channels(partial(_connect, self._world, self._client, "event"))
         self._forked = False
-        _clusters.add(self)
         try:
-            await self._client.open()
-            self._page = self._shared_page(self._client.identity.page)
+            await self._open_in(self._world)
         except BaseException:
             await self._world.close()
             raise
 
-    def _shared_page(self, path: str) -> memoryview:
-        try:
-            return self._world.page(path, PAGE_SIZE, create=False)
-        except OSError as error:
-            raise ClusterError(
-                f"the page that corrald shares with programs cannot be read ({path}: {error.strerror or error}); "
-                "make its directory accessible, or run this program as the user of corrald"
-            ) from None
+    async def _open_in(self, world: World) -> None:
+        """The simulator calls this with its own world."""
+        link = self._link = Link(world, self._socket, self._seconds)
+        self._groups = Groups(partial(link.connect, "group"), link.retry)
+        retry = link.retry if self._seconds else None
+        self._channels = Channels(partial(link.connect, "event"), retry, partial(_newest, link))
+        _clusters.add(self)
+        await link.open()
 
     @property
     def view(self) -> View | None:
         """The newest view that this node has installed; None before the first one."""
-        return self._client.view
+        return self._link.view
 
     @property
     def active(self) -> bool:
-        """True if services run in that view, which means that every failed member is fenced."""
-        return self._client.active
+        """True if services run in that view, which means that every failed member is fenced and corrald runs."""
+        return self._link.active
 
     def watch(self) -> AsyncIterator[ViewChanged]:
-        """The present view and then each change, until the connection ends. Raises NotMember if it has ended already,
-        and Busy if the caller is too slow, instead of leaving out a change."""
-        return self._client.watch()
+        """The present view and then each change. While corrald is down, the last view is not active. It ends when
+        corrald does not come back in time. Raises NotMember if corrald cannot be reached at the beginning, and Busy if
+        the caller is too slow, instead of leaving out a change."""
+        return self._link.watch()
 
     async def ask(self, what: str, **arguments: Any) -> Any:
         """Sends a question as the command line does and returns plain data: `await cluster.ask("cman.status")`."""
-        return await self._client.ask(what, **arguments)
+        return await self._link.ask(what, **arguments)
 
-    async def lockspace(self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False) -> LockSpace:
+    async def lockspace(self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False) -> ConnectedSpace:
         """Joins the lockspace; the same name gives the same object. `value_size`: bytes in a value block, a multiple of
         8, the same on every node. `exclusive`: only if this node is not in it yet. Raises ClusterError when that fails,
-        and NotMember when corrald has ended since `connect()`."""
+        and NotMember when corrald does not come back in time."""
         _check_lockspace(name, value_size)
         space = None if exclusive else self._open_already(name, value_size)
         if space is not None:
+            await space.wait_open()
             return space
-        _check_connected(self._client)
-        socket = self._client.identity.lock_socket
-        if not socket:
-            raise ClusterError("this node is a witness, which only votes and has no locks; connect on another node")
-        backend = SocketBackend(self._world, socket, name, value_size, self._page, exclusive)
-        await backend.open()
-        space = self._open_already(name, value_size)  # another task opened it in the meantime
-        if space is not None:
-            await backend.close()
-            return space
-        space = self._spaces[name] = LockSpace(self._world, traced(backend, self._world.now))
-        return space
-
-    def _open_already(self, name: str, value_size: int) -> LockSpace | None:
+        opened = await open_space(self._link, name, value_size, exclusive=exclusive)
         space = self._spaces.get(name)
-        if space is None or space.backend.lost.done():
+        if space is not None and not space.lost and not exclusive:  # another task opened it in the meantime
+            await opened.close()
+            return space
+        self._spaces[name] = opened
+        if space is not None:
+            await space.close()
+        return opened
+
+    def _open_already(self, name: str, value_size: int) -> ConnectedSpace | None:
+        space = self._spaces.get(name)
+        if space is None or space.ended or (space.lost and space.value_size != value_size):
             return None
-        if space.backend.value_size != value_size:
-            raise ClusterError(f"lockspace {name} is open with value blocks of {space.backend.value_size} bytes")
+        if space.value_size != value_size:
+            raise ClusterError(f"lockspace {name} is open with value blocks of {space.value_size} bytes")
         return space
 
     async def group(
@@ -153,7 +147,7 @@ class Cluster:
 
         `snapshot` and `restore`: the members share a state that follows from their messages. `snapshot()` returns it as
         bytes; `restore(state)` replaces the state of a program that joins. Both are called while the program iterates.
-        `receive=False`: the program only sends. Raises NotMember when corrald has ended since `connect()`."""
+        `receive=False`: the program only sends. Raises NotMember when corrald does not come back in time."""
         return await self._groups.join(name, receive=receive, snapshot=snapshot, restore=restore)
 
     async def channel(self, name: str) -> Channel:
@@ -165,41 +159,27 @@ class Cluster:
         without waiting for the groups. A second call does nothing, and neither does a call in the child of a fork."""
         if self._forked:
             return
+        self._link.ended = self._link.ended or CLOSED
         try:
             self._channels.close()
             await self._groups.close()
         finally:
             await _close_all(self._spaces)
-            self._client.close()
-            self._page = memoryview(b"")  # the mapping and its descriptor end with their last reference
+            self._link.close()
             await self._world.close()
 
     def _disown(self) -> None:
         self._forked = True
-        self._client.disown(FORKED)
+        self._link.disown(FORKED)
         self._groups.disown(FORKED)
         self._channels.disown(FORKED)
         for space in self._spaces.values():
-            backend = space.backend
-            if isinstance(backend, TracedBackend):
-                backend = backend.inner
-            assert isinstance(backend, SocketBackend)
-            backend.disown(FORKED)
+            space.disown(FORKED)
 
 
-def _check_connected(client: CorraldClient) -> None:
-    if client.gone.done():
-        reason = client.gone.result()
-        raise NotMember(reason if reason == FORKED else f"{reason}; connect again")
-
-
-async def _connect(world: RealWorld, client: CorraldClient, service: str, handler: ConnectionHandler) -> Connection:
-    """Connects to the "group" or the "event" service of this corrald."""
-    _check_connected(client)
-    socket = client.identity.group_socket if service == "group" else client.identity.event_socket
-    if not socket:
-        raise ClusterError(f"the corrald of this node is older and has no {service} service; upgrade it")
-    return await end.connect(world, socket, handler, f"{service} service")
+async def _newest(link: Link, channel: str) -> int:
+    """Returns the id of the newest event that this node has applied."""
+    return next((state.last for state in await CHANNELS.ask(link) if state.channel == channel), 0)
 
 
 _clusters: Final[WeakSet[Cluster]] = WeakSet()
@@ -218,8 +198,8 @@ os.register_at_fork(after_in_child=_forked)
 class Connecting:
     """The result of `connect()`: use it with `async with`, or `await` it and `close()` the cluster that it returns."""
 
-    def __init__(self, socket: str) -> None:
-        self._cluster = Cluster(socket)
+    def __init__(self, socket: str, reconnect: bool | Seconds = True) -> None:
+        self._cluster = Cluster(socket, reconnect)
 
     def __await__(self) -> Generator[Any, Any, Cluster]:
         return self.__aenter__().__await__()
@@ -235,10 +215,13 @@ class Connecting:
             await asyncio.shield(self._cluster.close())
 
 
-def connect(path: str | os.PathLike[str] | None = None) -> Connecting:
+def connect(path: str | os.PathLike[str] | None = None, *, reconnect: bool | Seconds = True) -> Connecting:
     """Connects to the corrald with the Unix socket `path`; the default is $CORRAL_SOCKET, or /run/corral/corrald.sock
-    without it. Raises ClusterError when no corrald answers there."""
-    return Connecting(socket_path(path))
+    without it. Raises ClusterError when no corrald answers there.
+
+    `reconnect`: the seconds for which a later call waits while corrald or one of its services restarts; True is 60.
+    With False the connection ends with corrald."""
+    return Connecting(socket_path(path), reconnect)
 
 
 def socket_path(path: str | os.PathLike[str] | None) -> str:
@@ -261,9 +244,10 @@ class LocalCluster:
         self._make_services: type[InProcessServices] = import_module("corral.node.inprocess").InProcessServices
         self._services: InProcessServices
         self._groups = Groups(self._connect_groups)
-        self._channels = Channels(self._connect_events)
+        self._channels: Channels
 
     async def __aenter__(self) -> "LocalCluster":
+        self._channels = Channels(self._connect_events)
         self._world = _guest_world()
         self._closed = False
         self._locks = LocalLocks(self._world)
@@ -315,7 +299,7 @@ class LocalCluster:
             await self._world.close()
 
 
-async def _close_all(spaces: dict[str, LockSpace]) -> None:
+async def _close_all(spaces: dict[str, ConnectedSpace] | dict[str, LockSpace]) -> None:
     while spaces:
         _, space = spaces.popitem()
         if not space.backend.lost.done():

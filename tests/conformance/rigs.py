@@ -64,7 +64,7 @@ class Client:
         """Its sockets close without a word, which is all that corrald notices when a program is killed."""
         for space in self._cluster._spaces.values():
             assert isinstance(space.backend, SocketBackend)
-            space.backend._end.close()
+            space.backend._close("it has crashed")
 
 
 class Corralds:

@@ -109,7 +109,7 @@ size_option = click.option(
 async def _submitted(socket: str, space: str, value_size: int, request: Request) -> Completion:
     """Opens the lockspace, which this node joins if necessary, and sends the request. Raises ClusterError, also if
     there is no lockspace of that name, because opening it would create one."""
-    async with connect(socket) as cluster:
+    async with connect(socket, reconnect=False) as cluster:
         groups = [group.name for group in await SERVICE_GROUPS.ask(cluster) if group.members]
         if LOCKSPACE_PREFIX + space not in groups:
             known = [name.removeprefix(LOCKSPACE_PREFIX) for name in groups if name.startswith(LOCKSPACE_PREFIX)]
@@ -193,7 +193,7 @@ def release(socket: str, space: str, force: bool, value_size: int) -> None:
 
 
 async def _release(socket: str, name: str, value_size: int, force: int) -> None:
-    async with connect(socket) as cluster:
+    async with connect(socket, reconnect=False) as cluster:
         if not any(
             process.purpose == LOCK_SERVICE and LOCKSPACE_PREFIX + name in process.groups
             for process in await PARTICIPANTS.ask(cluster)

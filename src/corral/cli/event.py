@@ -62,7 +62,7 @@ def publish_command(
         raise OutOfRange(f"an event has at most {DATA_MAX} bytes, and this one has more")
 
     async def publish() -> int:
-        async with connect(socket) as cluster:
+        async with connect(socket, reconnect=False) as cluster:
             return await (await cluster.channel(channel)).publish(topic, body, retain=retain, priority=priority)
 
     id = asyncio.run(publish())
@@ -92,7 +92,7 @@ def subscribe_command(
 async def _subscribe(
     socket: str, channel: str, patterns: tuple[str, ...], after: int | None, exact: bool, as_json: bool
 ) -> None:
-    async with connect(socket) as cluster:
+    async with connect(socket, reconnect=False) as cluster:
         async for item in (await cluster.channel(channel)).subscribe(*patterns, after=after, exact=exact):
             _print(item, as_json)
 
@@ -173,7 +173,7 @@ def _entry(event: Event) -> SystemEvent:
 
 
 async def _watch(socket: str, everything: bool, as_json: bool) -> None:
-    async with connect(socket) as cluster:
+    async with connect(socket, reconnect=False) as cluster:
         channel = await cluster.channel(CLUSTER_CHANNEL)
         newest = next((c.last for c in await CHANNELS.ask(cluster) if c.channel == CLUSTER_CHANNEL), 0)
         async for item in channel.subscribe(after=None if everything else newest):

@@ -54,7 +54,7 @@ def join_command(socket: str, name: str, quiet: bool, as_json: bool) -> None:
 
 
 async def _join(socket: str, name: str, quiet: bool, as_json: bool) -> None:
-    async with connect(socket) as cluster:
+    async with connect(socket, reconnect=False) as cluster:
         names = await _names(cluster)
         member = await cluster.group(name)
 
@@ -127,7 +127,7 @@ def send_command(socket: str, name: str, message: tuple[str, ...], safe: bool, q
 
     async def send() -> int:
         count = 0
-        async with connect(socket) as cluster:
+        async with connect(socket, reconnect=False) as cluster:
             member = await cluster.group(name, receive=False)
             if message:
                 await member.send(os.fsencode(" ".join(message)), safe=safe, quorum=quorum)
@@ -154,7 +154,7 @@ def members_command(socket: str, name: str | None, as_json: bool) -> None:
     async def ask() -> tuple[dict[str, Any], dict[int, str]]:
         if name is not None:
             check_text("the name of a group", name, NAME_MAX)
-        async with connect(socket) as cluster:
+        async with connect(socket, reconnect=False) as cluster:
             answer: dict[str, Any] = await cluster.ask("group.members", **({} if name is None else {"group": name}))
             return answer, await _names(cluster)
 
@@ -183,7 +183,7 @@ def bench_command(socket: str, size: int, count: int, safe: bool, as_json: bool)
     the window allows."""
 
     async def measure() -> dict[str, Any]:
-        async with connect(socket) as cluster:
+        async with connect(socket, reconnect=False) as cluster:
             member = await cluster.group(f"bench-{os.getpid()}", receive=False)
             data, times = bytes(size), []
             for _ in range(min(count, 2000)):

@@ -1,7 +1,7 @@
 """The client side of corrald's control socket: questions, changes of the view, and the end of the connection."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, final
 
 from corral.api.cman import ViewChanged
@@ -50,9 +50,11 @@ class _Silent:
 
 @final
 class CorraldClient:
-    """One connection. Call its methods only in the event loop that opened it."""
+    """One connection. Call its methods only in the event loop that opened it. `ended` gets this client and the
+    reason in the moment when the connection ends."""
 
-    def __init__(self, world: World, socket: str) -> None:
+    def __init__(self, world: World, socket: str, ended: "Callable[[CorraldClient, str], None] | None" = None) -> None:
+        self._notify_ended = ended
         self._world = world
         self._socket = socket
         self._end = SocketEnd(f"corrald at {socket}", FROM_CORRALD, TO_CORRALD, self._handle, self._ended)
@@ -163,3 +165,6 @@ class CorraldClient:
         for queue in self._watchers:
             if not queue.full():
                 queue.put_nowait(None)
+        notify, self._notify_ended = self._notify_ended, None
+        if notify is not None:
+            notify(self, reason)

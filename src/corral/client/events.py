@@ -7,10 +7,12 @@ async for event in channel.subscribe("orders.*"): ...
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, final
 from weakref import WeakValueDictionary, finalize
+
+from msgspec.structs import replace
 
 from corral.api.event import (
     CHANNEL_MAX,
@@ -25,20 +27,33 @@ from corral.api.event import (
 from corral.base.errors import ClusterError, Disconnected, NotMember, OutcomeUnknown, OutOfRange
 from corral.base.time import Seconds
 from corral.client.groups.group import Connect
+from corral.client.resume import Place
+from corral.client.retry import Retry, Unreachable, once
 from corral.event.topics import pattern_for
 from corral.ipc import events as wire
 from corral.ipc.end import SocketEnd
 from corral.ipc.limits import ID_MAX, check_number, check_text
 
 TAKEN: Final = 128  # items that a program takes before corrald is notified
+UNTAKEN_MAX: Final = 1024  # a subscription with more items resumes only when the program has taken them
+RESUME_PAUSE: Final = 0.02  # seconds, so that a connection that breaks at once causes no busy loop
+SERVICE: Final = "the event service of this node"
 
 
 @final
 class Channels:
-    """The channels of one program, over one connection. The next use after its end makes a new one."""
+    """The channels of one program, over one connection. The next use after its end makes a new one. With `retry`, which
+    waits for the service, subscriptions resume on the new one. `newest` asks an older corrald for the last id."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(
+        self, connect: Connect, retry: Retry | None = None, newest: Callable[[str], Awaitable[int]] | None = None
+    ) -> None:
         self._connect = connect
+        self._retry: Retry = retry or once
+        self._resumes = retry is not None
+        self._newest = newest
+        self._closed = ""
+        self._resuming: asyncio.Task[None] | None = None
         self._end: SocketEnd[wire.FromEvents, wire.ToEvents] | None = None
         self._opening = asyncio.Lock()
         self._next = 0
@@ -54,11 +69,41 @@ class Channels:
         return Channel(self, name)
 
     async def open(self) -> None:
+        """Returns when there is a connection. Raises NotMember when the service does not come back in time."""
+        if self._end is None:
+            await self._retry(SERVICE, self._attempt)
+
+    async def _attempt(self) -> None:
         async with self._opening:
             if self._end is None:
                 end = SocketEnd("the event service", wire.FROM_EVENTS, wire.TO_EVENTS, self._handle, self._ended)
                 end.attach(await self._connect(end))
+                if self._closed or end.reason:
+                    end.close()
+                    raise Unreachable(self._closed or end.reason)
                 self._end = end
+                for _, subscription in sorted(self._subscriptions.items()):
+                    if subscription.untaken < UNTAKEN_MAX:
+                        self.begin(subscription)
+
+    @property
+    def resuming(self) -> bool:
+        """True while a task waits for the service. It then begins the subscriptions, or ends them."""
+        return self._end is None and self._resuming is not None and not self._resuming.done()
+
+    async def last_id(self, channel: str) -> int:
+        """Orders a request that clears nothing. It has no effect, so it is repeated if its outcome is unknown."""
+
+        async def attempt() -> int | None:
+            await self._attempt()
+            try:
+                id: int | None = await self.ask(lambda request: wire.ClearEvent(request, channel, 0))
+            except OutcomeUnknown as error:
+                raise Unreachable(f"the id of the newest event is not known: {error}") from None
+            return id
+
+        id = await self._retry(SERVICE, attempt)
+        return await self._newest(channel) if id is None and self._newest is not None else id or 0
 
     async def ask(self, make: Any) -> Any:
         """Sends `make(request)` and returns the value of its Done."""
@@ -76,18 +121,22 @@ class Channels:
         request = wire.Subscribe(self._next, channel, list(map(pattern_for, patterns) if exact else patterns), after)
         subscription = Subscription(self, request, frozenset(patterns) if exact else None)
         finalize(subscription, _dropped, asyncio.get_running_loop(), self, self._next).atexit = False
+        self._subscriptions[self._next] = subscription
         if self._end is not None:
             self.begin(subscription)
+        elif self._resumes:
+            self._resume_soon()
         return subscription
 
     def begin(self, subscription: "Subscription") -> None:
-        request = subscription.request
-        self.transmit(request)
-        self._open.add(request.subscription)
-        self._subscriptions[request.subscription] = subscription
-        subscription.begun = True
+        """Sends the subscription to corrald, unless that has it or it has ended."""
+        number = subscription.number
+        if number in self._subscriptions and number not in self._open:
+            self.transmit(subscription.begin())
+            self._open.add(number)
 
     def forget(self, number: int) -> None:
+        self._subscriptions.pop(number, None)
         if number in self._open:
             self._open.discard(number)
             self.transmit(wire.Unsubscribe(number))
@@ -97,21 +146,31 @@ class Channels:
             raise NotMember("the connection to the event service is closed; connect again")
         self._end.send(message)
 
-    def close(self, reason: str = "") -> None:
-        if self._end is not None:
-            self._end.close(reason)
+    def close(self) -> None:
+        self._closed = "the connection to the event service was closed"
+        if self._resuming is not None:
+            self._resuming.cancel()
+        self._refused(self._closed)
 
     def disown(self, reason: str) -> None:
+        self._closed = reason
+        with suppress(RuntimeError):  # the event loop is closed, so no task waits for the reason
+            self._end_subscriptions(reason)
         if self._end is not None:
             self._end.disown(reason)
+
+    def _refused(self, reason: str) -> None:
+        self._end_subscriptions(reason)
+        if self._end is not None:
+            self._end.close(reason)
 
     def _handle(self, message: wire.FromEvents) -> None:
         if isinstance(message, wire.EventBatch):
             subscription = self._subscriptions.get(message.subscription)
             if subscription is not None:
-                subscription.add(message.items)
+                subscription.add(message.items, message.position)
         elif isinstance(message, wire.Refused):
-            self.close(message.reason)
+            self._refused(message.reason)
         elif (done := self._requests.pop(message.request, None)) is not None and not done.done():
             if message.error:
                 done.set_exception((OutcomeUnknown if message.unknown else ClusterError)(message.error))
@@ -125,6 +184,27 @@ class Channels:
             if not done.done():
                 done.set_exception(Disconnected(f"{reason}; the event may or may not have been published"))
         self._open.clear()
+        if not self._resumes:
+            self._end_subscriptions(reason)
+        for subscription in self._subscriptions.values():
+            subscription.interrupt()
+        if self._subscriptions:
+            self._resume_soon()
+
+    def _resume_soon(self) -> None:
+        """Resumes without a call of the program, because corrald keeps only the newest events."""
+        if not self._closed and (self._resuming is None or self._resuming.done()):
+            self._resuming = asyncio.get_running_loop().create_task(self._resume(), name="resume subscriptions")
+
+    async def _resume(self) -> None:
+        try:
+            await asyncio.sleep(RESUME_PAUSE)
+            await self.open()
+        except ClusterError as error:
+            if self._end is None:
+                self._end_subscriptions(str(error))
+
+    def _end_subscriptions(self, reason: str) -> None:
         subscriptions = list(self._subscriptions.values())
         self._subscriptions.clear()
         for subscription in subscriptions:
@@ -166,6 +246,11 @@ class Channel:
         check_number("the id of an event", id, 1, ID_MAX)
         await self._channels.ask(lambda request: wire.ClearEvent(request, self.name, id))
 
+    async def last_id(self) -> int:
+        """Returns the id of the newest event; 0 if the channel has none. A subscription with `after=` this id gets each
+        event that is published after this call, and none whose `publish` had returned before it."""
+        return await self._channels.last_id(self.name)
+
     def subscribe(self, *patterns: str, after: int | None = None, exact: bool = False) -> "Subscription":
         """Iterate over the result: it has an `Event` for each event whose topic matches one of `patterns` (no pattern:
         all topics). It begins with the retained events, or with those after the id `after`. A `Lost` marks a place
@@ -192,7 +277,10 @@ class Subscription:
 
     def __init__(self, channels: Channels, request: wire.Subscribe, topics: frozenset[str] | None = None) -> None:
         self._topics = topics
-        self.request: Final = request
+        self.number: Final = request.subscription
+        self._request = request
+        self._place = Place(request.after)
+        self._interrupted = False
         self.begun = False
         self._channels = channels
         self._items: deque[Event | Lost] = deque()  # bounded, because corrald sends only a limited number ahead
@@ -204,13 +292,15 @@ class Subscription:
         return self
 
     async def __anext__(self) -> Event | Lost:
-        """Raises NotMember when the connection has ended."""
+        """Raises NotMember when the event service does not come back in time, and after `close`."""
         while not self._items:
             if self._ended:
                 raise NotMember(f"the subscription has ended: {self._ended}; subscribe again, with after= its last id")
-            if not self.begun:
+            if not self.begun and not self._channels.resuming:
                 await self._channels.open()
                 self._channels.begin(self)
+                if self._items or self._ended:
+                    continue
             self._arrived.clear()
             self._report_taken()
             self._channels.awaited.add(self)
@@ -225,12 +315,35 @@ class Subscription:
 
     async def aclose(self) -> None:
         """Ends the subscription. Items that have already arrived can still be taken."""
-        self._channels.forget(self.request.subscription)
+        self._channels.forget(self.number)
         self.end("it was closed")
 
-    def add(self, items: list[Event | Lost]) -> None:
+    @property
+    def untaken(self) -> int:
+        return len(self._items)
+
+    def begin(self) -> wire.Subscribe:
+        """Returns the request for the present connection."""
+        self.begun = True
+        if not self._interrupted:
+            return self._request
+        after, gap = self._place.resume()
+        if gap:
+            self._items.append(Lost(1))
+            self._arrived.set()
+        self._taken = -len(self._items)  # this connection has not sent them
+        return replace(self._request, after=after)
+
+    def interrupt(self) -> None:
+        """The connection has ended, and the next one continues."""
+        self._interrupted |= self.begun
+        self.begun = False
+
+    def add(self, items: list[Event | Lost], position: int | None) -> None:
         topics = self._topics
-        wanted = items if topics is None else [item for item in items if isinstance(item, Lost) or item.topic in topics]
+        wanted = self._place.advance(items, position)
+        if topics is not None:
+            wanted = [item for item in wanted if isinstance(item, Lost) or item.topic in topics]
         self._taken += len(items) - len(wanted)
         self._items.extend(wanted)
         self._arrived.set()
@@ -240,6 +353,6 @@ class Subscription:
         self._arrived.set()
 
     def _report_taken(self) -> None:
-        if self._taken and not self._ended:
+        if self._taken > 0 and self.begun and not self._ended:
             taken, self._taken = self._taken, 0
-            self._channels.transmit(wire.TakeEvents(self.request.subscription, taken))
+            self._channels.transmit(wire.TakeEvents(self.number, taken))

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
@@ -9,9 +10,13 @@ from corral.api.dlm import IV, Completion, LockWaits, Request
 from corral.base.errors import Busy, ClusterError, LockLost
 from corral.base.time import Instant
 from corral.base.world import World
+from corral.client.link import reach
+from corral.client.retry import Unreachable
 from corral.dlm.modes import EINVAL
 from corral.ipc.control import (
     FROM_LOCK_SERVICE,
+    SERVICE_ENDS,
+    SPACE_RELEASED,
     TO_LOCK_SERVICE,
     BlockingBatch,
     CloseSpace,
@@ -24,10 +29,11 @@ from corral.ipc.control import (
     SpaceGone,
     SpaceSuspended,
     SubmitBatch,
+    ToLockService,
     WaitingTold,
     in_messages,
 )
-from corral.ipc.end import SocketEnd, connect
+from corral.ipc.end import SocketEnd
 from corral.ipc.page import PageReader
 from corral.locks.handles import HandleTable, Operation, no_lease, no_listener
 from corral.locks.space import Blocking, Completed
@@ -40,39 +46,62 @@ UNENCODABLE: Final = (OverflowError, TypeError, ValueError)
 
 @final
 class SocketBackend:
-    """One lockspace over one connection to the lock service."""
+    """One lockspace over one connection to the lock service. It holds requests back until it is open."""
 
-    def __init__(
-        self, world: World, socket: str, name: str, value_size: int, page: memoryview, exclusive: bool = False
-    ) -> None:
+    def __init__(self, world: World, name: str, value_size: int, handles: HandleTable | None = None) -> None:
         self.name: Final = name
         self.value_size: Final = value_size
         self.lost: asyncio.Future[str] = world.future()
+        self.final = False  # a program has closed or released the lockspace, so it must not be opened again
         self.lease_until: Callable[[], Instant] = no_lease  # before it is open
-        self._page = page
         self.notify: Callable[[LockWaits | None], None] = no_listener
         self.suspended = False
-        self._exclusive = exclusive
         self._released: asyncio.Future[str] | None = None
         self._world = world
-        self._socket = socket
-        self._handles = HandleTable()
+        self._handles = handles or HandleTable()
         self.forget: Final = self._handles.forget
+        self.is_earlier: Final = self._handles.is_earlier
         self._outgoing: list[Operation] = []
-        self._end = SocketEnd("the lock service", FROM_LOCK_SERVICE, TO_LOCK_SERVICE, self._handle, self._ended)
-        self.disown: Final = self._end.disown  # the parent still holds the locks
-        self._opened: asyncio.Future[str] = world.future()  # the error, or an empty text
+        self._end: SocketEnd[FromLockService, ToLockService] | None = None
+        self._is_open = False
+        self._opened: asyncio.Future[Opened | None] | None = None  # None as its result: the connection has ended
 
-    async def open(self) -> None:
-        """Raises ClusterError when the lock service does not answer or refuses."""
+    def successor(self) -> "SocketBackend":
+        """Returns the backend for the next connection, which is not open yet."""
+        return SocketBackend(self._world, self.name, self.value_size, self._handles.successor())
+
+    async def open(
+        self, socket: str, page: memoryview, corrald_gone: "asyncio.Future[str]", *, exclusive: bool = False
+    ) -> None:
+        """Makes one attempt. `page` belongs to the corrald whose end `corrald_gone` reports. Raises Unreachable when
+        the lock service does not answer or ends, and ClusterError when it refuses."""
+        self._end = end = SocketEnd("the lock service", FROM_LOCK_SERVICE, TO_LOCK_SERVICE, self._handle, self._ended)
+        self._opened = opened = self._world.future()
+        self.suspended = False
         try:
-            self._end.attach(await connect(self._world, self._socket, self._end, "lock service"))
-            self._end.send(OpenSpace(1, self.name, self.value_size, self._exclusive))
-            if error := await self._opened:
-                raise ClusterError(error)
+            end.attach(await reach(self._world, socket, end, "lock service"))
+            end.send(OpenSpace(1, self.name, self.value_size, exclusive))
+            answer: Opened | None = await opened
+            if answer is not None and answer.error:
+                raise (Unreachable if answer.error == SERVICE_ENDS else ClusterError)(answer.error)
+            if answer is None or end.reason:
+                raise Unreachable(end.reason)
+            if corrald_gone.done():  # the service may belong to the next run of corrald, which has another page
+                raise Unreachable(corrald_gone.result())
+            self.lease_until = _reader(page, answer).lease_until
         except BaseException:
-            self._end.close("the lockspace was not opened")
+            end.close("the lockspace was not opened")
             raise
+        self._is_open = True
+        self._flush()
+
+    def disown(self, reason: str) -> None:
+        """Runs in the child of a fork: the parent still holds the locks."""
+        self.final = True
+        if self._end is not None:
+            self._end.disown(reason)
+        with suppress(RuntimeError):  # the event loop is closed, so no task waits for the reason
+            self.lose(reason)
 
     def submit(
         self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
@@ -85,10 +114,12 @@ class SocketBackend:
         return self._handles.enter(requests, completed, blocking, outgoing)
 
     async def close(self) -> None:
-        if not self.lost.done():
+        self.final = True
+        if self._is_open and not self.lost.done():
             self._flush()
-            self._end.send(CloseSpace(1))
-            self._end.close("the lockspace was closed")
+            self._send(CloseSpace(1))
+        if not self.lost.done():
+            self._close("the lockspace was closed")
 
     async def release(self, force: int) -> None:
         """Raises Busy when the lockspace is in use and `force` is too low, and LockLost when it is already lost. Once
@@ -99,13 +130,26 @@ class SocketBackend:
             raise LockLost(self.lost.result())
         self._released = released = self._world.future()
         self._flush()
-        self._end.send(ReleaseSpace(1, force))
+        self._send(ReleaseSpace(1, force))
         if force >= BY_FORCE:  # it cannot be refused, and other clients may get our locks before the answer arrives
-            self._lose("the lockspace was released")
+            self.final = True
+            self.lose("the lockspace was released")
         if error := await asyncio.shield(released):
             raise Busy(error)
 
+    def _send(self, message: ToLockService) -> None:
+        assert self._end is not None
+        self._end.send(message)
+
+    def _close(self, reason: str) -> None:
+        if self._end is not None:
+            self._end.close(reason)
+        self.lose(reason)
+
     def _flush(self) -> None:
+        if not self._is_open:
+            return
+        assert self._end is not None
         operations, self._outgoing = self._outgoing, []
         for start in range(0, len(operations), BATCH):  # `operations` is empty if `close` ran first
             batch = operations[start : start + BATCH]
@@ -142,37 +186,42 @@ class SocketBackend:
             self._release_answer(message.error)
         else:
             assert isinstance(message, SpaceGone)
+            assert self._end is not None
+            self.final |= self._is_open and message.reason == SPACE_RELEASED.format(self.name)
             self._end.close(message.reason)
 
-    def _open_answer(self, answer: Opened) -> None:
-        if self._opened.done():
-            return
-        error = answer.error
-        if not error:
-            try:
-                self.lease_until = PageReader(self._page, answer.page_slot, answer.serial).lease_until
-            except ValueError as wrong:
-                error = f"the lock service of this node cannot be used: {wrong}"
-        self._opened.set_result(error)
+    def _open_answer(self, answer: Opened | None) -> None:
+        if self._opened is not None and not self._opened.done():
+            self._opened.set_result(answer)
 
     def _release_answer(self, error: str) -> None:
         released, self._released = self._released, None
         if released is not None:
             released.set_result(error)
         if not error or self.lost.done():
-            self._end.close("the lockspace was released")
+            self.final = True
+            self._close("the lockspace was released")
 
-    def _lose(self, reason: str) -> None:
+    def lose(self, reason: str) -> None:
         if not self.lost.done():
-            self.lease_until = no_lease
+            self.lease_until = no_lease  # the mapping and its descriptor end with their last reference
+            self._outgoing = []
             self.notify = no_listener  # it learns of the loss from `lost`
-            self._page = memoryview(b"")  # the mapping and its descriptor end with their last reference
             self.lost.set_result(reason)
 
     def _ended(self, reason: str) -> None:
-        self._lose(reason)
-        self._open_answer(Opened(1, reason))
+        if not self._is_open:
+            self._open_answer(None)
+            return
+        self.lose(reason)
         released, self._released = self._released, None
         if released is not None:
             released.set_exception(LockLost(reason))
             released.exception()  # there may be no task that awaits it
+
+
+def _reader(page: memoryview, answer: Opened) -> PageReader:
+    try:
+        return PageReader(page, answer.page_slot, answer.serial)
+    except ValueError as wrong:
+        raise ClusterError(f"the lock service of this node cannot be used: {wrong}") from None

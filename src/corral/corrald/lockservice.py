@@ -25,6 +25,8 @@ from corral.dlm.modes import EINVAL
 from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     LOCK_SERVICE,
+    SERVICE_ENDS,
+    SPACE_RELEASED,
     TO_LOCK_SERVICE,
     BlockingBatch,
     CloseSpace,
@@ -59,7 +61,6 @@ UNREAD_MAX: Final = 16 << 20  # bytes that a client may leave unread for longer 
 UNREAD_HARD: Final = 128 << 20  # at any time
 READING_S: Final = 5.0
 RELEASE_TIMEOUT_S: Final = 10.0  # for programs that do not react to a forced release
-ENDING: Final = "the lock service of this node ends"
 
 log = logging.getLogger("corral.locks")
 
@@ -308,7 +309,7 @@ class Client:
             return
         space.leave(user)  # this client gave up its locks before it sent the request
         space.releasing = True
-        evicted = asyncio.ensure_future(space.evict_clients(f"lockspace {name} was released on this node"))
+        evicted = asyncio.ensure_future(space.evict_clients(SPACE_RELEASED.format(name)))
         _, waiting = await asyncio.wait([evicted], timeout=RELEASE_TIMEOUT_S)
         if waiting:
             # A stopped program considers its locks valid when it continues. So its locks stay, and the release
@@ -397,7 +398,7 @@ class LockService:
         """The lockspace with that name, which is joined at its first use; or the reason for a refusal."""
         space = self.spaces.get(name)
         if self._ending:
-            return ENDING
+            return SERVICE_ENDS
         if space is None:
             if len(self.spaces) >= SPACES_MAX:
                 return f"this node has {SPACES_MAX} lockspaces open; close one first"
@@ -427,7 +428,7 @@ class LockService:
     async def _leave(self, space: HostedLockspace) -> None:
         if await asyncio.shield(space.opening) or space.releasing:
             return
-        await space.evict_clients(ENDING)
+        await space.evict_clients(SERVICE_ENDS)
         with suppress(ClusterError):
             await space.native.close()
 

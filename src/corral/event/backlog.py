@@ -27,6 +27,14 @@ class Backlog:
         """The number of events with which it began."""
         return len(self) - self._before
 
+    @property
+    def next_id(self) -> int:
+        """The id of the event at the next place; 0 if the row no longer knows it. There must be a next place."""
+        row, entry = self._row, self._row.entries.get(self._read + 1)
+        if entry is not None:
+            return entry.id
+        return row.ids[self._read + 1 - row.oldest] if self._read + 1 >= row.oldest else 0
+
     def add(self, entry: RetainedEvent) -> None:
         """A newer event, for which the subscriber has no room."""
         if not self:

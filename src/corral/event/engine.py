@@ -15,6 +15,7 @@ from corral.event.wire import Ordered, Publish, Snapshot
 
 CHANNELS_MAX: Final = 10_000
 IDLE_S: Final = 3600  # a channel without events for so long gives way to a new one, when there are CHANNELS_MAX
+POSITION_EVERY: Final = 256  # events after which a subscriber that wants none of them gets its new position
 KEPT_BYTES: Final = 512 << 20  # of all channels; above this limit a new event replaces older ones of its channel
 
 
@@ -70,7 +71,7 @@ class EventEngine:
         for subscriber in subscribers:
             if not subscriber.begun:
                 self._look(now, channel, subscriber)
-            elif subscriber.offer(entry):
+            elif subscriber.offer(entry) or not entry.id % POSITION_EVERY:
                 self.fed[subscriber] = None
         return entry
 
@@ -139,6 +140,15 @@ class EventEngine:
         del subscribers[subscriber]
         if not subscribers:
             del self._subscribers[name]
+
+    def last(self, name: str) -> int:
+        """Returns the id of the newest event of a channel; 0 if it has none."""
+        channel = self.channels.get(name)
+        return 0 if channel is None else channel.last
+
+    def position(self, name: str, subscriber: Subscriber) -> int | None:
+        """Returns the id after which the subscriber can resume without a gap; None if that is not known now."""
+        return subscriber.position(self.last(name)) if subscriber.after is None else None
 
     def subscribers(self, name: str) -> int:
         return len(self._subscribers.get(name, ()))

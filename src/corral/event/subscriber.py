@@ -107,6 +107,15 @@ class Subscriber:
         """True if `take()` may find an item later, although it has returned None."""
         return any(self._backlogs)
 
+    def position(self, last: int) -> int | None:
+        """Returns the id up to which it has taken all its events and losses. `last`: the newest id of the channel.
+        None: a loss comes next, or an event that a partition has removed from the channel."""
+        following = [backlog.next_id for backlog in self._backlogs if backlog]
+        following += [queue[0].id for queue in self._waiting if queue]
+        if self._lost or not all(0 < id <= last for id in following):
+            return None
+        return min(following) - 1 if following else last
+
     def take(self) -> RetainedEvent | Lost | None:
         """The next item: first a loss, then events by priority, and among these the oldest first."""
         if not self._lost:

@@ -4,7 +4,8 @@
 
 The URL has the path of corrald's socket, and no host: `corral:///run/corral/corrald.sock`. Options in it:
 
-    timeout      seconds that a call for groups and leaders may take; 30
+    timeout      seconds that a call for groups and leaders may take, and that a call waits for corrald; 30
+    reconnect    "false": the coordinator stays dead after a restart of corrald, until it is started again; "true"
     namespace    coordinators see only the locks, groups and leaders of their own namespace; "tooz"
 
 No heartbeat is needed: the cluster notices when a program ends or its node fails. A lock cannot be broken from outside
@@ -14,6 +15,7 @@ No heartbeat is needed: the cluster notices when a program ends or its node fail
 import asyncio
 import logging
 import re
+import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
@@ -25,9 +27,11 @@ import tooz
 from tooz import coordination, locking, utils
 from tooz.coordination import Characteristics, CoordAsyncResult
 
-from corral.api.dlm import EX, PR
-from corral.base.errors import ClusterError, LockLost, TimedOut, WouldBlock
+from corral.api.dlm import EX, PR, SpaceState
+from corral.base.errors import ClusterError, LockLost, NotMember, TimedOut, WouldBlock
 from corral.base.limits import TOOZ_GROUP_MAX
+from corral.client.link import RECONNECT_MAX
+from corral.client.space import ConnectedSpace
 from corral.integrations.roster import Groups, Kind, Member, Outcome, Roster
 from corral.recipes.blocking import Election, Leadership
 from corral.recipes.election import HEADER, IDENTITY_MAX
@@ -38,7 +42,7 @@ if TYPE_CHECKING:
     from oslo_utils.netutils import SplitResult
     from tooz.coordination import Capabilities
 
-OPTIONS: Final = {"timeout": "30", "namespace": "tooz"}
+OPTIONS: Final = {"timeout": "30", "namespace": "tooz", "reconnect": "true"}
 VALUE_SIZE: Final = HEADER + IDENTITY_MAX  # a value block with the member that leads
 AT_ONCE_SECONDS: Final = 1.0  # for `acquire` without waiting: enough for a short recovery, but not for a long one
 LEASE_LOOK_SECONDS: Final = 0.1  # between two checks of the lease while a release waits
@@ -118,6 +122,11 @@ class Result(CoordAsyncResult, Generic[T]):  # type: ignore[type-arg]  # older v
         return True
 
 
+class Hold(NamedTuple):
+    thread: threading.Thread
+    held: Held
+
+
 @final
 class CorralLock(locking.Lock):
     """A lock of the cluster. Each `acquire` is a request of its own, so one object can hold it shared several times."""
@@ -126,18 +135,24 @@ class CorralLock(locking.Lock):
         super().__init__(name)
         self._space = space
         self._resource = resource("lock", utils.to_binary(name, "utf-8"))
-        self._held: list[Held] = []
+        self._held: list[Hold] = []
+
+    def _holds(self) -> list["Hold"]:
+        """The holds that a call refers to: those of the calling thread, if it has any. Otherwise a thread that has lost
+        the lock would take the new lock of another thread for its own."""
+        holds, me = list(self._held), threading.current_thread()
+        return [hold for hold in holds if hold.thread is me] or holds
 
     @property
     def acquired(self) -> bool:
         """False as soon as another program may have the lock, because this node was cut off from the cluster."""
-        return any(held.valid for held in self._held)
+        return any(hold.held.valid for hold in self._holds())
 
     @property
     def token(self) -> int:
         """A number that grows with each holder. A service outside the cluster that refuses smaller numbers than it has
         seen is safe from a holder that has lost its lock. 0: not acquired."""
-        return max((held.token for held in self._held), default=0)
+        return max((hold.held.token for hold in self._holds()), default=0)
 
     def is_still_owner(self) -> bool:
         return self.acquired
@@ -153,16 +168,16 @@ class CorralLock(locking.Lock):
                 held = self._space.lock(self._resource, mode, wait=wait, timeout=seconds if wait else AT_ONCE_SECONDS)
             except (WouldBlock, TimedOut):
                 return False
-        self._held.append(held)
+        self._held.append(Hold(threading.current_thread(), held))
         return True
 
     def release(self) -> bool:
         """False when it was not acquired, was lost, or the lease has lapsed."""
-        try:
-            held = self._held.pop()
-        except IndexError:
-            return False
-        return _give_up(self._space, held._held.unlock())
+        while holds := self._holds():
+            with suppress(ValueError):  # another thread has released it
+                self._held.remove(holds[-1])
+                break
+        return bool(holds) and _give_up(self._space, holds[-1].held._held.unlock())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -171,7 +186,7 @@ class CorralLock(locking.Lock):
         held = bool(self._held)
         if not self.release() and held and not self._space._loop.forked:
             raise tooz.ToozError(
-                f"lock {self.name!r} was lost while it was held, because this node was cut off from the cluster; "
+                f"lock {self.name!r} was lost while it was held, because this node was cut off or corrald has ended; "
                 "another program may have changed what it protects"
             ) from error
 
@@ -202,6 +217,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._connection: Connection | None = None
         self._leading: dict[bytes, Leadership] = {}
         self._announced: set[bytes] = set()  # the groups of which the program believes that it leads them
+        self._rejoining = threading.RLock()
         self.requires_beating = False  # `heartbeat` only checks
 
     # --- life --------------------------------------------------------------------------------------------------------
@@ -209,8 +225,9 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
     def _start(self) -> None:
         timeout = self._checked()
         namespace = self._options["namespace"]
+        bound = min(timeout, RECONNECT_MAX) if self._reconnects else 0
         with _translated():
-            cluster = connect(unquote(self._url.path).rstrip("/") or None)
+            cluster = connect(unquote(self._url.path).rstrip("/") or None, reconnect=bound)
             try:
                 space = cluster.lockspace(namespace, value_size=VALUE_SIZE)
                 self._connection = Connection(cluster, space, Roster(cluster, namespace, timeout))
@@ -224,6 +241,36 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
             raise tooz.ToozError("this coordinator is not started; call start() first")
         return self._connection
 
+    @property
+    def _reconnects(self) -> bool:
+        return str(self._options["reconnect"]).lower() == "true"
+
+    @property
+    def _roster(self) -> Roster:
+        """The groups. After a restart of corrald this joins the other coordinators again, as a member of no group. If
+        it was a member of one, that call raises NotMember instead."""
+        if self._connected.roster.ended and self._reconnects:
+            self._connected.cluster._loop.check_caller()  # a thread that does not run any more may have the turn
+            timeout = float(self._options["timeout"])
+            if not self._rejoining.acquire(timeout=min(timeout, threading.TIMEOUT_MAX)):
+                raise TimedOut(f"waited {timeout:g} s for another thread that connects to corrald again")
+            try:
+                self._rejoin(timeout)
+            finally:
+                self._rejoining.release()
+        return self._connected.roster
+
+    def _rejoin(self, timeout: float) -> None:
+        connection = self._connected
+        if not connection.roster.ended:
+            return
+        if self._joined_groups:
+            self._joined_groups.clear()
+            raise NotMember(f"{connection.roster.ended}; this coordinator has left its groups, so join them again")
+        roster = Roster(connection.cluster, self._options["namespace"], timeout)
+        if self._connection is connection:  # otherwise it was stopped in the meantime
+            self._connection = connection._replace(roster=roster)
+
     def _checked(self) -> float:
         """Checks URL and options. Returns the timeout."""
         if self._url.netloc:
@@ -235,6 +282,8 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
             raise tooz.ToozError(f"a member id has 1 to {IDENTITY_MAX} bytes, not {len(self._member_id)}")
         for name in self._options.keys() - OPTIONS.keys():
             log.warning("the option %s has no effect with corral; there are %s", name, ", ".join(OPTIONS))
+        if str(self._options["reconnect"]).lower() not in ("true", "false"):
+            raise tooz.ToozError(f"reconnect is true or false, not {self._options['reconnect']!r}")
         try:
             timeout = float(self._options["timeout"])
         except ValueError:
@@ -271,7 +320,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         group = utils.to_binary(group_id, "utf-8")
         if len(group) > TOOZ_GROUP_MAX:
             raise tooz.ToozError(f"a group id has at most {TOOZ_GROUP_MAX} bytes, not {len(group)}")
-        answer = self._connected.roster.change(kind, group, self._member_id, utils.dumps(capabilities))
+        answer = self._roster.change(kind, group, self._member_id, utils.dumps(capabilities))
         if answer.outcome == Outcome.GROUP_MISSING:
             raise coordination.GroupNotCreated(group)
         if answer.outcome == Outcome.GROUP_EXISTS:
@@ -303,24 +352,24 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         return Result(lambda: self._change(Kind.UPDATE, group_id, capabilities))
 
     def get_groups(self) -> "CoordAsyncResult[list[bytes]]":
-        return Result(lambda: list(self._connected.roster.read()))
+        return Result(lambda: list(self._roster.read()))
 
     def get_members(self, group_id: bytes) -> "CoordAsyncResult[set[bytes]]":
-        return Result(lambda: set(_members(self._connected.roster.read(), group_id)))
+        return Result(lambda: set(_members(self._roster.read(), group_id)))
 
     def get_members_with_capabilities(self, group_id: bytes) -> "CoordAsyncResult[dict[bytes, Capabilities | None]]":
         return Result(
             lambda: {
                 name: utils.loads(member.capabilities)
-                for name, member in _members(self._connected.roster.read(), group_id).items()
+                for name, member in _members(self._roster.read(), group_id).items()
             }
         )
 
     def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> "CoordAsyncResult[Capabilities | None]":
-        return Result(lambda: _capabilities(self._connected.roster.read(), group_id, member_id))
+        return Result(lambda: _capabilities(self._roster.read(), group_id, member_id))
 
     def get_member_info(self, group_id: bytes, member_id: bytes) -> "CoordAsyncResult[dict[str, Any]]":
-        return Result(lambda: {"capabilities": _capabilities(self._connected.roster.read(), group_id, member_id)})
+        return Result(lambda: {"capabilities": _capabilities(self._roster.read(), group_id, member_id)})
 
     # --- leaders -----------------------------------------------------------------------------------------------------
 
@@ -339,15 +388,46 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         longer count it as a member. tooz has no callback for that."""
         connection = self._connected
         state = connection.space.state
-        reason = state.reason if state.state == "lost" else connection.roster.ended
-        if reason:
+        if not self._reconnects and (reason := state.reason if state.state == "lost" else connection.roster.ended):
             raise coordination.ToozConnectionError(f"{reason}; stop and start this coordinator")
+        self._check_leaderships(state.reason)
+        with _translated():
+            self._roster  # noqa: B018  # it reports lost groups, or joins again
+            if state.state == "lost":
+                state = self._reopened(connection)
         if state.state == "lapsed":
             self._announced.clear()  # the program stops leading now, so it needs a new callback if the lease returns
             raise coordination.ToozConnectionError(
                 f"{state.reason}, so other programs may take over the locks and leaderships of this coordinator; "
                 "stop the work that needs them, and call again later"
             )
+
+    def _check_leaderships(self, reason: str) -> None:
+        """Raises ToozConnectionError once for lost leaderships, and for the groups that were lost with them."""
+        lost = [group for group, leadership in list(self._leading.items()) if leadership._leadership.lost]
+        for group in lost:
+            self._leading.pop(group, None)
+            self._announced.discard(group)
+        if not lost:
+            return
+        groups = ""
+        if self._connected.roster.ended and self._joined_groups:
+            self._joined_groups.clear()
+            groups = ", and has left its groups, so join them again"
+        raise coordination.ToozConnectionError(
+            f"{reason or 'the lock service has restarted'}; this coordinator no longer leads {lost}{groups}"
+        )
+
+    def _reopened(self, connection: Connection) -> SpaceState:
+        """Opens the lost lockspace again, and returns its state."""
+        space, timeout = connection.space.asynchronous, float(self._options["timeout"])
+        if not isinstance(space, ConnectedSpace) or space.ended:
+            raise NotMember(f"{space.state.reason}; stop and start this coordinator")
+        try:
+            connection.space._loop.call(asyncio.wait_for(space.wait_open(), timeout))
+        except TimeoutError:
+            raise NotMember(f"waited {timeout:g} s for the lock service of this node to join the cluster") from None
+        return space.state
 
     def run_elect_coordinator(self) -> None:
         self._check()

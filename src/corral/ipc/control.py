@@ -23,6 +23,9 @@ MOUNT: Final = "mount "  # the beginning of the purpose of each participant that
 LOCK_SERVICE: Final = "lock service"  # the purpose of the one that runs the lockspaces of light clients
 WITHDRAWN: Final = "withdrawn"  # the topic of the notice with which a mount gives up
 DAMAGED: Final = "damaged"  # the topic of the notice with which a mount reports its first damaged block
+# Reasons in Opened and SpaceGone by which a client decides whether to open the lockspace again. They never change.
+SERVICE_ENDS: Final = "the lock service of this node ends"
+SPACE_RELEASED: Final = "lockspace {} was released on this node"
 MOUNT_TEXT_MAX: Final = 4096  # characters; Linux has no longer path
 
 MountText = Annotated[str, msgspec.Meta(max_length=MOUNT_TEXT_MAX)]

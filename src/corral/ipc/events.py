@@ -26,7 +26,7 @@ class PublishEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class ClearEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=129):
-    """New subscribers no longer receive the event. Answered by Done."""
+    """New subscribers no longer receive the event. Answered by Done, whose `value` is the channel's newest id."""
 
     request: Number
     channel: Channel
@@ -69,8 +69,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=144):
 
 
 class EventBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=145):
+    """`position`: with this batch, each event of the subscription up to this id has been sent or reported as lost."""
+
     subscription: int
     items: list[Event | Lost]
+    position: Count | None = None
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=146):

@@ -16,12 +16,13 @@ Operation = tuple[int, int, Request]  # handle, cookie, request
 
 @final
 class HandleTable:
-    """The handles, cookies and callbacks of one client in one lockspace."""
+    """The handles, cookies and callbacks of one client in one lockspace. `earlier`: the last handle of the connection
+    before this one. The numbers continue there, so that the handle of a lost lock does not name a new one."""
 
-    __slots__ = ("_blocking", "_cookie", "_handle", "_waiting", "ended")
+    __slots__ = ("_blocking", "_cookie", "_earlier", "_handle", "_waiting", "ended")
 
-    def __init__(self) -> None:
-        self._handle = 0
+    def __init__(self, earlier: int = 0) -> None:
+        self._handle = self._earlier = earlier
         self._cookie = 0
         # By cookie: the handle, the callback, and whether it requests a new lock.
         self._waiting: dict[int, tuple[int, Completed, bool]] = {}
@@ -56,9 +57,18 @@ class HandleTable:
     def add(self, blocking: Blocking | None) -> int:
         """Returns a handle for a new lock."""
         self._handle = next_handle(self._handle, self._blocking)
+        if self._handle <= self._earlier:  # the numbers have begun again
+            self._earlier = 0
         if blocking is not None:
             self._blocking[self._handle] = blocking
         return self._handle
+
+    def is_earlier(self, handle: int) -> bool:
+        """Returns whether an earlier connection has assigned this handle."""
+        return 0 < handle <= self._earlier
+
+    def successor(self) -> "HandleTable":
+        return HandleTable(self._handle)
 
     def complete(self, handle: int, cookie: int, completion: Completion) -> None:
         waiting = self._waiting.pop(cookie, None)

@@ -29,7 +29,6 @@ import asyncio
 from asyncio import current_task
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Generator, Sequence
 from functools import partial
-from itertools import count
 from threading import get_ident
 from types import TracebackType
 from typing import Any, Final, Protocol, final
@@ -71,6 +70,7 @@ from corral.dlm.modes import (
 )
 from corral.dlm.resource import HANDLE_MAX
 from corral.locks.arguments import check_key, check_mode, check_types, to_timeout_ns
+from corral.locks.owners import OWNER, Unaware, owner_of
 from corral.locks.watching import Watching
 
 Completed = Callable[[int, Completion], None]  # the handle of the lock, and the result
@@ -80,8 +80,6 @@ Key = tuple[bytes | str, int]  # of a kept lock: its name as the application gav
 KEPT_MAX: Final = 65_536  # kept locks of one lockspace; when there are more, the oldest one is released
 REPORT_SECONDS: Final = 0.25
 TURN_NS: Final = 5 * MILLISECOND
-OWNERS: Final = count(1 << 33)  # above every handle, and above the numbers that programs usually choose themselves
-OWNER: Final = "corral_owner"  # an attribute of a task
 
 
 def next_handle(last: int, held: Container[int]) -> int:
@@ -90,18 +88,6 @@ def next_handle(last: int, held: Container[int]) -> int:
     while handle in held:
         handle = handle % HANDLE_MAX + 1
     return handle
-
-
-def owner_of(task: "asyncio.Task[Any] | None") -> int:
-    """The number of a task as an owner of locks; 0 if it cannot have one."""
-    try:
-        number: int = getattr(task, OWNER, 0)
-        if not number and task is not None:
-            number = next(OWNERS)
-            setattr(task, OWNER, number)
-    except AttributeError:
-        return 0  # a task of another implementation, without attributes
-    return number
 
 
 class Backend(Protocol):
@@ -183,6 +169,7 @@ class HeldLock:
         "_task",
         "_user",
         "mode",
+        "owner",
         "resource",
         "token",
         "value",
@@ -196,6 +183,7 @@ class HeldLock:
         self.value = b""
         self.value_valid = False
         self.token = 0
+        self.owner = 0  # the task or thread that counts on it; 0: none
         self._space = space
         self._handle = 0
         self._keep = keep  # it is to be kept, and no other client has requested the resource
@@ -218,7 +206,10 @@ class HeldLock:
 
     @property
     def valid(self) -> bool:
-        return self.mode >= 0 and not self._lost and self._space.valid
+        if self._lost:
+            self._space.unaware.report(self.owner)
+            return False
+        return self.mode >= 0 and self._space.valid
 
     @property
     def kept(self) -> bool:
@@ -242,14 +233,19 @@ class HeldLock:
         if self._kept:
             self._idle = True
         elif self._lost:
-            raise LockLost(f"{self.resource!r}: {self._space.lost_reason}") from error
+            raise self.loss() from error
         elif self.mode >= 0:
             self._space.leave(self)
+
+    def loss(self) -> LockLost:
+        """Returns the error by which the owner learns that this lock is lost."""
+        self._space.unaware.report(self.owner)
+        return LockLost(f"{self.resource!r}: {self._space.lost_reason}")
 
     def _not_kept(self) -> ClusterError:
         self._space.check_thread()
         if self._lost:
-            return LockLost(f"{self.resource!r}: {self._space.lost_reason}")
+            return self.loss()
         why = "the lease has lapsed" if self._idle else "is in use" if self.mode >= 0 else "has been released"
         return WouldBlock(f"{self.resource!r}: {why}; use lock() to wait for it")
 
@@ -318,7 +314,7 @@ class HeldLock:
         """Checks that the lock can be changed now, and returns the value as bytes."""
         self._space.check_thread()
         if self._lost:
-            raise LockLost(f"{self.resource!r}: {self._space.lost_reason}")
+            raise self.loss()
         if self.mode < 0:
             raise ValueError(f"{self.resource!r} is no longer held")
         if self._former is not None and self._passed_on():
@@ -385,6 +381,7 @@ class PendingLock:
             raise ValueError("lock() was awaited already; call it again for another lock")
         flags = self._flags | VALBLK
         held = None
+        owner = getattr(task, OWNER, 0) or owner_of(task or current_task(space.loop))
         if self._keep:
             await space.turn()
             held = space.retake(key, self._on_block, FOREVER)
@@ -393,14 +390,13 @@ class PendingLock:
             space.check_thread()
             check_mode(key[1])  # again, because a mode that is only equal to the right one finds a kept lock too
             held = HeldLock(space, key, self._keep, self._on_block)
-            owner = getattr(task, OWNER, 0) or owner_of(task or current_task(space.loop))
             request = Request("lock", held.resource, key[1], flags, owner=owner, timeout_ns=self._timeout_ns)
             held._take(await space.complete(request, held), VALBLK)
             held._key = (key[0], held.mode)  # ALTPR and ALTCW can grant another mode
             space.hold(held)
         if self._keep:
             held.used_by(task)
-        held._task = task
+        held._task, held.owner = task, owner
         self._held = held
         return held
 
@@ -433,7 +429,7 @@ class PendingLock:
 
     async def _lost(self, held: HeldLock, error: BaseException | None) -> None:
         """Turns the cancellation that the loss caused into LockLost. A cancellation by other code continues."""
-        task, held._task = held._task, None
+        task, held._task, loss = held._task, None, held.loss()
         others = task is not None and task.uncancel() > 0
         if isinstance(error, asyncio.CancelledError):
             if others:
@@ -445,7 +441,7 @@ class PendingLock:
             except asyncio.CancelledError:
                 if others:
                     raise
-        raise LockLost(f"{held.resource!r}: {self._space.lost_reason}") from error
+        raise loss from error
 
 
 @final
@@ -479,6 +475,8 @@ class LockSpace:
         self.loop: Final = asyncio.get_running_loop()  # stored, because each call costs a system call
         self.now: Final = world.now
         self.lost_reason = ""
+        self.unaware: Final = Unaware()
+        self.delay = ""  # why no request can be sent now, for the text of a timeout
         self._world = world
         self.thread = get_ident()
         self._now: Callable[[Request, Blocking | None], tuple[int, Completion] | None] | None
@@ -561,7 +559,7 @@ class LockSpace:
     async def complete(self, request: Request, held: HeldLock) -> Completion:
         """Submits the request and waits. Raises the exception for its status."""
         if self.lost_reason:
-            raise LockLost(f"{_what(request, held)}: {self.lost_reason}; connect to the cluster again")
+            raise LockLost(f"{_what(request, held)}: {self.lost_reason}")
         if self._now is not None and (done := self._now(request, held._blocking_request)) is not None:
             held._handle, completion = done
             return completion
@@ -580,7 +578,7 @@ class LockSpace:
                 await asyncio.wait((answer,), timeout=_answer_timeout(request.timeout_ns))
                 if not answer.done():
                     # No master can cancel the request now, and it may be granted. A later answer settles that.
-                    raise TimedOut(f"{_what(request, held)}: not granted within its timeout")
+                    raise TimedOut(f"{_what(request, held)}: not granted within its timeout{self.delay}")
             completion = await answer
             if not completion.status and not self.valid:
                 await self._watching.wait_lease(until, _what(request, held))
@@ -590,6 +588,9 @@ class LockSpace:
                 self._drop(handle)
             elif request.op == "convert":
                 self._undo_conversion(held, request, answer)
+            raise
+        except LockLost:
+            self.unaware.report(request.owner or held.owner)
             raise
         finally:
             self._waiting.discard(answer)
@@ -672,6 +673,8 @@ class LockSpace:
 
     def release_lock(self, held: HeldLock) -> None:
         """Unlocks without waiting for the answer."""
+        if held._lost:
+            self.unaware.released(held.owner, held._handle)
         if held.mode < 0 or held._lost:
             return
         held.mode = -1
@@ -767,6 +770,10 @@ class LockSpace:
             asked.lost()
 
     def _lose_one(self, held: HeldLock) -> None:
+        if held._task is not None:
+            held.owner = owner_of(held._task)  # it may have taken a kept lock again
+        if not held._idle:
+            self.unaware.add(held.owner, held._handle)
         self.unkeep(held)
         held._lost = True
         held.value_valid = False

@@ -14,7 +14,7 @@
 
 All of them use `api.dlm` only. Every wait takes a timeout in seconds (None: for ever) and raises TimedOut, whose
 message names what it waited for. Cancelling a task that waits leaves nothing behind. When the lockspace is lost, they
-raise LockLost.
+raise LockLost. A recipe on a Register then raises it until it is opened again, and the others work again at once.
 """
 
 from corral.recipes import blocking

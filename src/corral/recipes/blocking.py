@@ -23,11 +23,11 @@ from corral.recipes.election import Leader
 from corral.recipes.waiting import named
 
 if TYPE_CHECKING:
-    from corral.locks.space import LockSpace
+    from corral.api.dlm import Lockspace
     from corral.sync import Held, Space
 
 
-def _asynchronous(space: "Space") -> "LockSpace":
+def _asynchronous(space: "Space") -> "Lockspace":
     """The lockspace for asyncio on which these recipes are built."""
     if not hasattr(space, "asynchronous"):
         raise TypeError("space is what `cluster.lockspace(name)` of corral.sync returns; corral.recipes is for asyncio")

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, Self, final
 
 from corral.api.dlm import Lock, Lockspace
 from corral.base.arguments import to_bytes
-from corral.base.errors import WouldBlock
+from corral.base.errors import LockLost, WouldBlock
 from corral.base.time import Seconds
 from corral.recipes.register import OnRegister, Register, Value
 from corral.recipes.waiting import Deadline, first_of
@@ -51,6 +51,7 @@ class Element:
         self.data: Final = entry.data
         self._queue = queue
         self._lock = lock
+        self._opening = queue._register.openings
 
     @property
     def token(self) -> int:
@@ -65,7 +66,7 @@ class Element:
     async def done(self, *, timeout: Seconds | None = None) -> None:
         """Removes the element for good. After TimedOut or a cancellation it may be removed or not; try again. Raises
         LockLost if another taker may have it, and ValueError after `done` or `give_back`."""
-        await self._queue._remove(self.number, self._lock, Deadline(timeout))
+        await self._queue._remove(self.number, self._lock, self._opening, Deadline(timeout))
         await self._lock.unlock()
 
     async def give_back(self) -> None:
@@ -178,10 +179,12 @@ class Queue(OnRegister):
         lock.unlock_nowait()
         return None
 
-    async def _remove(self, number: int, claim: Lock, deadline: Deadline) -> None:
+    async def _remove(self, number: int, claim: Lock, opening: int, deadline: Deadline) -> None:
         def remove(value: Value) -> bytes:
             if claim.mode < 0:  # checked here, because the element may be given back while this change waits
                 raise ValueError(f"queue {self.name}: element {number} is no longer held")
+            if opening != self._register.openings and not claim.valid:
+                raise LockLost(f"queue {self.name}: element {number} was lost before the queue was opened again")
             return b"".join(_encode(entry) for entry in _decode(value.data) if entry.number != number)
 
         await self._register.update_value(remove, deadline)

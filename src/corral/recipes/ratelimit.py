@@ -80,6 +80,7 @@ class RateLimit(OnRegister):
         """Raises ValueError when other processes have this limit open with other numbers."""
         deadline = Deadline(timeout)
         await super().open(timeout=timeout)
+        self._seen = 0, 0.0  # the versions may have begun again
         try:
             self._check(decode((await self._register.read_value(deadline)).data))
         except BaseException:

@@ -141,6 +141,7 @@ class Register(Openable):
     def __init__(self, space: Lockspace, name: str, initial: bytes | str = b"") -> None:
         self.name: Final = named(space, name)
         self.capacity = 0  # the longest value in bytes, once it is open
+        self.openings = 0  # calls of `open`; the value may have begun again between two of them
         self._space = space
         self._initial = to_bytes(initial, "initial", space.value_size - HEADER)
         self._wakeup = Wakeup()
@@ -154,9 +155,14 @@ class Register(Openable):
     # --- life --------------------------------------------------------------------------------------------------------
 
     async def open(self, *, timeout: Seconds | None = None) -> None:
-        """Becomes a member. The first member writes the initial value. Raises TimedOut, ValueLost, LockLost."""
+        """Becomes a member. The first member writes the initial value. After LockLost it becomes a member again.
+        Raises TimedOut, ValueLost, LockLost."""
+        if self.lost:
+            await self.close()
         if self._keeper is not None:
             raise ValueError(f"{self.name} is open already")
+        self._lost = None
+        self.openings += 1
         deadline = Deadline(timeout)
         writer = await self._writer(deadline)
         try:
@@ -176,6 +182,11 @@ class Register(Openable):
             await self.close()
             raise
         self.capacity = len(self._a.lock.value) - HEADER
+
+    @property
+    def lost(self) -> bool:
+        """True if this member has lost its copies with the lockspace."""
+        return self._lost is not None
 
     async def close(self) -> None:
         """Stops being a member. If a change was under way, other members finish it, or it was never acknowledged."""
@@ -314,7 +325,7 @@ class Register(Openable):
     def check(self) -> None:
         """Raises ValueError when it is not open, and LockLost."""
         if self._lost is not None:
-            raise LockLost(f"{self.name}: {self._lost}") from self._lost
+            raise LockLost(f"{self.name}: {self._lost}; open it again") from self._lost
         if self._keeper is None:
             raise ValueError(f"{self.name} is not open")
 
@@ -322,6 +333,8 @@ class Register(Openable):
         """Returns the result of a task. Only `close` cancels the tasks of a register. The tasks that wait for them were
         not cancelled."""
         if ended.cancelled():
+            if self._lost is not None:
+                self.check()
             raise ClusterError(f"{self.name} was closed during the call")
         return ended.result()
 
@@ -387,6 +400,8 @@ class OnRegister(Openable):
         return self._register.name
 
     async def open(self, *, timeout: Seconds | None = None) -> None:
+        if self._register.lost:
+            await self.close()
         await self._register.open(timeout=timeout)
 
     async def close(self) -> None:

@@ -30,6 +30,9 @@ class Channel:
     def clear(self, id: int) -> None:
         self._loop.call(self._channel.clear(id))
 
+    def last_id(self) -> int:
+        return self._loop.call(self._channel.last_id())
+
     def subscribe(self, *patterns: str, after: int | None = None, exact: bool = False) -> "Subscription":
         async def subscribed() -> AsyncSubscription:
             return self._channel.subscribe(*patterns, after=after, exact=exact)
@@ -47,7 +50,7 @@ class Subscription:
 
     def receive(self, timeout: Seconds | None = None) -> Event | Lost:
         """Returns the next item.
-        Raises TimeoutError when none arrives in `timeout` seconds, and NotMember when the connection has ended."""
+        Raises TimeoutError when none arrives in `timeout` seconds, and NotMember when corrald does not come back."""
         return self._loop.call(_receive(self._subscription, timeout))
 
     def __iter__(self) -> Iterator[Event | Lost]:

@@ -5,7 +5,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
-from typing import Any, TypeVar, final
+from typing import Any, TypeAlias, TypeVar, final
 from weakref import WeakValueDictionary
 
 from corral import cluster as clusters
@@ -15,14 +15,17 @@ from corral.base.errors import LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
 from corral.client.groups.state import Restore, Snapshot
+from corral.client.space import ConnectedSpace
 from corral.locks.arguments import to_timeout_ns
-from corral.locks.space import OWNER, OWNERS, HeldLock, LockSpace
+from corral.locks.owners import OWNER, OWNERS
+from corral.locks.space import HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
 from corral.sync.kept import Kept, KeptLocks, Result
 from corral.sync.loop import Closing, LoopThread
 
 T = TypeVar("T")
+AnySpace: TypeAlias = LockSpace | ConnectedSpace
 
 _thread = threading.local()
 
@@ -104,11 +107,13 @@ class Held:
             return
         if self._kept is not None and self._held.mode >= 0 and not self._held._lost:
             self._left = True
+            self._held.owner = 0
             self._kept.locks.give_back(self._kept)
             return
         if self._loop.forked:
             return  # the lock belongs to the parent process
         if self._held._lost:
+            self._held.loss()
             raise LockLost(f"{self.resource!r}: its guarantee was lost while it was held") from error
         if self._held.mode >= 0:
             self._loop.post(self._held.unlock_nowait)
@@ -118,7 +123,7 @@ class Held:
 class Space:
     """A lockspace, like `api.dlm.Lockspace`, with blocking methods."""
 
-    def __init__(self, loop: LoopThread, space: LockSpace, kept: KeptLocks | None = None) -> None:
+    def __init__(self, loop: LoopThread, space: AnySpace, kept: KeptLocks | None = None) -> None:
         self._loop = loop
         self._space = space
         self._kept = kept or KeptLocks(loop)
@@ -128,7 +133,7 @@ class Space:
         return self._space.name
 
     @property
-    def asynchronous(self) -> LockSpace:
+    def asynchronous(self) -> AnySpace:
         """The same lockspace for coroutines that `call` runs."""
         return self._space
 
@@ -165,12 +170,15 @@ class Space:
         to_timeout_ns(timeout)  # it is checked even if no request is needed
         taken: Result = []
         try:
-            kept = self._kept.take((resource, mode), on_block, taken)
+            owner, space = _owner(), self._space
+            unaware = isinstance(space, ConnectedSpace) and space.is_unaware(owner)  # then the request raises LockLost
+            kept = None if unaware else self._kept.take((resource, mode), on_block, taken)
             if kept is None:
                 kept = Kept(self._kept, (resource, mode), on_block)
                 # It belongs to no thread in the search for deadlocks, because any thread may take it again.
                 kept.held = self._request(resource, mode, wait, timeout, flags | NODLCKBLK, kept.blocked)
                 taken = [kept]
+            kept.held.owner = owner
             return Held(self._loop, kept.held, kept)
         except BaseException:
             for each in taken:
@@ -192,17 +200,18 @@ class Space:
             setattr(asyncio.current_task(), OWNER, owner)
             return await self._space.lock(resource, mode, wait=wait, timeout=timeout, flags=flags, on_block=on_block)
 
-        return self._loop.call(acquire(), self._space.release_lock)
+        return self._loop.call(acquire(), HeldLock.unlock_nowait)
 
     @property
     def state(self) -> SpaceState:
-        return self._space.state
+        space = self._space
+        return space.state_for(_owner()) if isinstance(space, ConnectedSpace) else space.state
 
     def watch(self) -> Iterator[SpaceEvent]:
         """Yields events as `api.dlm.Lockspace.watch` does. Each step waits for the next event."""
         it = self._loop.call(self._watching())
         try:
-            while (event := self._loop.call(_next(it))) is not None:
+            while (event := self._loop.call(_next(it, _owner()))) is not None:
                 yield event
         finally:
             self._loop.close_part(it.aclose())
@@ -235,7 +244,7 @@ class _Connection:
     def __init__(self, cluster: "clusters.Cluster | clusters.LocalCluster") -> None:
         self._cluster = cluster
         # All objects for one lockspace share its kept locks. Only the thread of the event loop uses this table.
-        self.kept: WeakValueDictionary[LockSpace, KeptLocks] = WeakValueDictionary()
+        self.kept: WeakValueDictionary[AnySpace, KeptLocks] = WeakValueDictionary()
 
     async def close(self) -> None:
         self._release_idle()
@@ -246,7 +255,8 @@ class _Connection:
         await self._cluster._world.sent()
 
     async def has_locks(self) -> bool:
-        return any(space._held for space in self._cluster._spaces.values())
+        spaces: list[AnySpace] = [*self._cluster._spaces.values()]
+        return any((one.present if isinstance(one, ConnectedSpace) else one)._held for one in spaces)
 
     def _release_idle(self) -> None:
         for kept in list(self.kept.values()):
@@ -321,9 +331,9 @@ def _open(connecting: Any) -> Cluster:
         raise
 
 
-def connect(path: str | os.PathLike[str] | None = None) -> Cluster:
+def connect(path: str | os.PathLike[str] | None = None, *, reconnect: bool | Seconds = True) -> Cluster:
     """Connects to the cluster as `corral.connect` does."""
-    return _open(clusters.connect(path))
+    return _open(clusters.connect(path, reconnect=reconnect))
 
 
 def local() -> Cluster:
@@ -331,6 +341,7 @@ def local() -> Cluster:
     return _open(clusters.local())
 
 
-async def _next(it: Any) -> SpaceEvent | None:
+async def _next(it: Any, owner: int) -> SpaceEvent | None:
+    setattr(asyncio.current_task(), OWNER, owner)
     event: SpaceEvent | None = await anext(it, None)
     return event

@@ -7,9 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from corral.base.errors import Busy, ClusterError, LockLost, NotMember
+from corral.client.link import Attachment, Link
 from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
 from corral.ipc.control import FROM_LOCK_SERVICE, TO_LOCK_SERVICE, Opened, Released, ReleaseSpace
+from corral.ipc.end import SocketEnd
 from corral.ipc.page import PAGE_SIZE, PageWriter
 
 
@@ -20,8 +22,10 @@ class Service:
         self.asked = []
         self.closed = False
         world = SimpleNamespace(future=asyncio.get_running_loop().create_future, at_turn_end=lambda flush: None)
-        self.backend = SocketBackend(world, "/nowhere", "orders", 32, memoryview(b""))
-        self.backend._end.attach(self)
+        self.backend = backend = SocketBackend(world, "orders", 32)
+        backend._end = SocketEnd("the service", FROM_LOCK_SERVICE, TO_LOCK_SERVICE, backend._handle, backend._ended)
+        backend._end.attach(self)
+        backend._is_open = True
         self.backend.lease_until = lambda: 1 << 62
 
     def send(self, messages):
@@ -118,9 +122,11 @@ def connected():
     cluster = Cluster("/nowhere")
     cluster._world = Connections()
     identity = SimpleNamespace(lock_socket="/nowhere")
-    cluster._client = SimpleNamespace(gone=asyncio.get_running_loop().create_future(), identity=identity)
-    cluster._page = memoryview(bytearray(PAGE_SIZE))
-    PageWriter(cluster._page)
+    client = SimpleNamespace(gone=asyncio.get_running_loop().create_future(), identity=identity)
+    page = memoryview(bytearray(PAGE_SIZE))
+    PageWriter(page)
+    cluster._link = Link(cluster._world, "/nowhere", 0)
+    cluster._link._attachment = Attachment(client, page)
     return cluster
 
 
@@ -160,8 +166,11 @@ def test_a_lockspace_cannot_be_opened_through_a_corrald_that_has_ended():
 
     async def story():
         cluster = connected()
-        cluster._client.gone.set_result("the connection to corrald broke")
-        with pytest.raises(NotMember, match="broke; connect again"):
-            await cluster.lockspace("orders")
+        opening = await begun(cluster.lockspace("orders"))
+        cluster._link.attachment().client.gone.set_result("the connection to corrald broke")
+        cluster._world.answer()
+        with pytest.raises(NotMember, match="broke"):
+            await opening
+        assert cluster._world.closed == 1
 
     asyncio.run(story())

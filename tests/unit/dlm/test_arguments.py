@@ -63,8 +63,8 @@ def test_a_request_that_fits_no_message_completes_as_invalid_and_the_others_cont
         sent, ends = [], []
         loop = asyncio.get_running_loop()
         world = SimpleNamespace(future=loop.create_future, at_turn_end=ends.append)
-        backend = SocketBackend(world, "/nowhere", "arguments", 32, memoryview(b""))
-        backend._end.attach(SimpleNamespace(send=sent.extend, close=lambda: None))
+        backend = SocketBackend(world, "arguments", 32)
+        backend._end, backend._is_open = SimpleNamespace(write=sent.extend), True
         heard = []
         handles = backend.submit(
             [Request("lock", b"a", owner=owner) for owner in (1, 2**70, 3)],

@@ -19,6 +19,7 @@ from corral.client.groups.inbox import Inbox, ReceivedBatch
 from corral.client.groups.roster import Roster
 from corral.client.groups.state import Restore, SharedState, Snapshot
 from corral.client.groups.window import Window
+from corral.client.retry import Retry, once
 from corral.group.wire import QUORUM, SAFE
 from corral.ipc import groups as wire
 from corral.ipc.limits import check_text
@@ -35,9 +36,10 @@ log = logging.getLogger("corral.group")
 @final
 class Groups:
     """The groups of one program. `connect` reaches the group service. It is called when the program joins its first
-    group, and again after the connection has broken."""
+    group, and again after the connection has broken. `retry` waits for the service."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: Connect, retry: Retry = once) -> None:
+        self._retry = retry
         self._connect = connect
         self._connection: GroupConnection | None = None
         self._opening = asyncio.Lock()
@@ -48,7 +50,7 @@ class Groups:
         check_text("the name of a group", name, NAME_MAX)
         if (snapshot is None) != (restore is None) or (snapshot is not None and not receive):
             raise TypeError("a member that shares the state of its group needs snapshot, restore and receive=True")
-        connection = await self._open()
+        connection = await self._retry("the group service of this node", self._open)
         number = connection.next_number()
         shared = None
         if snapshot is not None and restore is not None:

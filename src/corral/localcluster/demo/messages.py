@@ -29,7 +29,7 @@ QUIET_SECONDS: Final = 1.0  # at the end, for messages that are still in transit
 
 async def talk(socket: str, name: str, directory: Path, seconds: float) -> None:
     with (directory / f"{name}.sent").open("w") as sent, (directory / f"{name}.received").open("w") as received:
-        async with connect(socket) as cluster:
+        async with connect(socket, reconnect=False) as cluster:
             group = await cluster.group(GROUP)
             complete = asyncio.Event()
             reading = asyncio.create_task(_read(group, received, complete))

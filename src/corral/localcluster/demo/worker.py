@@ -98,7 +98,10 @@ async def steady(files: AnyFiles, directory: str, name: str, socket: str) -> int
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     number = 0
-    async with corral.connect(socket) as cluster, files.open(f"{directory}/log", os.O_WRONLY | os.O_APPEND) as log:
+    async with (
+        corral.connect(socket, reconnect=False) as cluster,
+        files.open(f"{directory}/log", os.O_WRONLY | os.O_APPEND) as log,
+    ):
         space = await cluster.lockspace("demo")
         while not ended.is_set():
             number += 1

@@ -141,7 +141,7 @@ class EventService:
             elif id is None and isinstance(ordered, Publish):
                 answer(None, f"the cluster has {CHANNELS_MAX} channels, all used in the last hour; use one of them")
             else:
-                answer(id, "")
+                answer(self.engine.last(ordered.channel) if id is None else id, "")
 
     def _snapshot(self) -> AsyncIterator[bytes]:
         return _written(self.engine.freeze(self.world.now()))  # now, because further events come while it is sent

@@ -35,6 +35,7 @@ class ServedSubscription:
         self._tell = tell
         self._sizes: deque[int] = deque()  # of the items sent and not taken
         self._bytes = 0
+        self._position: int | None = None  # that was sent last
         self.unfinished = False  # there is more for it, and room
 
     @property
@@ -50,7 +51,7 @@ class ServedSubscription:
         for _ in range(min(count, len(self._sizes))):
             self._bytes -= self._sizes.popleft()
 
-    def give(self) -> int:
+    def give(self, engine: EventEngine) -> int:
         """Sends what has come, as far as the program keeps up and one turn allows. Returns the work, in items."""
         items: list[Event | Lost] = []
         subscriber, item = self.subscriber, None
@@ -60,8 +61,10 @@ class ServedSubscription:
             size = 0 if isinstance(item, Lost) else item.size
             self._sizes.append(size)
             self._bytes += size
-        if items:
-            self._tell(wire.EventBatch(self._number, items))
+        position = engine.position(self.channel, subscriber)
+        if items or position not in (None, self._position):
+            self._position = position
+            self._tell(wire.EventBatch(self._number, items, position))
         self.unfinished = not self.full and (item is not None or subscriber.searching)
         return len(items) + (subscriber.searched - began) // 4
 
@@ -83,6 +86,7 @@ class Subscribers:
         subscriber = self._engine.subscribe(self._world.now(), message.channel, tuple(message.patterns), message.after)
         subscription = ServedSubscription(message.subscription, message.channel, subscriber, tell)
         self._subscriptions[subscriber] = subscription
+        self._engine.fed[subscriber] = None  # it gets its position, also in a channel without events
         self._come.set()
         return subscription
 
@@ -142,7 +146,7 @@ class Subscribers:
                 continue  # it has ended in the meantime
             del fed[subscriber]
             subscription = self._subscriptions[subscriber]
-            sent += 1 + subscription.give()
+            sent += 1 + subscription.give(self._engine)
             if subscription.unfinished:
                 fed[subscriber] = None
             if sent > TURN:
