@@ -17,6 +17,7 @@ from corral.fuse.transfers import PAGE
 from corral.real.aio import address_of
 from corral.real.disk import RealDisk
 from corral.real.polling import Polling
+from corral.real.resident import release_pages
 from corral.real.workers import Workers
 
 HUGE_PAGE: Final = 2 << 20
@@ -110,7 +111,7 @@ class RealPump:
 
     def shrink(self, index: int) -> None:
         kept = PAGE + SMALL
-        self._mapping.madvise(mmap.MADV_DONTNEED, self._start + index * self._room + kept, self._room - kept)
+        release_pages(self._mapping, self._start + index * self._room + kept, self._room - kept)
 
     def linger(self, is_idle: bool) -> bool:
         return self._polling.give_way() if is_idle else self._polling.is_polling

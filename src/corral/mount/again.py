@@ -88,16 +88,14 @@ def _noted_options(mountpoint: str) -> list[str]:
     return []
 
 
-def _drop_privileges() -> None:
-    """Gives up two privileges inherited from corrald: the group of the sockets, and protection from the OOM killer."""
+def _leave_group() -> None:
+    """Gives up the group of the sockets, which this process has inherited from corrald."""
     with contextlib.suppress(OSError, KeyError):
         os.setgid(pwd.getpwuid(os.getuid()).pw_gid)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("0")
 
 
 def main(socket: str, device: str, mountpoint: str, options: str, filesystem: str) -> None:
-    _drop_privileges()
+    _leave_group()
     try:
         mount_again(socket, device, mountpoint, parse([options]), filesystem)
     except (ClusterError, OSError) as error:
