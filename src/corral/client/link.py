@@ -29,6 +29,7 @@ RECONNECT_SECONDS: Final = 60.0  # the default bound of one wait
 RECONNECT_MAX: Final = 366 * 86400
 PAUSE_FIRST: Final = 20 * MILLISECOND  # between two attempts; it doubles
 PAUSE_MAX: Final = 250 * MILLISECOND
+LOGGED_AFTER: Final = 5 * SECOND  # a longer wait gets a line in the log, one for all tasks
 JOINING: Final = 15 * SECOND  # for a node that has started again to join the others, at most half of the bound
 CLOSED: Final = "the connection to corrald was closed"
 
@@ -100,7 +101,8 @@ class Link:
     async def retry(self, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Implements `Retry`. Raises NotMember when the bound is reached, and after `close`."""
         world, pause = self.world, PAUSE_FIRST
-        until = world.now() + from_seconds(self.seconds)
+        began = world.now()
+        until = began + from_seconds(self.seconds)
         while True:
             try:
                 result = await attempt()
@@ -113,7 +115,7 @@ class Link:
                 raise NotMember(self.ended or cause)
             if world.now() >= until:
                 raise NotMember(f"waited {self.seconds:g} s for {what}: {cause}")
-            if pause == PAUSE_MAX and not self._logged:
+            if world.now() >= began + LOGGED_AFTER and not self._logged:
                 self._logged = True
                 log.warning("waiting up to %g s for %s: %s", self.seconds, what, cause)
             await world.sleep_until(min(world.now() + pause, until))

@@ -19,7 +19,7 @@ from corral.client.link import Link
 from corral.client.locks import SocketBackend
 from corral.client.retry import Unreachable
 from corral.locks.arguments import check_types
-from corral.locks.owners import owner_of
+from corral.locks.owners import caller_of
 from corral.locks.space import Backend, Blocking, Completed, LockSpace, PendingLock
 from corral.locks.tracing import traced
 
@@ -72,7 +72,7 @@ class ConnectedSpace:
         space = self.present
         if space.lost_reason or self._earlier:
             space.check_thread()
-            space = self._space_for(owner_of(asyncio.current_task(space.loop)))
+            space = self._space_for(caller_of(asyncio.current_task(space.loop)))
         return space.lock(resource, mode, wait=wait, timeout=timeout, keep=keep, flags=flags, on_block=on_block)
 
     def submit(
@@ -97,7 +97,7 @@ class ConnectedSpace:
             task = asyncio.current_task()
         except RuntimeError:  # this thread has no event loop
             task = None
-        return self.state_for(owner_of(task))
+        return self.state_for(caller_of(task))
 
     def state_for(self, owner: int) -> SpaceState:
         """Returns the state, which is "lost" until the lockspace is open again. Any thread may call this."""
@@ -117,7 +117,7 @@ class ConnectedSpace:
         async for event in space.watch():
             if isinstance(event, SpaceState) and event.state == "lost":
                 await asyncio.sleep(0)  # the owners are recorded in the turn after the loss
-                self.report(owner_of(asyncio.current_task()))
+                self.report(caller_of(asyncio.current_task()))
             yield event
 
     async def release(self, force: int = 0) -> None:

@@ -27,12 +27,13 @@ import tooz
 from tooz import coordination, locking, utils
 from tooz.coordination import Characteristics, CoordAsyncResult
 
-from corral.api.dlm import EX, PR, SpaceState
+from corral.api.dlm import EX, PR, Lock, SpaceState
 from corral.base.errors import ClusterError, LockLost, NotMember, TimedOut, WouldBlock
 from corral.base.limits import TOOZ_GROUP_MAX
 from corral.client.link import RECONNECT_MAX
 from corral.client.space import ConnectedSpace
 from corral.integrations.roster import Groups, Kind, Member, Outcome, Roster
+from corral.locks.space import HeldLock
 from corral.recipes.blocking import Election, Leadership
 from corral.recipes.election import HEADER, IDENTITY_MAX
 from corral.sync import Cluster, Held, Space, connect
@@ -122,6 +123,11 @@ class Result(CoordAsyncResult, Generic[T]):  # type: ignore[type-arg]  # older v
         return True
 
 
+def _is_lost(lock: Lock) -> bool:
+    """Returns whether the lock is lost for good, while one that is only not valid may return with the lease."""
+    return isinstance(lock, HeldLock) and lock._lost
+
+
 class Hold(NamedTuple):
     thread: threading.Thread
     held: Held
@@ -129,10 +135,12 @@ class Hold(NamedTuple):
 
 @final
 class CorralLock(locking.Lock):
-    """A lock of the cluster. Each `acquire` is a request of its own, so one object can hold it shared several times."""
+    """A lock of the cluster. Each `acquire` is a request of its own, so one object can hold it shared several times.
+    `unreported`: the table of the coordinator with the held locks whose loss it has to report."""
 
-    def __init__(self, space: Space, name: bytes) -> None:
+    def __init__(self, space: Space, name: bytes, unreported: dict[Held, bytes] | None = None) -> None:
         super().__init__(name)
+        self._unreported = {} if unreported is None else unreported
         self._space = space
         self._resource = resource("lock", utils.to_binary(name, "utf-8"))
         self._held: list[Hold] = []
@@ -169,6 +177,7 @@ class CorralLock(locking.Lock):
             except (WouldBlock, TimedOut):
                 return False
         self._held.append(Hold(threading.current_thread(), held))
+        self._unreported[held] = self.name
         return True
 
     def release(self) -> bool:
@@ -176,6 +185,7 @@ class CorralLock(locking.Lock):
         while holds := self._holds():
             with suppress(ValueError):  # another thread has released it
                 self._held.remove(holds[-1])
+                self._unreported.pop(holds[-1].held, None)
                 break
         return bool(holds) and _give_up(self._space, holds[-1].held._held.unlock())
 
@@ -217,6 +227,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._connection: Connection | None = None
         self._leading: dict[bytes, Leadership] = {}
         self._announced: set[bytes] = set()  # the groups of which the program believes that it leads them
+        self._locks: dict[Held, bytes] = {}  # held ones, with their names
         self._rejoining = threading.RLock()
         self.requires_beating = False  # `heartbeat` only checks
 
@@ -245,10 +256,9 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
     def _reconnects(self) -> bool:
         return str(self._options["reconnect"]).lower() == "true"
 
-    @property
     def _roster(self) -> Roster:
-        """The groups. After a restart of corrald this joins the other coordinators again, as a member of no group. If
-        it was a member of one, that call raises NotMember instead."""
+        """Returns the groups. After a restart of corrald this joins the other coordinators again, as a member of no
+        group. If it was a member of one, the first call raises NotMember instead."""
         if self._connected.roster.ended and self._reconnects:
             self._connected.cluster._loop.check_caller()  # a thread that does not run any more may have the turn
             timeout = float(self._options["timeout"])
@@ -296,12 +306,15 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         if self.is_started and deferred.needed():
             deferred.add(self.stop)
         else:
+            if self._connection is not None and self._connection.roster.ended:
+                self._joined_groups.clear()  # there is nothing to leave, so do not wait for corrald
             super().stop()
 
     def _stop(self) -> None:
         for group in list(self._leading):
             self.stand_down_group_leader(group)
         connection, self._connection = self._connected, None
+        self._locks = {}
         try:
             connection.cluster.close()
         except ClusterError as error:
@@ -320,7 +333,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         group = utils.to_binary(group_id, "utf-8")
         if len(group) > TOOZ_GROUP_MAX:
             raise tooz.ToozError(f"a group id has at most {TOOZ_GROUP_MAX} bytes, not {len(group)}")
-        answer = self._roster.change(kind, group, self._member_id, utils.dumps(capabilities))
+        answer = self._roster().change(kind, group, self._member_id, utils.dumps(capabilities))
         if answer.outcome == Outcome.GROUP_MISSING:
             raise coordination.GroupNotCreated(group)
         if answer.outcome == Outcome.GROUP_EXISTS:
@@ -352,24 +365,24 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         return Result(lambda: self._change(Kind.UPDATE, group_id, capabilities))
 
     def get_groups(self) -> "CoordAsyncResult[list[bytes]]":
-        return Result(lambda: list(self._roster.read()))
+        return Result(lambda: list(self._roster().read()))
 
     def get_members(self, group_id: bytes) -> "CoordAsyncResult[set[bytes]]":
-        return Result(lambda: set(_members(self._roster.read(), group_id)))
+        return Result(lambda: set(_members(self._roster().read(), group_id)))
 
     def get_members_with_capabilities(self, group_id: bytes) -> "CoordAsyncResult[dict[bytes, Capabilities | None]]":
         return Result(
             lambda: {
                 name: utils.loads(member.capabilities)
-                for name, member in _members(self._roster.read(), group_id).items()
+                for name, member in _members(self._roster().read(), group_id).items()
             }
         )
 
     def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> "CoordAsyncResult[Capabilities | None]":
-        return Result(lambda: _capabilities(self._roster.read(), group_id, member_id))
+        return Result(lambda: _capabilities(self._roster().read(), group_id, member_id))
 
     def get_member_info(self, group_id: bytes, member_id: bytes) -> "CoordAsyncResult[dict[str, Any]]":
-        return Result(lambda: {"capabilities": _capabilities(self._roster.read(), group_id, member_id)})
+        return Result(lambda: {"capabilities": _capabilities(self._roster().read(), group_id, member_id)})
 
     # --- leaders -----------------------------------------------------------------------------------------------------
 
@@ -390,9 +403,9 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         state = connection.space.state
         if not self._reconnects and (reason := state.reason if state.state == "lost" else connection.roster.ended):
             raise coordination.ToozConnectionError(f"{reason}; stop and start this coordinator")
-        self._check_leaderships(state.reason)
+        self._report_losses(state.reason)
         with _translated():
-            self._roster  # noqa: B018  # it reports lost groups, or joins again
+            self._roster()
             if state.state == "lost":
                 state = self._reopened(connection)
         if state.state == "lapsed":
@@ -402,21 +415,25 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
                 "stop the work that needs them, and call again later"
             )
 
-    def _check_leaderships(self, reason: str) -> None:
-        """Raises ToozConnectionError once for lost leaderships, and for the groups that were lost with them."""
-        lost = [group for group, leadership in list(self._leading.items()) if leadership._leadership.lost]
-        for group in lost:
-            self._leading.pop(group, None)
-            self._announced.discard(group)
-        if not lost:
-            return
-        groups = ""
-        if self._connected.roster.ended and self._joined_groups:
+    def _report_losses(self, reason: str) -> None:
+        """Raises ToozConnectionError once for lost locks and leaderships, and for the groups lost with them."""
+        lost = []
+        for held, name in list(self._locks.items()):
+            if _is_lost(held._held) and self._locks.pop(held, None) is not None:
+                lost.append(f"lock {name!r}")
+        for group, leadership in list(self._leading.items()):
+            if _is_lost(leadership._leadership._seat) and not leadership.valid:  # `valid` is a report to its thread
+                self._leading.pop(group, None)
+                self._announced.discard(group)
+                lost.append(f"the leadership of {group!r}")
+        if lost and self._connected.roster.ended and self._joined_groups:
             self._joined_groups.clear()
-            groups = ", and has left its groups, so join them again"
-        raise coordination.ToozConnectionError(
-            f"{reason or 'the lock service has restarted'}; this coordinator no longer leads {lost}{groups}"
-        )
+            lost.append("its place in all groups")
+        if lost:
+            raise coordination.ToozConnectionError(
+                f"{reason or 'the lock service has restarted'}; this coordinator has lost {', '.join(lost)}; "
+                "stop the work that needs them, and take them again"
+            )
 
     def _reopened(self, connection: Connection) -> SpaceState:
         """Opens the lost lockspace again, and returns its state."""
@@ -459,7 +476,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
     # --- locks -------------------------------------------------------------------------------------------------------
 
     def get_lock(self, name: bytes) -> CorralLock:
-        return CorralLock(self._connected.space, name)
+        return CorralLock(self._connected.space, name, self._locks)
 
 
 def _members(groups: Groups, group_id: bytes) -> dict[bytes, Member]:

@@ -1,11 +1,23 @@
 """The owners of locks, which are tasks and threads, and the record of those that do not know of a loss yet."""
 
 import asyncio
+import threading
 from itertools import count
 from typing import Any, Final, final
 
 OWNERS: Final = count(1 << 33)  # above every handle, and above the numbers that programs usually choose themselves
 OWNER: Final = "corral_owner"  # an attribute of a task
+CALLER: Final = "corral_caller"  # an attribute of a task that runs a call of a thread: the number of that thread
+
+_thread: Final = threading.local()
+
+
+def this_thread() -> int:
+    """The number of this thread as an owner of locks, because each of its calls runs as another task."""
+    if not hasattr(_thread, "owner"):
+        _thread.owner = next(OWNERS)
+    number: int = _thread.owner
+    return number
 
 
 def owner_of(task: "asyncio.Task[Any] | None") -> int:
@@ -18,6 +30,12 @@ def owner_of(task: "asyncio.Task[Any] | None") -> int:
     except AttributeError:
         return 0  # a task of another implementation, without attributes
     return number
+
+
+def caller_of(task: "asyncio.Task[Any] | None") -> int:
+    """The owner that must learn of the loss of a lock that this task takes: the thread for which it runs, or itself."""
+    number: int = getattr(task, CALLER, 0)
+    return number or owner_of(task)
 
 
 @final

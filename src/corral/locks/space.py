@@ -70,7 +70,7 @@ from corral.dlm.modes import (
 )
 from corral.dlm.resource import HANDLE_MAX
 from corral.locks.arguments import check_key, check_mode, check_types, to_timeout_ns
-from corral.locks.owners import OWNER, Unaware, owner_of
+from corral.locks.owners import Unaware, caller_of, owner_of
 from corral.locks.watching import Watching
 
 Completed = Callable[[int, Completion], None]  # the handle of the lock, and the result
@@ -381,7 +381,7 @@ class PendingLock:
             raise ValueError("lock() was awaited already; call it again for another lock")
         flags = self._flags | VALBLK
         held = None
-        owner = getattr(task, OWNER, 0) or owner_of(task or current_task(space.loop))
+        asking = task or current_task(space.loop)
         if self._keep:
             await space.turn()
             held = space.retake(key, self._on_block, FOREVER)
@@ -390,13 +390,15 @@ class PendingLock:
             space.check_thread()
             check_mode(key[1])  # again, because a mode that is only equal to the right one finds a kept lock too
             held = HeldLock(space, key, self._keep, self._on_block)
-            request = Request("lock", held.resource, key[1], flags, owner=owner, timeout_ns=self._timeout_ns)
+            held.owner = caller_of(asking)
+            request = Request("lock", held.resource, key[1], flags, owner=owner_of(asking), timeout_ns=self._timeout_ns)
             held._take(await space.complete(request, held), VALBLK)
             held._key = (key[0], held.mode)  # ALTPR and ALTCW can grant another mode
             space.hold(held)
         if self._keep:
             held.used_by(task)
-        held._task, held.owner = task, owner
+            held.owner = caller_of(asking)
+        held._task = task
         self._held = held
         return held
 
@@ -590,7 +592,7 @@ class LockSpace:
                 self._undo_conversion(held, request, answer)
             raise
         except LockLost:
-            self.unaware.report(request.owner or held.owner)
+            self.unaware.report(held.owner)
             raise
         finally:
             self._waiting.discard(answer)
@@ -771,7 +773,7 @@ class LockSpace:
 
     def _lose_one(self, held: HeldLock) -> None:
         if held._task is not None:
-            held.owner = owner_of(held._task)  # it may have taken a kept lock again
+            held.owner = caller_of(held._task)  # it may have taken a kept lock again
         if not held._idle:
             self.unaware.add(held.owner, held._handle)
         self.unkeep(held)

@@ -51,11 +51,6 @@ class Leadership:
         return self._seat.valid
 
     @property
-    def lost(self) -> bool:
-        """True if the leadership is lost for good, while `valid` may return with the lease."""
-        return not self._seat.valid and bool(getattr(self._seat, "_lost", False))
-
-    @property
     def resigned(self) -> bool:
         return self._seat.mode < 0
 

@@ -162,6 +162,7 @@ class Register(Openable):
         if self._keeper is not None:
             raise ValueError(f"{self.name} is open already")
         self._lost = None
+        self._a.wanted = self._b.wanted = False
         self.openings += 1
         deadline = Deadline(timeout)
         writer = await self._writer(deadline)
@@ -186,7 +187,7 @@ class Register(Openable):
     @property
     def lost(self) -> bool:
         """True if this member has lost its copies with the lockspace."""
-        return self._lost is not None
+        return self._lost is not None or (self._keeper is not None and self._space.state.state == "lost")
 
     async def close(self) -> None:
         """Stops being a member. If a change was under way, other members finish it, or it was never acknowledged."""

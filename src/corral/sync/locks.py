@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import Any, TypeAlias, TypeVar, final
@@ -17,7 +16,7 @@ from corral.base.view import View
 from corral.client.groups.state import Restore, Snapshot
 from corral.client.space import ConnectedSpace
 from corral.locks.arguments import to_timeout_ns
-from corral.locks.owners import OWNER, OWNERS
+from corral.locks.owners import OWNER, this_thread
 from corral.locks.space import HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
@@ -26,16 +25,6 @@ from corral.sync.loop import Closing, LoopThread
 
 T = TypeVar("T")
 AnySpace: TypeAlias = LockSpace | ConnectedSpace
-
-_thread = threading.local()
-
-
-def _owner() -> int:
-    """The number of this thread as an owner of locks, because each call runs as another task."""
-    if not hasattr(_thread, "owner"):
-        _thread.owner = next(OWNERS)
-    number: int = _thread.owner
-    return number
 
 
 @final
@@ -170,7 +159,7 @@ class Space:
         to_timeout_ns(timeout)  # it is checked even if no request is needed
         taken: Result = []
         try:
-            owner, space = _owner(), self._space
+            owner, space = this_thread(), self._space
             unaware = isinstance(space, ConnectedSpace) and space.is_unaware(owner)  # then the request raises LockLost
             kept = None if unaware else self._kept.take((resource, mode), on_block, taken)
             if kept is None:
@@ -194,7 +183,7 @@ class Space:
         flags: int,
         on_block: Callable[[int], None] | None,
     ) -> HeldLock:
-        owner = _owner()
+        owner = this_thread()
 
         async def acquire() -> HeldLock:
             setattr(asyncio.current_task(), OWNER, owner)
@@ -205,13 +194,13 @@ class Space:
     @property
     def state(self) -> SpaceState:
         space = self._space
-        return space.state_for(_owner()) if isinstance(space, ConnectedSpace) else space.state
+        return space.state_for(this_thread()) if isinstance(space, ConnectedSpace) else space.state
 
     def watch(self) -> Iterator[SpaceEvent]:
         """Yields events as `api.dlm.Lockspace.watch` does. Each step waits for the next event."""
         it = self._loop.call(self._watching())
         try:
-            while (event := self._loop.call(_next(it, _owner()))) is not None:
+            while (event := self._loop.call(_next(it))) is not None:
                 yield event
         finally:
             self._loop.close_part(it.aclose())
@@ -341,7 +330,6 @@ def local() -> Cluster:
     return _open(clusters.local())
 
 
-async def _next(it: Any, owner: int) -> SpaceEvent | None:
-    setattr(asyncio.current_task(), OWNER, owner)
+async def _next(it: Any) -> SpaceEvent | None:
     event: SpaceEvent | None = await anext(it, None)
     return event

@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Final, Protocol, Self, TypeVar, final
 
 from corral.base.errors import ClusterError
 from corral.files.opening import reported_beside
+from corral.locks.owners import CALLER, this_thread
 from corral.real.fork import FORKED
 from corral.real.threads import OwnThread
 from corral.sync.ending import ending
@@ -227,6 +228,7 @@ class LoopThread:
         waiting.acquire()
         begun: list[asyncio.Task[T]] = []
         gone = False
+        caller = this_thread()
 
         def finish(task: asyncio.Task[T]) -> None:
             self._tasks.discard(task)
@@ -242,6 +244,7 @@ class LoopThread:
 
         def begin() -> None:
             task = self._loop.create_task(coroutine)
+            setattr(task, CALLER, caller)
             self._tasks.add(task)
             begun.append(task)
             task.add_done_callback(finish)
