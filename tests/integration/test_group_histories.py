@@ -53,7 +53,7 @@ def test_programs_have_one_history_through_partition_pause_and_kill(network: Net
         """Connects again whenever its corrald was lost."""
         while True:
             try:
-                async with corral.connect(cluster.layout.node(node).socket) as connected:
+                async with corral.connect(cluster.layout.node(node).socket, reconnect=False) as connected:
                     await talk.speak(node, connected.group, asyncio.sleep, Random(node))
             except corral.ClusterError:
                 await asyncio.sleep(0.1)

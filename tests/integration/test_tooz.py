@@ -100,7 +100,7 @@ def test_names_of_any_kind(layout: Layout) -> None:
 
 
 def test_a_node_that_fails_loses_locks_members_and_leaderships(layout: Layout) -> None:
-    stays, fails = started(url(layout, 1), b"stays"), started(url(layout, 3), b"fails")
+    stays, fails = started(url(layout, 1), b"stays"), started(f"{url(layout, 3)}?reconnect=false", b"fails")
     events: list[Event] = []
     for coordinator in (fails, stays):
         coordinator.join_group_create(b"workers")

@@ -204,7 +204,7 @@ KINDS: Final[dict[str, type[Session]]] = {
 async def session(kind: str, socket: str, name: str, recorder: Recorder, rng: random.Random, directory: Path) -> None:
     """Works until it gets the request to stop, or loses something.
     An operation whose outcome is not known ends it too."""
-    async with corral.connect(socket) as cluster:
+    async with corral.connect(socket, reconnect=False) as cluster:
         space = await cluster.lockspace(name, value_size=VALUE_SIZE)
         working = KINDS[kind](space, recorder, rng)
         ready = directory / f"{recorder.name.partition('/')[0]}.ready"

@@ -167,6 +167,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "gfs.records": Body("gfs_records:run", 300, 10, False),
     "gfs.deadlocks": Body("gfs_deadlocks:run", 300, 10, False),
     "nodes.changes": Body("changes:changes", 300, 3, True),
+    "nodes.clients": Body("clients:restarts", 300, 3, True),
     "nodes.steps": Body("every_step:every_step", 228, 3, True),
     "nodes.groups": Body("node_groups:talk", 300, 3, True),
     "nodes.locks": Body("nodes:locks", 300, 5, True),

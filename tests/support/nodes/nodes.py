@@ -129,6 +129,7 @@ class Cluster:
 
     forgetful = 1  # nodes that may lose their state without an operator's help
     pause_ns = 30 * MILLISECOND  # at most, between two locks of a worker
+    paths = PATHS  # of corrald
     programs: tuple[str, ...] = ("corrald", "worker")  # that init keeps running
 
     def __init__(self, sim: Simulation, count: int, worker: Any) -> None:
@@ -214,7 +215,7 @@ class Cluster:
                     world,
                     self.config_of(number),
                     number,
-                    PATHS,
+                    self.paths,
                     uid=USER,
                     log=lambda _kind, text, machine=machine: machine.note(text),
                     presence=self.provider(world, number),

@@ -1,14 +1,19 @@
 """Bugs planted into whole simulated nodes, each with the invariants that must name it (tests/plants.py runs them)."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
 
 from corral.api.gfs import O_ACCMODE, Entry
+from corral.base.errors import Disconnected
 from corral.base.time import SECOND
 from corral.base.world import Completed
+from corral.client.events import Channels
+from corral.client.link import Link
+from corral.client.resume import Place
 from corral.cman import coordinator, quorum
 from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.recovery_events import LocalGone, LocalLeave
@@ -33,6 +38,8 @@ from corral.gfs.ops.names import Names
 from corral.gfs.totals import Totals
 from corral.ipc.control import Deregister, StartRound
 from corral.ipc.page import PageReader
+from corral.locks.handles import HandleTable
+from corral.locks.owners import Unaware
 from corral.node.keys.service import KeyService
 from corral.node.local import Local
 from corral.node.node import Node
@@ -44,7 +51,18 @@ from corral.participant.participant import Participant
 from corral.recipes import Counter, RateLimit
 from corral.sim.harness import Body
 from corral.sim.kernel import SimKernel
-from tests.support.nodes import changes, files, firewalls, mount_names, mount_views, mounts, nodes, pair, recipes
+from tests.support.nodes import (
+    changes,
+    clients,
+    files,
+    firewalls,
+    mount_names,
+    mount_views,
+    mounts,
+    nodes,
+    pair,
+    recipes,
+)
 
 
 def tokens_begin_again(patch: pytest.MonkeyPatch) -> None:
@@ -388,6 +406,36 @@ def services_rest_during_a_change(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Node, "_fence_done", fence_done)
 
 
+def requests_in_transit_are_repeated(patch: pytest.MonkeyPatch) -> None:
+    right = Channels.ask
+
+    async def ask(self: Channels, make: Any) -> Any:
+        while True:
+            with suppress(Disconnected):
+                return await right(self, make)
+
+    patch.setattr(Channels, "ask", ask)
+
+
+def owners_are_not_told(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Unaware, "add", lambda *_: None)
+
+
+def handles_begin_again(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(HandleTable, "successor", lambda _self: HandleTable())
+
+
+def resumes_after_the_last_event(patch: pytest.MonkeyPatch) -> None:
+    """It ignores the position, so it leaves out older events of a lower priority, or repeats newer ones."""
+    patch.setattr(Place, "resume", lambda self: (self._after, False))
+
+
+def the_link_stays_down(patch: pytest.MonkeyPatch) -> None:
+    async def attach_again(_self: Link) -> None: ...
+
+    patch.setattr(Link, "_attach_again", attach_again)
+
+
 class Plant(NamedTuple):
     """`seed`: the first that showed it, tried before the others."""
 
@@ -432,5 +480,10 @@ PLANTS = (
     Plant(changes_are_only_acknowledged, ("SIM-17",), changes.old_node_returns),
     Plant(removed_nodes_are_not_remembered, ("SIM-18",), changes.old_node_returns),
     Plant(keys_of_removed_nodes_stay, ("SIM-20",), changes.node_with_a_key_is_removed),
+    Plant(requests_in_transit_are_repeated, ("CLIENT-1",), clients.restarts),
+    Plant(owners_are_not_told, ("CLIENT-2",), clients.restarts),
+    Plant(handles_begin_again, ("CLIENT-2",), clients.restarts),
+    Plant(resumes_after_the_last_event, ("CLIENT-3",), clients.restarts),
+    Plant(the_link_stays_down, ("CLIENT-4",), clients.restarts),
     Plant(services_rest_during_a_change, ("SIM-19",), changes.calm),
 )
