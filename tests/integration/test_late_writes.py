@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import pytest
 
-from corral.fuse.guardian import is_stuck
 from corral.real import marks
 from corral.real.procstat import fields_of, shows_end
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
@@ -124,7 +123,7 @@ def test_a_killed_process_is_ending_while_it_waits_for_the_disk(tmp_path: Path, 
         assert not await corrald.is_ending(identity)
         writer.kill()
         await eventually(lambda: shows_end(fields_of(writer.pid)))
-        await eventually(lambda: is_stuck(f"/proc/{writer.pid}"))
+        await eventually(lambda: len(os.listdir(f"/proc/{writer.pid}/task")) > 1 or fields_of(writer.pid)[0] == b"D")
         assert await corrald.is_ending(identity)
         assert not corrald.is_gone(identity)
         delayed.server.send_signal(signal.SIGCONT)

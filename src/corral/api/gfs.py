@@ -18,6 +18,8 @@ import msgspec
 from corral.base.world import Buffer
 
 ROOT: Final = 1  # FUSE's name for the root; the filesystem maps it to its own
+# These bits of a node id are the inode number that programs see. The others count the ids that it has had before.
+INO_MASK: Final = (1 << 48) - 1
 
 # Flags of `open`, as the platform numbers them: O_DIRECT has another value on ARM and POWER than on x86.
 O_ACCMODE: Final = 3
@@ -90,6 +92,12 @@ class Opened(msgspec.Struct, gc=False):
     direct: bool = False
     keep: bool = False
     flush: bool = True
+
+
+def is_direct(flags: int) -> bool:
+    """Returns whether a file with these flags of open(2) bypasses the kernel's page cache. An append must, because the
+    kernel would append at its own size of the file, which may be old."""
+    return bool(flags & O_DIRECT) or (flags & O_ACCMODE != O_RDONLY and bool(flags & O_APPEND))
 
 
 def is_mappable(flags: int, *, direct: bool) -> bool:

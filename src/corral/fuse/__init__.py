@@ -5,12 +5,12 @@ mounting.py     the system calls: mount(2) or fusermount3, dead mounts, unmounti
 control.py      the kernel's control files of a connection
 mounttable.py   the kernel's table of mounts
 users.py        the processes that keep a mount busy
-guardian.py     a process of its own that ends the connection of a killed mount
 servername.py   the name of a process that serves a mount
 journals.py     requests more journals from the process of a mount
 
 session.py      the loop: read requests, run their handlers, reply
 negotiation.py  the reply to INIT: protocol version and flags
+requests.py     the records of requests that wait, and their counts
 window.py       bounds the reads and writes that wait
 interrupts.py   the requests that end when their caller receives a signal
 heldreplies.py  the replies that wait until this node may act
@@ -21,6 +21,13 @@ device.py       the descriptor and the buffers
 notify.py       notifications that drop the kernel's caches, in threads of their own
 applied.py      the replies to SETATTR and LINK that the kernel has applied
 sizes.py        makes the kernel learn the size of a file
+
+ledger.py       the shared memory that outlives the process of a mount
+backlog.py      the requests that wait for the next process
+standin.py      serves the connection while a mount has no process after a failure
+victims.py      finds the open files and processes that may have lost data or a lock
+barred.py       decides which requests fail after a failure
+waiting.py      the state that a guardian shows
 
 Import from these modules. This one imports none of them, so that a guardian does not load the session.
 """

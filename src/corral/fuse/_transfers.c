@@ -11,10 +11,13 @@
 #include <linux/fs.h>
 #include <stddef.h>
 #include <stdint.h>
+#include <string.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 #define SLOTS_MAX 1024
+#define STAMP 16 /* This is the same as in ledger.py. */
 
 /* These are the opcodes and flags of FUSE, as in protocol.py. */
 enum { READ = 15, WRITE = 16, FSYNC = 20 };
@@ -61,7 +64,7 @@ struct slot {
 
 typedef struct {
     PyObject_HEAD
-    Py_buffer memory;
+    Py_buffer memory, stamps;
     struct slot *slots;
     struct ring *ring; /* This is NULL after `close`. */
     Py_ssize_t count, room, page;
@@ -120,15 +123,20 @@ static PyObject *receive(Transfers *self, PyObject *index)
         return NULL;
     struct request *request = (struct request *)data_of(self, slot) - 1;
     size_t room = self->room - self->page;
+    struct iovec buffers[] = {
+        {(char *)self->stamps.buf + (slot - self->slots) * STAMP, STAMP},
+        {(char *)request + STAMP, sizeof *request - STAMP + room},
+    };
     ssize_t length;
 
     Py_BEGIN_ALLOW_THREADS
-    length = read(self->fuse, request, sizeof *request + room);
+    length = readv(self->fuse, buffers, 2);
     Py_END_ALLOW_THREADS
     if (length < 0 && errno != EAGAIN && errno != ENOENT && errno != EINTR)
         return PyErr_SetFromErrno(PyExc_OSError);
     if (length <= 0)
         Py_RETURN_NONE;
+    memcpy(request, buffers[0].iov_base, STAMP);
     if (!is_transfer(request, length, room))
         return Py_BuildValue("niiii", length, 0, 0, 0, 0);
     slot->unique = request->unique;
@@ -251,6 +259,7 @@ static void free_transfers(Transfers *self)
 {
     destroy_context(self);
     PyBuffer_Release(&self->memory);
+    PyBuffer_Release(&self->stamps);
     PyMem_Free(self->slots);
     Py_TYPE(self)->tp_free(self);
 }
@@ -263,6 +272,10 @@ static int open_context(Transfers *self)
     self->room = self->count > 0 && self->count <= SLOTS_MAX ? self->memory.len / self->count : 0;
     if (self->room <= self->page || (self->room | (uintptr_t)self->memory.buf) % self->page) {
         PyErr_SetString(PyExc_ValueError, "the memory does not have two or more whole pages for each slot");
+        return -1;
+    }
+    if (self->stamps.len < self->count * STAMP) {
+        PyErr_SetString(PyExc_ValueError, "there is not a stamp for each slot");
         return -1;
     }
     if (!(self->slots = PyMem_Calloc(self->count, sizeof *self->slots))) {
@@ -281,11 +294,11 @@ static int open_context(Transfers *self)
 
 static PyObject *new_transfers(PyTypeObject *type, PyObject *arguments, PyObject *keywords)
 {
-    static char *names[] = {"memory", "slots", "fuse", "disk", "wake", NULL};
+    static char *names[] = {"memory", "slots", "fuse", "disk", "wake", "stamps", NULL};
     Transfers *self = (Transfers *)type->tp_alloc(type, 0);
 
-    if (self && (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*niii", names, &self->memory, &self->count,
-                                              &self->fuse, &self->disk, &self->wake) ||
+    if (self && (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*niiiw*", names, &self->memory, &self->count,
+                                              &self->fuse, &self->disk, &self->wake, &self->stamps) ||
                  open_context(self) != 0))
         Py_CLEAR(self);
     return (PyObject *)self;

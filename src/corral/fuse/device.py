@@ -7,6 +7,8 @@ ended. Most requests finish at once and share one mapping.
 
 At most `DETACHED_MAX` mappings are out at a time. A WRITE beyond that gets a copy of its data. window.py limits
 the number of those.
+
+The kernel itself writes the number of each request into a stamp of the ledger, so no kill can come in between.
 """
 
 import errno
@@ -17,6 +19,7 @@ from typing import Final, final
 
 from corral.base.world import Buffer
 from corral.fuse import protocol
+from corral.fuse.ledger import STAMP, STAMPS
 
 DETACHED_MAX: Final = 32
 SPARES_MAX: Final = 4
@@ -29,10 +32,24 @@ _AGAIN: Final = frozenset({errno.ENOENT, errno.EINTR})  # the kernel withdrew th
 
 @final
 class FuseDevice:
-    __slots__ = ("_buffers", "_map", "_max_write", "_out", "_spares", "closed", "data", "fd", "header")
+    __slots__ = (
+        "_buffers",
+        "_map",
+        "_max_write",
+        "_out",
+        "_spares",
+        "_stamp",
+        "closed",
+        "data",
+        "fd",
+        "header",
+        "stamps",
+    )
 
-    def __init__(self, fd: int, max_write: int) -> None:
+    def __init__(self, fd: int, max_write: int, stamps: memoryview | None = None) -> None:
         self.fd = fd
+        self.stamps: Final = memoryview(bytearray(STAMPS * STAMP)) if stamps is None else stamps
+        self._stamp: Final = self.stamps[:STAMP]
         self.closed = False
         self.header = bytearray(protocol.HEADER_BUFFER)
         self._max_write = max_write
@@ -47,19 +64,28 @@ class FuseDevice:
     def _use(self, mapping: mmap.mmap) -> None:
         self._map = mapping
         self.data = memoryview(mapping)
-        self._buffers: list[bytearray | memoryview] = [self.header, self.data]
+        self._buffers: list[memoryview] = [self._stamp, memoryview(self.header)[STAMP:], self.data]
 
     def receive(self) -> int:
         """Returns the length of the request now in `header` and `data`, or 0 if there is none. Raises OSError with an
         errno of `CONNECTION_ENDED` when the connection has ended."""
         while True:
             try:
-                return os.readv(self.fd, self._buffers)
+                length = os.readv(self.fd, self._buffers)
             except BlockingIOError:
                 return 0
             except OSError as error:
                 if error.errno not in _AGAIN:
                     raise
+            else:
+                self.header[:STAMP] = self._stamp
+                return length
+
+    def request(self, length: int) -> bytes:
+        """Returns a copy of the request in the buffers."""
+        if length <= protocol.HEADER_BUFFER:
+            return bytes(self.header[:length])
+        return bytes(self.header) + bytes(self.data[: length - protocol.HEADER_BUFFER])
 
     def take(self, request: memoryview) -> None:
         """Copies a request that was read into another buffer to `header` and `data`."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from corral.api.gfs import Filesystem, Notifier
 from corral.fuse.control import open_control
+from corral.fuse.ledger import Ledger
 from corral.fuse.mounting import (
     DEFAULTS,
     MountError,
@@ -26,6 +27,7 @@ from corral.fuse.mounting import (
     unmount,
 )
 from corral.fuse.mounttable import SUBTYPE, MountEntry, is_mounted, mounted_at, namespaces_with
+from corral.fuse.negotiation import FuseLimits
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import Session
 from corral.real.polling import Polling
@@ -122,18 +124,8 @@ async def mount(
         await filesystem.destroy()
         raise
     entry = mounted_at(path) or MountEntry(-1, path, SUBTYPE, options.source)
-    notifier.place = entry.path, entry.device
-    session = Session(
-        loop,
-        filesystem,
-        notifier,
-        fd,
-        options.limits,
-        may_reply=may_reply,
-        abort=functools.partial(abort_connection, entry),
-        polling=polling,
-        max_background=open_control(entry.device, "max_background"),
-    )
+    mounted = served(filesystem, notifier, fd, entry, options.limits, may_reply=may_reply, polling=polling)
+    session = mounted.session
     session.start()
     try:
         await session.ready
@@ -142,4 +134,32 @@ async def mount(
         await asyncio.wait([session.closed])
         await loop.run_in_executor(None, abort_and_detach, entry)
         raise
+    return mounted
+
+
+def served(
+    filesystem: Filesystem,
+    notifier: KernelNotifier,
+    fd: int,
+    entry: MountEntry,
+    limits: FuseLimits = DEFAULTS.limits,
+    *,
+    may_reply: Callable[[], bool] | None,
+    polling: Polling | None,
+    ledger: Ledger | None = None,
+) -> Mount:
+    """Returns the mount of an open connection, whose session has not started."""
+    notifier.place = entry.path, entry.device
+    session = Session(
+        asyncio.get_running_loop(),
+        filesystem,
+        notifier,
+        fd,
+        limits,
+        may_reply=may_reply,
+        abort=functools.partial(abort_connection, entry),
+        polling=polling,
+        max_background=open_control(entry.device, "max_background"),
+        ledger=ledger,
+    )
     return Mount(session, entry)

@@ -43,7 +43,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from mmap import mmap
@@ -56,6 +56,7 @@ from corral.fuse.applied import SetattrReplies
 from corral.fuse.threads import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
+DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
 
 # The kernel does not have the entry that it was asked to drop.
 _UNKNOWN: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENOTEMPTY, errno.EBUSY})
@@ -134,6 +135,21 @@ class KernelNotifier:
     async def invalidate_inode(self, ino: int, offset: int = 0, length: int = 0) -> bool:
         writers = self._invalidations if offset >= 0 else self._attributes
         return not self._attached or await writers.write(replies.inval_inode(ino, offset, length))
+
+    async def drop_pages(self, nodes: Iterable[int], timeout_s: float) -> bool:
+        """Drops the cached pages of these files, in their order. The kernel writes changed pages back before it drops
+        them. Returns False if the time was too short."""
+        left = iter(nodes)
+
+        async def drop() -> None:
+            for node in left:
+                await self.invalidate_inode(node)
+
+        tasks = [asyncio.create_task(drop()) for _ in range(DROPS_AT_ONCE)]
+        ended, late = await asyncio.wait(tasks, timeout=timeout_s)
+        for task in late:
+            task.cancel()
+        return not late and not [task for task in ended if task.exception() is not None]
 
     async def invalidate_entry(self, parent: int, name: bytes) -> None:
         if self._attached:

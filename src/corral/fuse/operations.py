@@ -3,7 +3,8 @@
 `table[opcode]` is called with (node id, header, body) and awaits only the filesystem, so it ends without suspending
 when the filesystem does. An opcode without an entry is answered with ENOSYS; then the kernel stops sending it or does
 the work itself. This module also counts the kernel's references: `known` has the number of the kernel's lookups for
-every node id. `undo` returns those of a reply that the kernel did not accept (FUSE-4).
+every node id. `undo` returns those of a reply that the kernel did not accept (FUSE-4). The ledger gets each
+reference before its reply (FUSE-13).
 """
 
 import errno
@@ -11,7 +12,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from fcntl import F_RDLCK, F_UNLCK, F_WRLCK
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, Protocol, TypeAlias, final
 
 from corral.api.gfs import (
     FALLOC_KEEP_SIZE,
@@ -23,11 +24,13 @@ from corral.api.gfs import (
     Filesystem,
     LockRange,
     Opened,
+    is_direct,
 )
 from corral.base.world import Buffer
 from corral.fuse import freezing, growing, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
+from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
 
 Payload: TypeAlias = bytes | Sequence[Buffer]
 Body: TypeAlias = tuple[Any, ...]
@@ -36,6 +39,16 @@ Handler: TypeAlias = Callable[[int, p.Head, Body], Any]
 _ATIME: Final = p.FATTR_ATIME | p.FATTR_ATIME_NOW  # with NOW set, the time in the request has no meaning
 _MTIME: Final = p.FATTR_MTIME | p.FATTR_MTIME_NOW
 _ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE})
+
+
+class Durability(Protocol):
+    """Shows which changes a crash of this process would lose."""
+
+    def unsynced(self, handle: int) -> int:
+        """Returns the transaction with the last change of an open file, or 0 if it is safe."""
+
+    def durable(self) -> int:
+        """Returns the newest durable transaction."""
 
 
 def _caller(head: p.Head, umask: int = 0) -> Caller:
@@ -47,8 +60,10 @@ class FuseOperations:
     """The handlers of all opcodes. INIT sets `dated_setattr` and `parallel_writes`, according to the kernel's
     version."""
 
-    def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies) -> None:
+    def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies, ledger: Ledger) -> None:
         self.filesystem = filesystem
+        self.durability: Durability | None = None
+        self._ledger: Final = ledger
         self._setattrs = setattrs
         self.freezes: freezing.Freezes | None = None
         self.dated_setattr = False
@@ -76,8 +91,29 @@ class FuseOperations:
 
     def _entry(self, entry: Entry) -> bytes:
         if entry.ino:
-            self.known[entry.ino] = self.known.get(entry.ino, 0) + 1
+            self._count(entry)
         return replies.entry_out(entry)
+
+    def _count(self, entry: Entry) -> None:
+        lookups = self.known[entry.ino] = self.known.get(entry.ino, 0) + 1
+        self._ledger.nodes.put(entry.ino, entry.generation, lookups)
+
+    def inherit(self) -> None:
+        """Takes over the references in the ledger, which an earlier process has given to the kernel."""
+        for thread in list(self._ledger.writers.at):  # Their changes are durable, or they are barred.
+            self._ledger.writers.remove(thread)
+        self.known.update({node: lookups for node, _, lookups in self._ledger.nodes.rows()})
+        for handle, node, flags in self._ledger.handles.rows():
+            self._note_open(handle, node, flags & FLAGS, direct=is_direct(flags & FLAGS) and not flags & DIRECTORY)
+
+    def forget_durable(self) -> None:
+        """Removes the writers from the ledger whose changes have become durable."""
+        writers = self._ledger.writers
+        if writers.at and self.durability is not None:
+            durable = self.durability.durable()
+            for thread, transaction, _ in writers.rows():
+                if transaction <= durable:
+                    writers.remove(thread)
 
     def forget(self, node: int, lookups: int) -> None:
         """The kernel dropped lookups. It cannot drop more than it has, so a surplus is counted and ignored."""
@@ -90,9 +126,11 @@ class FuseOperations:
             return
         if lookups == have:
             del self.known[node]
+            self._ledger.nodes.remove(node)
             self._setattrs.forgotten(node)
         else:
             self.known[node] = have - lookups
+            self._ledger.nodes.set_second(node, have - lookups)
         self.filesystem.forget(node, lookups)
 
     def undo(self, opcode: int, node: int, payload: bytes) -> list[Awaitable[None]]:
@@ -185,14 +223,20 @@ class FuseOperations:
         flags = (p.FOPEN_KEEP_CACHE if opened.keep else 0) | (0 if opened.flush else p.FOPEN_NOFLUSH)
         if opened.direct:
             flags |= p.FOPEN_DIRECT_IO | (p.FOPEN_PARALLEL_DIRECT_WRITES if self.parallel_writes else 0)
-            self._direct[opened.handle] = asked & O_SYNC
-        if asked & os.O_ACCMODE == os.O_RDWR:  # Only the kernel knows whether a direct file is mapped.
-            self.mappable[opened.handle] = node
-        self.opened[opened.handle] = node
+        self._note_open(opened.handle, node, asked, direct=opened.direct)
+        self._ledger.handles.put(opened.handle, node, asked)
         return replies.open_out(opened.handle, flags)
+
+    def _note_open(self, handle: int, node: int, asked: int, *, direct: bool) -> None:
+        if direct:
+            self._direct[handle] = asked & O_SYNC
+        if asked & os.O_ACCMODE == os.O_RDWR:  # Only the kernel knows whether a direct file is mapped.
+            self.mappable[handle] = node
+        self.opened[handle] = node
 
     def _release(self, node: int, handle: int, flock_owner: int | None) -> Awaitable[None]:
         self.opened.pop(handle, None)
+        self._ledger.handles.remove(handle)
         self._direct.pop(handle, None)
         self.mappable.pop(handle, None)
         return self.filesystem.release(node, handle, flock_owner)
@@ -241,6 +285,9 @@ class FuseOperations:
         return replies.write_out(written)
 
     async def flush(self, node: int, head: p.Head, body: Body) -> Payload:
+        if self.durability is not None and head[6] and (transaction := self.durability.unsynced(body[0])):
+            known = self._ledger.writers.get(head[6])
+            self._ledger.writers.put(head[6], transaction if known is None else max(transaction, known[0]), 0)
         await self.filesystem.flush(node, body[0], body[3])
         return b""
 
@@ -251,6 +298,7 @@ class FuseOperations:
 
     async def fsync(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.fsync(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
+        self.forget_durable()
         return b""
 
     async def fallocate(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -287,6 +335,7 @@ class FuseOperations:
     async def opendir(self, node: int, head: p.Head, body: Body) -> Payload:
         opened = await self.filesystem.opendir(node, body[0], _caller(head))
         self.opened[opened.handle] = node
+        self._ledger.handles.put(opened.handle, node, body[0] | DIRECTORY)
         return replies.open_out(opened.handle, p.FOPEN_CACHE_DIR | p.FOPEN_KEEP_CACHE if opened.keep else 0)
 
     async def readdir(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -299,11 +348,10 @@ class FuseOperations:
         for index, dirent in enumerate(entries):
             if dirent.entry is None or not dirent.entry.ino:
                 continue
-            ino = dirent.entry.ino
             if index < sent:
-                self.known[ino] = self.known.get(ino, 0) + 1
+                self._count(dirent.entry)
             else:
-                self.filesystem.forget(ino, 1)
+                self.filesystem.forget(dirent.entry.ino, 1)
         return payload
 
     async def releasedir(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -312,6 +360,7 @@ class FuseOperations:
 
     def _releasedir(self, node: int, handle: int) -> Awaitable[None]:
         self.opened.pop(handle, None)
+        self._ledger.handles.remove(handle)
         if self.freezes is not None:
             self.freezes.closed(handle)
         return self.filesystem.releasedir(node, handle)
@@ -336,6 +385,10 @@ class FuseOperations:
             wait=head[1] == p.SETLKW,
             flock=bool(lk_flags & p.LK_FLOCK),
         )
+        if lk_flags & p.LK_FLOCK:
+            self._ledger.mark(handle, FLOCKED, type_ != F_UNLCK)
+        elif type_ != F_UNLCK:  # Other ranges and owners may be left after an unlock, so this mark stays.
+            self._ledger.mark(handle, RECORD_LOCKED)
         return b""
 
 

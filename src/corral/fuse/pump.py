@@ -13,6 +13,7 @@ from corral.fuse import protocol as p
 from corral.fuse import transfers
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import LARGE_SLOTS, SLOTS, SMALL, Calls, Results
+from corral.fuse.ledger import STAMP
 from corral.fuse.transfers import PAGE
 from corral.real.aio import address_of
 from corral.real.disk import RealDisk
@@ -22,7 +23,7 @@ from corral.real.workers import Workers
 
 HUGE_PAGE: Final = 2 << 20
 
-MakeCalls: TypeAlias = Callable[[memoryview, int, int, int, int], Calls]
+MakeCalls: TypeAlias = Callable[[memoryview, int, int, int, int, memoryview], Calls]
 
 
 def fastest_calls() -> MakeCalls:
@@ -60,9 +61,9 @@ class RealPump:
             self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         except OSError as error:
             return f"it has no memory or no descriptor for them ({error.strerror})"
-        disk = self._disk.lend()
+        disk, stamps = self._disk.lend(), self._fuse.stamps[STAMP:]
         try:
-            self._calls = self._make_calls(self._memory, SLOTS, self._fuse.fd, disk, self._wake)
+            self._calls = self._make_calls(self._memory, SLOTS, self._fuse.fd, disk, self._wake, stamps)
         except OSError as error:
             os.close(self._wake)
             self._disk.take_back()

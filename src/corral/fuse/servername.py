@@ -7,6 +7,7 @@ import ctypes
 from typing import Final
 
 NAME: Final = "corral:"  # the kernel keeps 15 characters
+GUARDIAN: Final = "corral-guard"  # A guardian has this name while another process serves.
 NO_CONNECTION: Final = 0  # the kernel gives this number to no mount
 _PR_SET_NAME: Final = 15
 
@@ -15,6 +16,10 @@ def take_name(connection: int) -> None:
     """Names the calling process after the connection that it serves. NO_CONNECTION: the connection has ended, so the
     next mount can get its number."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"{NAME}{connection}".encode(), 0, 0, 0)
+
+
+def take_guardian_name() -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_NAME, GUARDIAN.encode(), 0, 0, 0)
 
 
 def connection_of(process: str) -> int | None:

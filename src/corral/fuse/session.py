@@ -7,7 +7,8 @@ must not ask for the current task (asyncio.timeout does).
 
 States: starting (before the reply to INIT) → serving → ended (unmounted or aborted), or serving → refusing (withdrawn,
 or a bug in corral: every request gets EIO while the caches are dropped) → ended. `closed` completes after the
-filesystem's `destroy` has returned.
+filesystem's `destroy` has returned. If the mount point stays, the session leaves the connection to the guardian, and
+neither drops caches nor aborts (docs/design/restart.md).
 
 Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
@@ -31,10 +32,9 @@ import errno
 import os
 import select
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from itertools import islice
-from mmap import mmap
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final
 
 from corral.api.gfs import Filesystem, FileUse, WaitingRequest
 from corral.base.coroutines import awaited_by, resume
@@ -45,15 +45,18 @@ from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.applied import Asking
+from corral.fuse.barred import Barred
 from corral.fuse.control import write_control
 from corral.fuse.direct import DirectLoop
 from corral.fuse.errors import Withdrawn
 from corral.fuse.freezing import Freezes
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
+from corral.fuse.ledger import MINOR, Ledger
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
-from corral.fuse.operations import FuseOperations, Payload
+from corral.fuse.operations import Durability, FuseOperations, Payload
+from corral.fuse.requests import FuseStatistics, Waiting
 from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling
 
@@ -64,7 +67,8 @@ SUSPENDED_MAX: Final = 16384  # requests that wait, other than reads and writes;
 CLOSE_GRACE_S: Final = 30.0  # the time at the end for requests that change something; then they are cancelled
 ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal; then caches are dropped anyway
 CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
-DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
+PASS_POLL_S: Final = 0.001
+DURABLE_S: Final = 0.5  # This is the time between two searches for writers whose changes are durable.
 RECEIVED_S: Final = 10.0  # the longest wait for the requests that the kernel has queued
 FROZEN_MAX: Final = 1 << 30  # Up to this many bytes of writes can wait for a thaw without blocking other requests.
 THREADS_ASKING: Final = 1024  # Threads may have queued this many requests in addition to the background requests.
@@ -74,47 +78,6 @@ _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
 # These requests are never refused for lack of room: the kernel does not repeat them, and the resources they release
 # would leak.
 _RELEASING: Final = frozenset({p.RELEASE, p.RELEASEDIR, p.FLUSH})
-
-
-class FuseStatistics(NamedTuple):
-    requests: dict[str, int]
-    inline: int  # requests with an immediate reply
-    suspended: int  # requests that had to wait and became tasks
-    waiting: int  # the tasks that wait now
-    held: int  # replies that `may_reply` holds back now
-    interrupted: int
-    malformed: int
-    unsupported: int
-    refused: int  # for lack of room
-    undone: int  # replies that the kernel did not accept
-    forgets_excessive: int
-    notifications: int
-    nodes_known: int
-    longest_ns: int  # the longest time for which one request blocked the loop
-    minor: int
-    read_bytes: int  # bytes that programs have read, except from the kernel's cache
-    write_bytes: int
-    direct: int = 0  # reads and writes that the direct loop has served
-
-
-@final
-class _Waiting:
-    """A request whose handler is suspended. `signalled`: its caller has received a signal. `interrupted`: the handler
-    was cancelled for that."""
-
-    __slots__ = ("interrupted", "mapping", "node", "opcode", "pid", "signalled", "since", "size", "task", "unique")
-
-    def __init__(self, unique: int, opcode: int, node: int, pid: int, size: int) -> None:
-        self.unique = unique
-        self.size = size  # the bytes of a read or write
-        self.opcode = opcode
-        self.node = node
-        self.pid = pid
-        self.since = time.monotonic_ns()
-        self.signalled = False
-        self.interrupted = False
-        self.mapping: mmap | None = None
-        self.task: asyncio.Task[None] | None = None
 
 
 class Session:
@@ -130,6 +93,7 @@ class Session:
         abort: Callable[[], object] | None = None,
         polling: Polling | None = None,
         max_background: int | None = None,
+        ledger: Ledger | None = None,
     ) -> None:
         """Prepares the session of an open connection. `max_background`: a descriptor of the kernel's control file of
         this name, which the session closes."""
@@ -142,8 +106,14 @@ class Session:
         self._limits = limits
         self._abort = abort
         self._polling = polling or Polling(loop)
-        self._device = dev.FuseDevice(fd, limits.max_write)
-        self._operations = FuseOperations(filesystem, notifier.setattrs)
+        self.ledger: Final = ledger or Ledger()
+        self.barred: Barred | None = None  # This is set while it may refuse a request.
+        self.leaves: Callable[[str], bool] = lambda _reason: False
+        """Returns True if the guardian takes the connection after this failure. The ledger is then detached."""
+        self.has_left = False
+        self._forgetting = 0
+        self._device = dev.FuseDevice(fd, limits.max_write, self.ledger.stamps)
+        self._operations = FuseOperations(filesystem, notifier.setattrs, self.ledger)
         notifier.setattrs.asking = self._asking
         notifier.setattrs.is_held = self._holds_setattr
         notifier.all_received = self._all_received
@@ -157,7 +127,7 @@ class Session:
         self._stall_timer: asyncio.TimerHandle | None = None
         self._minor = 0
         self._failure: BaseException | None = None
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, Waiting] = {}
         self._signalled = Signalled(loop, self._killed)
         self._signalled.is_frozen = self._is_frozen
         self._waits_for_thaw: Callable[[object], bool] | None = None
@@ -178,6 +148,54 @@ class Session:
     def start(self) -> None:
         self._reading = True
         self._loop.add_reader(self._device.fd, self._readable)
+
+    def resume(self, backlog: list[bytes]) -> None:
+        """Starts to serve a connection that an earlier process has served, beginning with the requests that it left."""
+        self._minor = self.ledger.words[MINOR]
+        self._operations.inherit()
+        self._begin()
+        self.start()
+        for request in backlog:
+            self._device.take(memoryview(request))
+            self.serve(len(request))
+
+    async def pass_on(self, keeps_waiting: Callable[[object], bool]) -> list[bytes]:
+        """Stops serving for a restart, and returns the unanswered requests. `keeps_waiting(future)` returns whether a
+        request that awaits this future waits for the next process. Raises Withdrawn."""
+        self._stop_reading()
+        while self._serving and (  # noqa: ASYNC110 (four kinds of events can end this wait)
+            self._background
+            or self._forgetting
+            or (self._held is not None and self._held.replies)
+            or not all(each.can_pass(keeps_waiting) for each in self._waiting.values())
+        ):
+            await asyncio.sleep(PASS_POLL_S)
+        if not self._serving:
+            raise Withdrawn("the mount has ended")
+        backlog: list[bytes] = []
+        for waiting in self._waiting.values():
+            if waiting.is_own:
+                self._refuse(waiting.unique)  # Otherwise its thread would keep this process from ending.
+            else:
+                backlog += waiting.as_backlog()
+            self._cancel(waiting)
+        self._serving, self.has_left = False, True
+        self.ledger.detach()
+        self.notifier.detach()
+        if self._direct is not None:
+            self._direct.close()
+        self.closed.set_result(None)
+        await asyncio.sleep(PASS_POLL_S)  # The cancellations reach their handlers.
+        return backlog
+
+    def watch_durability(self, durability: Durability) -> None:
+        """Keeps the threads in the ledger whose closed files have changes that are not durable."""
+        self._operations.durability = durability
+        self._operations.forget_durable()
+        if self.barred is not None and not self.barred.is_needed:
+            self.barred = None
+        if self._serving:
+            self._loop.call_later(DURABLE_S, self.watch_durability, durability)
 
     async def run(self) -> None:
         """Returns when the mount has ended and the filesystem is destroyed.
@@ -212,7 +230,7 @@ class Session:
         if not self._serving:
             return True
         end = self._loop.time() + timeout_s
-        written = await self._drop_pages(dict.fromkeys(self._operations.mappable.values()), timeout_s)
+        written = await self.notifier.drop_pages(dict.fromkeys(self._operations.mappable.values()), timeout_s)
         while written and not self.notifier.waits_for_writes:
             # The kernel may have begun to write pages back before it was asked to drop them. It does this by writes
             # without a thread, and sends more of them when it has received replies.
@@ -345,7 +363,7 @@ class Session:
         return sum(self._counts) + (0 if self._direct is None else self._direct.reads + self._direct.writes)
 
     def _set_background(self, number: int) -> None:
-        if self._max_background is not None:
+        if self._max_background is not None and not self.has_left:
             write_control(self._max_background, number)
 
     def _pace(self) -> None:
@@ -413,6 +431,9 @@ class Session:
         if handler is None or not self._minor:
             self._control(opcode, unique, node, body)
             return
+        if self.barred is not None and self.barred.refuses(opcode, head[6], body):
+            self._answer(unique, opcode, node, errno.EIO, b"")
+            return
         hitters = self.hitters
         hitters.left -= 1
         if not hitters.left:
@@ -429,9 +450,9 @@ class Session:
         if opcode == p.WRITE and device.crowded:
             # There is no mapping left in case this request has to wait, so it gets a copy.
             copy = (*body[:-1], bytes(body[-1]))
-            self._drive(handler(node, head, copy), unique, opcode, node, pid, size, copied=True)
+            self._drive(handler(node, head, copy), unique, opcode, node, pid, size, length, copy[-1])
         else:
-            self._drive(handler(node, head, body), unique, opcode, node, pid, size)
+            self._drive(handler(node, head, body), unique, opcode, node, pid, size, length, None)
 
     def _undecodable(self, opcode: int, unique: int, node: int) -> None:
         if p.LAYOUTS[opcode] is None:
@@ -450,8 +471,8 @@ class Session:
         node: int,
         pid: int,
         size: int,
-        *,
-        copied: bool = False,
+        length: int,
+        copy: bytes | None,
     ) -> None:
         try:
             first = coroutine.send(None)
@@ -465,15 +486,20 @@ class Session:
             self._answer(unique, opcode, node, errno.EIO, b"")
             self._end(bug)
         else:
-            self._suspend(coroutine, first, _Waiting(unique, opcode, node, pid, size), copied)
+            waiting = Waiting(unique, opcode, node, pid, size)
+            waiting.head = self._device.request(p.HEADER_BUFFER if opcode == p.WRITE else length)
+            if opcode == p.WRITE:
+                waiting.rest = self._device.data[:size] if copy is None else copy
+            self._suspend(coroutine, first, waiting, copy is not None)
 
-    def _suspend(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: _Waiting, copied: bool) -> None:
+    def _suspend(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting, copied: bool) -> None:
         self._suspended += 1
         if waiting.opcode == p.WRITE and not copied:
             waiting.mapping = self._device.detach()
             assert waiting.mapping is not None, "FUSE-2"
         assert waiting.unique not in self._waiting, "FUSE-1"
         self._waiting[waiting.unique] = waiting
+        self.ledger.requests.add(waiting.unique)
         self._count_waiting(waiting.node, 1)
         self.notifier.setattrs.arrived(waiting.opcode, waiting.node, waiting.pid)
         waiting.task = self._loop.create_task(self._finish(coroutine, first, waiting))
@@ -484,7 +510,7 @@ class Session:
             self._refused += 1
             self._cancel(waiting)
 
-    async def _finish(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: _Waiting) -> None:
+    async def _finish(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting) -> None:
         error = 0
         payload: Payload = b""
         bug: BaseException | None = None
@@ -516,7 +542,7 @@ class Session:
         if bug is not None:
             self._end(bug)
 
-    def _cancel(self, waiting: _Waiting) -> None:
+    def _cancel(self, waiting: Waiting) -> None:
         """Cancel after the task's first step, so that the cancellation always reaches the handler at its wait."""
         assert waiting.task is not None
         self._loop.call_soon(waiting.task.cancel)
@@ -538,13 +564,15 @@ class Session:
             self._malformed += 1
             self._answer(unique, opcode, node, errno.EIO, b"")
 
-    def _forget(self, batch: Iterator[tuple[int, int]]) -> None:
+    def _forget(self, batch: Iterator[tuple[int, int]], is_rest: bool = False) -> None:
         """A batch may fill the buffer with 65,000 nodes. The rest of a long batch is handled in the next turn of the
         loop. Counts stay right, because a lookup in between adds to the remaining ones."""
+        self._forgetting -= is_rest
         for node, lookups in islice(batch, FORGETS_A_TURN):
             self._operations.forget(node, lookups)
         if self._serving and batch.__length_hint__():  # type: ignore[attr-defined]
-            self._loop.call_soon(self._forget, batch)
+            self._forgetting += 1
+            self._loop.call_soon(self._forget, batch, True)
 
     def _init(self, unique: int, body: tuple[Any, ...]) -> None:
         major, minor, max_readahead, offered, rest = body
@@ -556,7 +584,7 @@ class Session:
             self._answer(unique, p.INIT, 0, errno.EPROTO, b"")
             self._end(error)
             return
-        self._minor = agreed.minor
+        self._minor = self.ledger.words[MINOR] = agreed.minor
         self._answer(unique, p.INIT, 0, 0, agreed.payload)
         if self._minor:
             self._begin()
@@ -594,7 +622,7 @@ class Session:
         elif self._held is not None and (held := self._held.find(unique)) is not None:
             self._held.end(held)
 
-    def _end_wait(self, waiting: _Waiting) -> None:
+    def _end_wait(self, waiting: Waiting) -> None:
         waiting.interrupted = True
         self._interrupted += 1
         self._cancel(waiting)
@@ -614,6 +642,7 @@ class Session:
     ) -> None:
         held = self._held
         if held is not None and self._serving and (held.replies or not held.may_reply()):
+            self.ledger.requests.add(unique)
             held.hold(HeldReply(unique, opcode, node, pid, error, payload))
             if signalled:
                 self._signalled.add(unique, opcode, pid)
@@ -639,6 +668,7 @@ class Session:
                 self._device.send_gathered([replies.HEADER.pack(size, 0, unique), *payload])
         except OSError as failure:
             self._not_accepted(failure, opcode, node, error, payload)
+        self.ledger.requests.remove(unique)
 
     def _not_accepted(self, failure: OSError, opcode: int, node: int, error: int, payload: Payload) -> None:
         """The kernel refused a reply: the connection has ended, the caller has, or the reply is invalid."""
@@ -678,6 +708,7 @@ class Session:
                 self.unmounted.set_result(None)
             self._end(None)
         else:
+            self._stop_reading()  # No guardian can keep this connection.
             self._end(Withdrawn(f"the kernel's connection was aborted ({error.strerror})"))
         self._stop_reading()
 
@@ -691,8 +722,12 @@ class Session:
             return
         self._serving = False
         self._failure = failure
-        self._window.lift()  # every request is refused from here on
-        self._pace()
+        if failure is not None and self._reading and self.leaves(str(failure) or repr(failure)):
+            self.has_left = True
+            self._stop_reading()
+        else:
+            self._window.lift()  # every request is refused from here on
+            self._pace()
         if failure is not None and not isinstance(failure, ClusterError):
             # Do this first: the operation may be half done, and must not be committed in that state.
             self.filesystem.withdraw(f"a bug in corral: {failure!r}")
@@ -703,6 +738,8 @@ class Session:
         self._ending = self._loop.create_task(self._close())
 
     def _refuse(self, unique: int) -> None:
+        if self.has_left:
+            return  # The guardian or the next process answers it.
         try:
             self._device.send(replies.error(unique, errno.EIO))
         except OSError:
@@ -716,7 +753,7 @@ class Session:
             harmless = waiting.opcode in READ_ONLY or waiting.opcode == p.SETLKW or self._is_frozen(waiting.unique)
             if harmless or self._failure is not None:
                 self._cancel(waiting)
-        if self._failure is not None:
+        if self._failure is not None and not self.has_left:
             await self._drop_caches(tasks)
         self._stop_reading()
         self.notifier.detach()
@@ -735,6 +772,7 @@ class Session:
         # A notifier thread in the kernel still uses the descriptor, until the connection has ended.
         if await self._loop.run_in_executor(None, self.notifier.join, 1.0):
             self._device.close()
+        self.ledger.close()
         control, self._max_background = self._max_background, None
         if control is not None:
             os.close(control)
@@ -755,24 +793,9 @@ class Session:
             # Open files come first, because the time may not suffice for all. The other files can be working
             # directories.
             opened = dict.fromkeys(self._operations.opened.values())
-            await self._drop_pages([*opened, *self._operations.known], CACHE_DROP_S)
+            await self.notifier.drop_pages([*opened, *self._operations.known], CACHE_DROP_S)
         if self._abort is not None:
             await self._loop.run_in_executor(None, self._abort)
-
-    async def _drop_pages(self, nodes: Iterable[int], timeout_s: float) -> bool:
-        """Drops the cached pages of these files, in their order. The kernel writes changed pages back before it drops
-        them. Returns False if the time was too short."""
-        left = iter(nodes)
-
-        async def drop() -> None:
-            for node in left:
-                await self.notifier.invalidate_inode(node)
-
-        tasks = [self._loop.create_task(drop()) for _ in range(DROPS_AT_ONCE)]
-        ended, late = await asyncio.wait(tasks, timeout=timeout_s)
-        for task in late:
-            task.cancel()
-        return not late and not [task for task in ended if task.exception() is not None]
 
 
 async def _quietly(cleanup: Any) -> None:

@@ -17,6 +17,8 @@ import threading
 import time
 from typing import Final, NamedTuple, TypeAlias, final
 
+from corral.api.gfs import INO_MASK
+
 QUICK_TRIES: Final = 10  # tries without a pause between them
 PAUSE_S: Final = 0.001
 PATIENCE_S: Final = 30.0  # the kernel ignores the size in a reply while a program writes to the file or truncates it
@@ -69,7 +71,7 @@ class Learning:
         file = _open(mountpoint, self.ino, self._generation, self._path)
         try:
             known = _statx(file, _DONT_SYNC)
-            if (known.device, known.ino) != (device, self.ino):
+            if (known.device, known.ino) != (device, self.ino & INO_MASK):
                 raise _failure(errno.ESTALE)  # something else is mounted there, or a file has got this name
             self._file = file
             _learn(file)

@@ -3,7 +3,8 @@
 This is the reference of _transfers.c, which a compiled wheel uses in its place. Both have the same tests.
 
 The memory is divided equally among the slots. A slot has the 80 bytes before the data at the end of its first page. So
-the data begins on a page, as O_DIRECT requires, and is never copied.
+the data begins on a page, as O_DIRECT requires, and is never copied. The first bytes of a request arrive in the slot's
+stamp of the ledger.
 """
 
 import mmap
@@ -14,6 +15,7 @@ from typing import Final, final
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.direct import Request, Results
+from corral.fuse.ledger import STAMP
 from corral.real.aio import Queue
 
 PAGE: Final = mmap.PAGESIZE
@@ -26,10 +28,11 @@ _FOR_THE_FILESYSTEM: Final = os.O_APPEND | os.O_SYNC
 
 @final
 class _Slot:
-    def __init__(self, memory: memoryview, start: int, end: int) -> None:
+    def __init__(self, memory: memoryview, start: int, end: int, stamp: memoryview) -> None:
         self.at: Final = start + PAGE
         self.room: Final = end - self.at
         self.request: Final = memory[self.at - p.HEADER_BUFFER : end]
+        self.buffers: Final = (stamp, self.request[STAMP:])
         self.reply: Final = memory[self.at - replies.HEADER_SIZE : end]
         self.opcode = 0
         self.unique = 0
@@ -42,9 +45,14 @@ class Transfers:
     """Implements `direct.Calls` for the descriptors `fuse` and `disk`. The kernel signals each result to the eventfd
     `wake`. The constructor raises OSError if the kernel gives no asynchronous I/O."""
 
-    def __init__(self, memory: memoryview, slots: int, fuse: int, disk: int, wake: int) -> None:
+    def __init__(self, memory: memoryview, slots: int, fuse: int, disk: int, wake: int, stamps: memoryview) -> None:
         room = len(memory) // slots
-        self._slots: Final = [_Slot(memory, index * room, (index + 1) * room) for index in range(slots)]
+        if len(stamps) < slots * STAMP:
+            raise ValueError("there is not a stamp for each slot")
+        self._slots: Final = [
+            _Slot(memory, index * room, (index + 1) * room, stamps[index * STAMP : (index + 1) * STAMP])
+            for index in range(slots)
+        ]
         self._fuse: Final = fuse
         self._queue: Final = Queue(memory, slots, wake)
         self._queue.fd = disk
@@ -52,11 +60,12 @@ class Transfers:
     def receive(self, index: int) -> Request | None:
         slot = self._slots[index]
         try:
-            length = os.readv(self._fuse, (slot.request,))
+            length = os.readv(self._fuse, slot.buffers)
         except (BlockingIOError, FileNotFoundError):  # The kernel may have withdrawn a request.
             return None
         if not length:
             return None
+        slot.request[:STAMP] = slot.buffers[0]
         stated, opcode, unique, extensions, handle, offset, size, kind, flags = _REQUEST.unpack_from(slot.request)
         if opcode == p.READ:
             is_transfer = length == p.HEADER_BUFFER and kind & p.READ_LOCK_OWNER and size <= slot.room

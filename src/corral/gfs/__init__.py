@@ -6,6 +6,7 @@ docs/design/gfs.md describes its locks and their order, commit, allocation and r
     journal/    transactions, commits and their replay
     locking/    glocks, which protect the caches; posix/ has the locks that programs take
     kernel/     the kernel's caches of the mount, and their coherence
+    restart/    the end and the beginning of a process under a mount point that stays
     ops/        the operations on names and files
     tools/      mkfs, fsck and tune, which work on a filesystem that is not mounted
 

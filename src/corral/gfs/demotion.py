@@ -4,15 +4,14 @@
 
 A file that is open, or that the kernel knows, needs no lock of its own while this node holds the inode's glock, because
 a node frees an inode only under that glock in EX. Before the inode's glock is given up, the iopen glock is taken in SH
-(`_publish_use`). It shows the other nodes that the file is in use here, and is kept until that ends (GFS-27).
+(`Volume.show_use`). It shows the other nodes that the file is in use here, and is kept until that ends (GFS-27).
 """
 
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
-from corral.gfs.disk.inode import Inode
-from corral.gfs.locking.glock import EX, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
+from corral.gfs.locking.glock import EX, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, UN, Glock
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.volume import Volume
 
@@ -40,7 +39,7 @@ class Demotion:
                 if cached.write_opens:
                     target = UN  # pages of a file that is open for writing are cached under EX only
                 if target == UN:
-                    await self._publish_use(cached)
+                    await volume.show_use(cached)
                     volume.changes.invalidating(cached.number)
                     await volume.kernel.invalidate(cached)
             if glock.kind != IOPEN:
@@ -65,18 +64,6 @@ class Demotion:
         if glock.kind == IOPEN and target == UN:
             # Another node wants to free an unlinked inode that was used here. The last node to release it tries again.
             volume.world.spawn(self._reclaim(glock.number, 0), "gfs: reclaim")
-
-    async def _publish_use(self, inode: Inode) -> None:
-        """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
-        if not inode.in_use() or inode.iopen is not None or inode.number == self.volume.root:
-            return
-        locks = self.volume.locks
-        glock = locks.table.get(IOPEN, inode.number)
-        await locks.hold(glock, SH)
-        if inode.in_use():
-            inode.iopen = glock
-        else:  # closed or forgotten in the meantime
-            locks.drop(glock, SH)
 
     def _forget_cached(self, glock: Glock) -> None:
         cached = glock.cached

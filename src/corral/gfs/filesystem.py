@@ -25,6 +25,7 @@ Which part does what:
     discards     discards free blocks on the device
     recovery     replays the journals of failed nodes
     freezing     stops and resumes all changes, for a snapshot
+    pausing      brings the mount to rest for a restart; `resuming` continues it in the next process
 
 `Demotion` writes back and drops what a lock protects before another node gets it.
 """
@@ -69,6 +70,8 @@ from corral.gfs.ops.references import References
 from corral.gfs.ops.renames import Renames
 from corral.gfs.ops.superblocks import Superblocks
 from corral.gfs.recovery import JournalRecovery
+from corral.gfs.restart.pausing import Pausing
+from corral.gfs.restart.resuming import Resuming
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume, VolumeOptions
 
@@ -102,14 +105,17 @@ class GfsFilesystem:
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
         self.files = FileOperations(self.names, self.content)
-        self.records = RecordLocks(world, volume.locks, slot)
-        self.flocks = Flocks(world, lockspace)
+        self.records = RecordLocks(world, volume.locks, slot, volume.graces)
+        self.flocks = Flocks(world, lockspace, volume.graces)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
         self.grower = Grower(self.superblocks)
         self.discards = Discards(volume, self.allocation)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
+        self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)
+        self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery)
+        volume.graces.changed = self._grace_ended
         volume.locks.demote = Demotion(volume, self.records, self.references.reclaim_quietly).demote
         volume.locks.withdraw = volume.withdraw
         self._lockspace: Final = lockspace
@@ -169,6 +175,20 @@ class GfsFilesystem:
         """True if the mount has withdrawn with changes that were not durable, so they may be lost."""
         return self.volume.withdrawn is not None and not self.volume.journal.all_durable
 
+    def unsynced(self, handle: int) -> int:
+        """Returns the transaction with the last change of an open file, or 0 if its content is safe from a crash of
+        this process."""
+        found = self.handles.by_number.get(handle)
+        if found is None or not found.writable:
+            return 0
+        inode = found.inode
+        has_data = inode.data is not None and not inode.data.is_clean
+        return inode.transaction if has_data or inode.metadata_transaction > self.durable() else 0
+
+    def durable(self) -> int:
+        """Returns the newest durable transaction."""
+        return self.volume.journal.durable
+
     # --- recovery ----------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
@@ -203,6 +223,11 @@ class GfsFilesystem:
         await self.creation.load_range()
         self._live = True
         self._tidy_up()
+
+    def _grace_ended(self) -> None:
+        self.records.finished()
+        if self._live and not self.volume.refuses():
+            self._resume()
 
     def _resume(self) -> None:
         self.references.begin_reclaims()

@@ -9,8 +9,9 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.kernel.view import KernelView, Place
-from corral.gfs.locking.glock import INODE, IOPEN
+from corral.gfs.locking.glock import INODE, IOPEN, SH
 from corral.gfs.locking.glocks import Glocks
+from corral.gfs.restart.state import KnownFile
 
 INODES_MAX: Final = 20_000  # above this number, an inode stays only while it is in use
 DEPTH_MAX: Final = 64  # directories in a path
@@ -23,6 +24,8 @@ class InodeTable:
 
     def __init__(self, locks: Glocks, kernel: KernelCaches, blocks: int) -> None:
         self.by_number: OrderedDict[int, Inode] = OrderedDict()  # the inode to be examined next comes first
+        # The kernel knows these files from an earlier process. Each gets its object when it is first needed.
+        self.inherited: Final[dict[int, KnownFile]] = {}
         self._by_name: Final[dict[Place, Inode]] = {}  # the files that the kernel has found by these names last
         self._locks: Final = locks
         self._kernel: Final = kernel
@@ -33,7 +36,7 @@ class InodeTable:
     def inode(self, number: int, formal: int) -> Inode:
         """The object for a file that is known by both numbers. Reads nothing. Raises ESTALE if the block now belongs to
         another file."""
-        inode = self.by_number.get(number)
+        inode = self._find(number)
         if inode is None:
             inode = Inode(number, self._locks.table.get(INODE, number), formal)
             self.register(inode)
@@ -51,7 +54,7 @@ class InodeTable:
         """The inode to which the kernel refers by a node id that it has received before, or has taken from a file
         handle. No node frees a file that a kernel knows (GFS-27), so the block has not changed its file."""
         number = self._kernel.number_of(ino)
-        inode = self.by_number.get(number)
+        inode = self._find(number)
         if inode is not None and not (inode.loaded or inode.in_use() or inode.glock.queue):
             inode = None  # nothing refers to the earlier file in this block: take the file that is there now
             del self.by_number[number]
@@ -61,12 +64,39 @@ class InodeTable:
             inode = self.inode(number, 0)
         return inode
 
+    def _find(self, number: int) -> Inode | None:
+        inode = self.by_number.get(number)
+        if inode is None and number in self.inherited:
+            known = self.inherited.pop(number)
+            inode = Inode(number, self._locks.table.get(INODE, number), known.generation)
+            inode.view.inherited(known.lookups, known.size_min, known.size_max)
+            if known.parent:
+                self.name(inode, (known.parent, known.name))
+            self.register(inode)
+        return inode
+
+    def inherit(self, number: int, known: KnownFile) -> None:
+        """Adds a file that the kernel knows from an earlier process. This mount may have looked at the block before,
+        to see whether it is unlinked."""
+        self.inherited[number] = known
+        seen = self.by_number.get(number)
+        if seen is None:
+            return
+        del self.inherited[number]
+        if seen.formal in (0, known.generation):
+            seen.formal = known.generation
+            seen.view.inherited(known.lookups, known.size_min, known.size_max)
+            if seen.loaded:
+                seen.view.glock_arrived(seen.size)
+        else:
+            self._kernel.retire(known.node)
+
     def path_of(self, ino: int) -> bytes:
         """The path by which the kernel has found a file last, from what is in memory. If the path does not begin with
         /, some directories above it are missing. It is empty if nothing is known."""
         names: list[bytes] = []
         while ino != ROOT and len(names) < DEPTH_MAX:
-            inode = self.by_number.get(self._kernel.number_of(ino))
+            inode = self._find(self._kernel.number_of(ino))
             if inode is None or inode.view.last_name is None:
                 return b"/".join(reversed(names))
             ino, name = inode.view.last_name
@@ -81,17 +111,30 @@ class InodeTable:
 
     def register(self, inode: Inode) -> None:
         """Makes this the object for its block."""
-        before = self.by_number.pop(inode.number, None)
-        if before is not None and before is not inode:
-            # The kernel knows an earlier file in this block only if the filesystem is damaged. Open handles keep the
-            # old object, which stays stale.
-            inode.view, before.view = before.view, KernelView()
-            before.loaded = False
-            before.freed = True
+        before = self._find(inode.number)
+        if before is not None:
+            del self.by_number[inode.number]
+            if before is not inode:
+                self._replace(before, inode)
         self.by_number[inode.number] = inode
         inode.glock.cached = inode
         if len(self.by_number) > INODES_MAX:
             self._shed()
+
+    def _replace(self, before: Inode, inode: Inode) -> None:
+        """The kernel knows the earlier file of a block only after a failure of this node, or if the filesystem is
+        damaged. The new file then gets another node id. Open handles keep the old object, which stays stale."""
+        if before.view.lookups:
+            self._kernel.retire(self._kernel.ino_of(before.number))
+            self.name(before, None)
+        else:
+            inode.view = before.view
+        before.view = KernelView()
+        before.loaded = False
+        before.freed = True
+        iopen, before.iopen = before.iopen, None
+        if iopen is not None:
+            self._locks.drop(iopen, SH)
 
     # --- names in the kernel -----------------------------------------------------------------------------------------
 
@@ -120,7 +163,7 @@ class InodeTable:
 
     def drop_lookups(self, number: int, lookups: int) -> Inode | None:
         """The kernel has forgotten `lookups` replies that named this inode. Returns the inode if none is left."""
-        inode = self.by_number.get(number)
+        inode = self._find(number)
         if inode is None:
             return None
         inode.view.forgotten(lookups)

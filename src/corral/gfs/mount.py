@@ -127,6 +127,8 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     ring = await ring_of(device, superblock, volume.system, slot)
     wall = volume.world.wall_ns()
     state = await replay_slot(device, ring, slot, superblock.uuid, wall, permit=filesystem.recovery.permit)
+    if not state.clean:
+        filesystem.recovery.found_open[slot] = state.head.sequence
     if state.images:
         filesystem.recovery.replayed.append(slot)
         volume.system = await read_master(device, superblock)

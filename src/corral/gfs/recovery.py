@@ -46,6 +46,7 @@ class JournalRecovery:
         self.totals: Final = totals
         self.started = -1
         self.replayed: list[int] = []  # slots, for the statistics
+        self.found_open: dict[int, int] = {}  # By slot, this is the sequence of the last head that was replayed here.
         self.scan_wanted = False  # a failed node, or an earlier mount, may have left unlinked inodes
         self.unmerged: set[int] = set()  # slots recovered here whose statfs changes are not in the totals yet
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
@@ -145,6 +146,7 @@ class JournalRecovery:
         state = await replay_slot(volume.device, ring, slot, uuid, wall, self._erase_freed, self.permit)
         if not state.clean:
             self.replayed.append(slot)
+            self.found_open[slot] = state.head.sequence
             self.scan_wanted = True
         self.unmerged.add(slot)
 

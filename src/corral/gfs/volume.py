@@ -34,9 +34,10 @@ from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
 from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.locking.features import Features
-from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, NONDISK, NONDISK_SIZE, RGRP, SH, SYNCING, Glock
+from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, IOPEN, NONDISK, NONDISK_SIZE, RGRP, SH, SYNCING, Glock
 from corral.gfs.locking.glocks import Glocks
 from corral.gfs.pace import NODE_STEPS, Pace
+from corral.gfs.restart.graces import Graces
 from corral.gfs.turns import Turns
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
@@ -106,6 +107,8 @@ class Volume:
         self.inodes = InodeTable(self.locks, self.kernel, superblock.blocks)
         self.data = DataCache(world, device, self.withdraw)
         self.grants = Grants(world)
+        self.graces = Graces(world)
+        self.is_leaving = False  # This mount restarts, so the other mounts free no file.
         self.turns = Turns(world)
         self.pace = Pace(world)
         self.journal: Journal
@@ -283,6 +286,17 @@ class Volume:
             raise OSError(EAGAIN, "another node holds it")
         if not inode.loaded:
             await self.load_held(inode, state)
+
+    async def show_use(self, inode: Inode) -> None:
+        """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
+        if not inode.in_use() or inode.iopen is not None or inode.number == self.root or self.is_leaving:
+            return
+        glock = self.locks.table.get(IOPEN, inode.number)
+        await self.locks.hold(glock, SH)
+        if inode.in_use() and inode.iopen is None:
+            inode.iopen = glock
+        else:  # It was closed or forgotten in the meantime, or another call has shown the use.
+            self.locks.drop(glock, SH)
 
     def glock_of(self, inode: Inode) -> Glock:
         """Returns the inode's glock in the table, also if the table has forgotten the glock to which the inode still

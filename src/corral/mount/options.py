@@ -6,6 +6,9 @@ from typing import Final, NamedTuple
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import NO_RETURN
 
+GRACE: Final = 120  # These two are seconds.
+GRACE_MAX: Final = 3600
+
 SWITCHES: Final = {
     "ro": ("read_only", True),
     "rw": ("read_only", False),
@@ -23,6 +26,8 @@ SWITCHES: Final = {
     "nodiscard": ("discard", False),
     "autoremount": ("returns", True),
     NO_RETURN: ("returns", False),
+    "lost=error": ("kills", False),
+    "lost=kill": ("kills", True),
     "lockproto=lock_nolock": ("local", True),
     "lockproto=lock_dlm": ("local", False),
 }
@@ -54,11 +59,14 @@ class MountOptions(NamedTuple):
     keep_names: bool = True  # the kernel may keep the names of much used directories for a moment
     returns: bool = True  # corrald mounts it again after the cluster has removed it
     discard: bool = False  # freed blocks are discarded on the device
+    kills: bool = False  # after a failure, the programs that may have lost data or a lock are killed
+    grace: int = GRACE  # for so many seconds, the other mounts keep its locks during a restart
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
         own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
         own |= {NO_RETURN: not self.returns, "discard": self.discard}
+        own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 
     @property
@@ -76,16 +84,24 @@ class MountOptions(NamedTuple):
 def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
     """Parses mount options. If options contradict each other, the last one applies, as with mount(8). `sloppy`: unknown
     options are ignored. Raises ClusterError."""
-    chosen: dict[str, bool | str] = {}
+    chosen: dict[str, bool | str | int] = {}
     for option in (option for text in texts for option in text.split(",") if option):
         if option in SWITCHES:
             field, value = SWITCHES[option]
             chosen[field] = value
         elif option.startswith("socket="):
             chosen["socket"] = option.removeprefix("socket=")
+        elif option.startswith("grace="):
+            chosen["grace"] = _seconds(option.removeprefix("grace="))
         elif option not in WITHOUT_EFFECT and not option.startswith(PREFIXES_WITHOUT_EFFECT) and not sloppy:
             raise ClusterError(
-                f"corral has no mount option {option!r}; use {', '.join(SWITCHES)}, socket=PATH, or an option "
-                "of mount(8) and systemd"
+                f"corral has no mount option {option!r}; use {', '.join(SWITCHES)}, socket=PATH, grace=SECONDS, "
+                "or an option of mount(8) and systemd"
             )
     return MountOptions(**chosen)  # type: ignore[arg-type]
+
+
+def _seconds(text: str) -> int:
+    if not (text.isascii() and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= GRACE_MAX):
+        raise ClusterError(f"the mount option grace= takes a number of seconds from 1 to {GRACE_MAX}, not {text!r}")
+    return int(text)

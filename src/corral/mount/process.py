@@ -1,17 +1,17 @@
 """The process of a mount: participant, filesystem and FUSE session of one node (`corral gfs mount`).
 
 It ends when it is unmounted, on SIGTERM (after unmounting), or when it may no longer act. In the last case its cached
-pages are dropped, the mount is detached, and other nodes recover the journal.
+pages are dropped, and other nodes recover the journal. It also ends when corrald restarts. In these two cases its
+guardian keeps the mount point for the next process (docs/design/restart.md).
 """
 
 import asyncio
 import logging
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 from corral.api.gfs import Filesystem, Notifier
 from corral.asking import answer_to
@@ -19,21 +19,28 @@ from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt
 from corral.fuse.direct import DirectLoop
+from corral.fuse.ledger import SERVER
 from corral.fuse.mount import Mount, mount
-from corral.fuse.mounting import Options
+from corral.fuse.mounting import Options, abort_and_detach
+from corral.fuse.notify import KernelNotifier
 from corral.fuse.pump import RealPump, fastest_calls
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
+from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
 from corral.ipc.condition import MOUNT_REPORT
 from corral.ipc.control import DAMAGED, MOUNT, WITHDRAWN, MountRequest, ParticipantKind
+from corral.ipc.restart import RESTART
 from corral.mount import callers, standalone
+from corral.mount.guard import Guard
+from corral.mount.handover import HandOver
 from corral.mount.openers import openers
 from corral.mount.options import MountOptions
 from corral.mount.remounting import show_options
 from corral.mount.report import MountReporter
 from corral.mount.result import MountResult
+from corral.mount.succession import MountPoint
 from corral.participant.endpoint import native_endpoint
 from corral.participant.localmount import LocalMount, ReadingMount
 from corral.participant.mount import NativeMount, log_damage
@@ -42,6 +49,7 @@ from corral.real import systemd
 from corral.real.certificate import load_certificate
 from corral.real.disk import RealDisk
 from corral.real.hostfiles import mounted_disk
+from corral.real.resident import stay_in_memory
 from corral.real.run import StoppedByBug, run
 from corral.real.world import RealWorld
 
@@ -50,6 +58,29 @@ UNMOUNT_SECONDS: Final = 30.0
 AnyMount = NativeMount | LocalMount | ReadingMount
 
 log = logging.getLogger("corral.mount")
+
+
+class Succession(Protocol):
+    """The mount point that this process takes over (successor.py)."""
+
+    @property
+    def mount(self) -> MountPoint: ...
+
+    async def take_over(
+        self, world: RealWorld, native: NativeMount, notifier: KernelNotifier, may_reply: Callable[[], bool]
+    ) -> Mount:
+        """Returns the mount, which serves nothing before `commit`. Raises ClusterError."""
+
+    def commit(self, mounted: Mount) -> None: ...
+
+
+class InCluster(NamedTuple):
+    """The parts that only a mount of a cluster has. `damage` completes when it has found a damaged block."""
+
+    participant: Participant
+    socket: str
+    damage: "asyncio.Future[None]"
+    succession: Succession | None
 
 
 def fuse_options(device: str, options: MountOptions) -> Options:
@@ -73,12 +104,16 @@ async def serve(
     options: MountOptions,
     *,
     shared: bool = False,
+    succession: Succession | None = None,
 ) -> str:
     """Runs until it is unmounted. Returns "" in that case, and otherwise the reason why this mount cannot continue.
     `shared`: other hosts use the device."""
-    request = MountRequest(encodable(mountpoint), encodable(os.environ.get(callers.DEVICE_NAME, device)), str(options))
+    name = os.environ.get(callers.DEVICE_NAME, device)
+    request = MountRequest(encodable(mountpoint), encodable(name), str(options))
     purpose, kind = f"{MOUNT}{mountpoint}", ParticipantKind.MOUNT
-    participant = Participant(world, socket, participants, native_endpoint, purpose=purpose, kind=kind, mount=request)
+    participant = Participant(
+        world, socket, participants, native_endpoint, purpose=purpose, kind=kind, mount=request, restarts=True
+    )
     await participant.open()
     participant.watch_settings(lambda _, new: world.polling.enable(new.poll))
     withdrawn: asyncio.Future[str] = world.future()
@@ -93,9 +128,11 @@ async def serve(
         if not damage.done():
             damage.set_result(None)
 
-    native = NativeMount(world, participant, disk, _volume_options(options, withdrawn, damaged))
+    volume_options = _volume_options(options, withdrawn, damaged)
+    native = NativeMount(world, participant, disk, volume_options, succeeds=succession is not None)
+    cluster = InCluster(participant, socket, damage, succession)
     try:
-        return await _serve(world, native, disk, participant, device, mountpoint, options, withdrawn)
+        return await _serve(world, native, disk, cluster, device, mountpoint, options, withdrawn)
     finally:
         # The reason was logged before, because corrald kills a participant that disconnects with something to recover.
         participant.close()
@@ -138,41 +175,47 @@ async def _serve(
     world: RealWorld,
     native: AnyMount,
     disk: RealDisk | None,
-    participant: Participant | None,
+    cluster: InCluster | None,
     device: str,
     mountpoint: str,
     options: MountOptions,
     withdrawn: "asyncio.Future[str]",
 ) -> str:
-    async def make(notifier: Notifier) -> Filesystem:
-        try:
-            return await native.open(notifier)
-        except ClusterError as error:
-            raise ClusterError(f"{device} cannot be mounted: {error}") from None
-
     result = MountResult()
     show_options(options)
+    participant = None if cluster is None else cluster.participant
     mounted: Mount | None = None
-    guardian = _start_guardian()  # nothing is served yet, so this call delays nothing
+    guard: Guard | None = None
     try:
-        may_reply = None if participant is None else participant.may_act
-        mounted = await mount(
-            make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
-        )
+        mounted = await _mount(world, native, cluster, device, mountpoint, options)
+        session = mounted.session
+        assert native.filesystem is not None
+        guard = _guard(mounted, native.filesystem, cluster, device, options)
         result.begin()
-        if native.filesystem is not None and not isinstance(native, ReadingMount):
-            mounted.session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
+        if not isinstance(native, ReadingMount):
+            session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
         direct = None
         if disk is not None and (participant is None or participant.identity.waits_for_writes):  # WORLD-11
-            direct = _serve_directly(world, mounted.session, native, disk)
+            direct = _serve_directly(world, session, native, disk)
         take_name(mounted.entry.device)
-        mounted.session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
-        if participant is not None and isinstance(native, NativeMount):
-            _report(mounted, mountpoint, world, native, participant, direct)
+        session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
+        hand_over = None
+        if cluster is not None and isinstance(native, NativeMount):
+            if cluster.succession is not None:
+                cluster.succession.commit(mounted)
+            session.watch_durability(native.filesystem)
+            _report(mounted, mountpoint, world, native, cluster.participant, direct)
+            cluster.participant.answers[RESTART] = hand_over = HandOver(
+                native.restarting, session, guard, options.grace
+            )
         log.info("mounted %s on %s", device, mountpoint)
+        if shortcoming := stay_in_memory():  # This repetition only gets the sentence, which must not precede an error.
+            log.info("%s", shortcoming)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, _log_waiting, mounted, native)
         ends = [withdrawn] if participant is None else [participant.lost, withdrawn]
-        reason = await _until_over(world, mounted, native, ends)
+        reason = await _until_over(world, mounted, native, ends, guard, hand_over)
+        if session.has_left:
+            take_name(NO_CONNECTION)
         if reason:
             log.error("the mount of %s ended: %s", mountpoint, reason)
         result.set(reason)
@@ -188,7 +231,62 @@ async def _serve(
             result.set(f"a bug in corral: {error!r}")
         raise
     finally:
-        guardian.terminate()
+        if guard is not None:
+            guard.close()
+
+
+async def _mount(
+    world: RealWorld, native: AnyMount, cluster: InCluster | None, device: str, mountpoint: str, options: MountOptions
+) -> Mount:
+    """Opens the filesystem, and mounts it or takes a mount point over."""
+
+    async def make(notifier: Notifier) -> Filesystem:
+        try:
+            return await native.open(notifier)
+        except ClusterError as error:
+            raise ClusterError(f"{device} cannot be mounted: {error}") from None
+
+    if cluster is None or cluster.succession is None:
+        may_reply = None if cluster is None else cluster.participant.may_act
+        mounted = await mount(
+            make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
+        )
+        mounted.session.ledger.words[SERVER] = os.getpid()
+        return mounted
+    assert isinstance(native, NativeMount)
+    notifier = KernelNotifier(asyncio.get_running_loop())
+    await make(notifier)
+    try:
+        return await cluster.succession.take_over(world, native, notifier, cluster.participant.may_act)
+    except (ClusterError, asyncio.CancelledError):
+        if not world.has_failed:
+            await native.close()  # Otherwise the other mounts would have to recover this one.
+        raise
+
+
+def _guard(
+    mounted: Mount, filesystem: GfsFilesystem, cluster: InCluster | None, device: str, options: MountOptions
+) -> Guard:
+    """Starts the guardian. A successor opens the disk by the name that the operator has given, because a name such as
+    /dev/sdb can lead to another disk after a failure."""
+    superblock, name = filesystem.volume.superblock, os.environ.get(callers.DEVICE_NAME, device)
+    facts = MountPoint(
+        socket=os.fsencode("" if cluster is None else os.path.abspath(cluster.socket)),
+        device=os.fsencode(name if os.path.isabs(name) else device),
+        mountpoint=os.fsencode(mounted.entry.path),
+        options=str(options),
+        filesystem=superblock.name,
+        uuid=superblock.uuid,
+        connection=mounted.entry.device,
+        incarnation=0 if cluster is None else cluster.participant.me.incarnation,
+        failures=0 if cluster is None or cluster.succession is None else cluster.succession.mount.failures,
+    )
+    guard = Guard(mounted.session, facts)
+    if cluster is None or not options.returns:
+        guard.make_final()
+    else:
+        cluster.damage.add_done_callback(lambda _: guard.make_final())
+    return guard
 
 
 def _serve_directly(world: RealWorld, session: Session, native: AnyMount, disk: RealDisk) -> DirectLoop:
@@ -200,14 +298,6 @@ def _serve_directly(world: RealWorld, session: Session, native: AnyMount, disk: 
         watch.bypass = direct
     session.serve_directly(direct)
     return direct
-
-
-def _start_guardian() -> "subprocess.Popen[bytes]":
-    return subprocess.Popen(
-        [sys.executable, "-m", "corral.fuse.guardian", str(os.getpid())],
-        stdin=subprocess.DEVNULL,
-        start_new_session=True,
-    )
 
 
 def _report(
@@ -246,15 +336,29 @@ def _log_waiting(mounted: Mount, native: AnyMount) -> None:
         log.info("statistics: %s", native.filesystem.statistics())
 
 
-async def _until_over(world: RealWorld, mounted: Mount, native: AnyMount, ends: "list[asyncio.Future[str]]") -> str:
+async def _until_over(
+    world: RealWorld,
+    mounted: Mount,
+    native: AnyMount,
+    ends: "list[asyncio.Future[str]]",
+    guard: Guard,
+    hand_over: HandOver | None,
+) -> str:
     """Serves the mount until it ends. Each future in `ends` resolves with a reason why this mount cannot go on."""
-    served = asyncio.ensure_future(mounted.run())
+    assert native.filesystem is not None
+    served, session = asyncio.ensure_future(mounted.run()), mounted.session
     try:
         awaited: list[asyncio.Future[Any]] = [served, *ends]
-        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([*awaited, hand_over.begun] if hand_over else awaited, return_when=asyncio.FIRST_COMPLETED)
+        if hand_over is not None and not any(each.done() for each in awaited):
+            if await _hand_over(hand_over, session, native.filesystem, ends):
+                return ""
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         for over in ends:
             if over.done():
                 await mounted.abort(over.result())
+                if session.has_left:
+                    guard.leave(over.result())
                 await asyncio.wait((served,))
                 _why_ended(served)  # the session reports the same cause
                 return over.result()
@@ -264,17 +368,38 @@ async def _until_over(world: RealWorld, mounted: Mount, native: AnyMount, ends: 
             # This differs from `umount`: the faulty state in memory must not be written, and other nodes wait for our
             # locks.
             reason = "a bug in corral, see above"
-            assert native.filesystem is not None
             native.filesystem.withdraw(reason)
             await mounted.abort(reason)
             return reason
         # SIGTERM: like `umount`, and by force if programs still use the mount.
+        guard.make_final()
+        if session.has_left:
+            await asyncio.to_thread(abort_and_detach, mounted.entry)
         async with mounted:
             pass
         await asyncio.wait((served,), timeout=UNMOUNT_SECONDS)
         if served.done():
             _why_ended(served)  # if the session was aborted, this command did it
         return await _close(native)
+
+
+async def _hand_over(
+    hand_over: HandOver, session: Session, filesystem: GfsFilesystem, ends: "list[asyncio.Future[str]]"
+) -> bool:
+    """Returns whether the guardian has the connection. Otherwise the mount has been unmounted, or must end."""
+    running = asyncio.ensure_future(hand_over.run())
+    reason = "it has ended during its hand-over"
+    try:
+        awaited: list[asyncio.Future[Any]] = [running, session.unmounted, *ends]
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        if running.done():
+            reason = running.result()
+    finally:
+        # The end of the filesystem may have been cut short, so it must not leave as if everything were written.
+        if reason and (session.has_left or running.done()):
+            filesystem.withdraw(reason)
+        running.cancel()
+    return not reason
 
 
 async def _close(native: AnyMount) -> str:
@@ -296,14 +421,25 @@ def _why_ended(served: "asyncio.Future[None]") -> str:
 def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> None:
     """Runs in the foreground. Exits with an error message when it cannot continue."""
     systemd.start_logging("corral-mount", mountpoint=mountpoint)
-    paths = None if standalone.is_standalone(device, options) else answer_to(SETTINGS, socket)
+    serve_here(socket, device, mountpoint, options)
+
+
+def serve_here(
+    socket: str, device: str, mountpoint: str, options: MountOptions, succession: Succession | None = None
+) -> None:
+    """Serves a mount in this process. Raises ClusterError when it cannot continue."""
+    stay_in_memory()
+    paths = None if succession is None and standalone.is_standalone(device, options) else answer_to(SETTINGS, socket)
     certificate = None if paths is None else load_certificate(paths.certificates, paths.node)
 
     async def body(world: RealWorld) -> str:
         if paths is None:
             return await serve_standalone(world, device, mountpoint, options)
         world.polling.enable(paths.poll)
-        return await serve(world, socket, paths.participants, device, mountpoint, options, shared=not paths.one_host)
+        return await serve(
+            world, socket, paths.participants, device, mountpoint, options, shared=not paths.one_host,
+            succession=succession,
+        )  # fmt: skip
 
     try:
         reason = run(body, state_directory="/nonexistent", certificate=certificate)

@@ -23,7 +23,7 @@ Errors in a round
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from errno import EIO
 from functools import partial
@@ -57,12 +57,14 @@ from corral.participant.devicesights import DeviceSights
 from corral.participant.directwriters import DirectWriters
 from corral.participant.diskproof import DiskProof
 from corral.participant.freezer import Freezer
+from corral.participant.gracekeeper import GraceKeeper
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.misfits import OtherValueSize
 from corral.participant.mountanswers import MountAnswers
 from corral.participant.mountlocks import MountLocks
 from corral.participant.participant import Participant
 from corral.participant.recordwaits import RecordWaits
+from corral.participant.restarting import Restarting
 from corral.participant.service import StartFailed
 from corral.participant.watcheddisk import WatchedDisk
 
@@ -146,13 +148,18 @@ class NativeMount:
         options: VolumeOptions | None = None,
         *,
         gives_up: bool = True,
+        succeeds: bool = False,
     ) -> None:
         """Prepares a mount. `gives_up`: the end of the filesystem waits only `recover` for a quorum, which may never
-        come back when all machines are being shut down. Then it withdraws, and this process has to end."""
+        come back when all machines are being shut down. Then it withdraws, and this process has to end. `succeeds`: the
+        kernel knows files from an earlier process, so none is freed before `restarting.resume`."""
         self.superblock: Superblock
         self.filesystem: GfsFilesystem | None = None
         self.answers: MountAnswers
         self.freezer: Freezer
+        self.keeper: GraceKeeper
+        self.restarting: Restarting
+        self._succeeds: Final = succeeds
         self._world: Final = world
         self._participant: Final = participant
         self._opened: Final = disk
@@ -213,6 +220,7 @@ class NativeMount:
             Device(self._world, self._disk), self._participant.me, send, lambda: 2 * self._recover_ns()
         )
         self._writers = DirectWriters(self._participant.me, send, self._detect_ns)
+        self.keeper = GraceKeeper(self._world, self._participant.me, self._features, send)
         try:
             await self._admit()
             await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
@@ -231,6 +239,9 @@ class NativeMount:
             raise ClusterError(sentence(error)) from None
         self._waits = RecordWaits(self._world, self.filesystem.records, send)
         self.answers.records = self._waits
+        self.restarting = Restarting(
+            self._world, self.filesystem, self._locks, self.keeper, self._participant.may_act, self.close
+        )
         return self.filesystem
 
     async def _admit(self) -> None:
@@ -352,9 +363,10 @@ class NativeMount:
                 await self._proof.leave()
             await self._backend.close()
 
-    async def close(self) -> None:
+    async def close(self, last: Callable[[], Awaitable[None]] | None = None) -> None:
         """Unmounts: a clean leave of both groups. After a withdrawal it leaves nothing, because other nodes replay the
-        journal and must not get the locks before that. This process then has to end."""
+        journal and must not get the locks before that. This process then has to end. `last()` is called when
+        everything is written, directly before the leave."""
         if self._waits is not None:
             self.freezer.close()
             self._waits.close()
@@ -363,6 +375,8 @@ class NativeMount:
             await self.filesystem.destroy()
             if self.filesystem.withdrawn is not None:
                 return
+        if last is not None:
+            await last()
         if not self._participant.lost.done():
             leaving = self._world.spawn(self._leave(group_of(self.superblock.name)), "leave after the unmount")
             while not leaving.done():
@@ -374,12 +388,14 @@ class NativeMount:
 
     def stop(self) -> None:
         self._sights.stop()
+        self.keeper.stop()
         self._writers.stop()
         if self.filesystem is not None:
             self.filesystem.stop()
 
     async def start(self, round: Round) -> None:
         self._writers.stop()  # announcements of the last round may have come since `stop`
+        self.keeper.begin(round)
         self._participant.round_begun(round.group, round.id)
         if self._mounting is None:
             # This task is not cancelled with the round: a newer round continues with the same mount, which already
@@ -391,8 +407,9 @@ class NativeMount:
         assert self._attached is not None
         self.filesystem = self._attached
         await self._recover(self.filesystem, round)
-        if self._joined:
-            with suppress(ClusterError):  # the lockspace is lost, and this mount with it
+        with suppress(ClusterError):  # the lockspace is lost, and this mount with it
+            await self.keeper.start(round)
+            if self._joined:
                 await self._features.start_filesystem(round, partial(self.filesystem.finish, round))
 
     async def _mount(self, slot: int) -> str:
@@ -411,6 +428,8 @@ class NativeMount:
             self._attached.volume.features = self._features
             self._attached.superblocks.peers = self._sights
             self._writers.attach(self._attached.glimpses)
+            self._attached.volume.graces.awaits_kernel = self._succeeds
+            self.keeper.attach(self._attached.volume.graces, self._attached.resuming.look_for_unlinked)
             await begin(self._attached, self._ownership)
         except (*UNMOUNTABLE, ClusterError) as error:
             return sentence(error)
@@ -443,19 +462,21 @@ class NativeMount:
         self._joined = True
         self._sights.finish(round)
         self._writers.finish(round)
+        self.keeper.finish()
         self.filesystem.finish(round)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        """Receives the messages about direct writes, devices and record locks. Glocks communicate all else."""
-        payloads = self._sights.deliver(peer, self._writers.deliver(peer, payloads))
+        """Receives the messages about direct writes, devices, graces and record locks. Glocks communicate all
+        else."""
+        payloads = self.keeper.deliver(peer, self._sights.deliver(peer, self._writers.deliver(peer, payloads)))
         if self._waits is not None:
             self._waits.deliver(peer, payloads)
 
     def blocked_by(self) -> str:
         """Called several times in each `detect`. Progress of input and output counts as a cause for waiting, because a
         long journal needs its time."""
-        if self._needs or self._features.delay:
-            return self._needs or self._features.delay
+        if cause := self._needs or self._features.delay or self.keeper.waits_for:
+            return cause
         if self._participant.hold.number:
             return "corrald to change the keys of its disk"
         filesystem = self._attached

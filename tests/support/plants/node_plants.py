@@ -36,6 +36,7 @@ from corral.gfs.ops.content import Content
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.names import Names
 from corral.gfs.totals import Totals
+from corral.gfs.volume import Volume
 from corral.ipc.control import Deregister, StartRound
 from corral.ipc.page import PageReader
 from corral.locks.handles import HandleTable
@@ -193,10 +194,10 @@ def no_statfs_of_the_dead(patch: pytest.MonkeyPatch) -> None:
 def open_unknown_to_others(patch: pytest.MonkeyPatch) -> None:
     """No lock shows that a file is open after its glock was given up, so another node frees it with its last name."""
 
-    async def publish_opens(self: Demotion, inode: Inode) -> None:
+    async def publish_opens(self: Volume, inode: Inode) -> None:
         return
 
-    patch.setattr(Demotion, "_publish_use", publish_opens)
+    patch.setattr(Volume, "show_use", publish_opens)
 
 
 def flocks_are_shared(patch: pytest.MonkeyPatch) -> None:
@@ -325,13 +326,13 @@ def written_sizes_are_believed(patch: pytest.MonkeyPatch) -> None:
 
 def only_opens_keep_a_file(patch: pytest.MonkeyPatch) -> None:
     """A removed file is freed although the kernel of another node still knows it."""
-    publish = Demotion._publish_use
+    publish = Volume.show_use
 
-    async def publish_use(self: Demotion, inode: Inode) -> None:
+    async def publish_use(self: Volume, inode: Inode) -> None:
         if inode.opens:
             await publish(self, inode)
 
-    patch.setattr(Demotion, "_publish_use", publish_use)
+    patch.setattr(Volume, "show_use", publish_use)
 
 
 def counts_in_two_steps(patch: pytest.MonkeyPatch) -> None:

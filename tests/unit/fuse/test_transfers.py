@@ -10,9 +10,14 @@ from random import Random
 import pytest
 
 from corral.fuse import protocol as p
+from corral.fuse.ledger import STAMP
 from corral.fuse.transfers import PAGE, Transfers
 
 SLOTS, ROOM = 4, 3 * PAGE
+
+
+def stamps():
+    return memoryview(bytearray(SLOTS * STAMP))
 
 
 @contextmanager
@@ -24,7 +29,7 @@ def connected(make, disk=-1):
         wake = os.eventfd(0)
         stack.callback(os.close, wake)
         try:
-            calls = make(memoryview(mmap.mmap(-1, SLOTS * ROOM)), SLOTS, fuse.fileno(), disk, wake)
+            calls = make(memoryview(mmap.mmap(-1, SLOTS * ROOM)), SLOTS, fuse.fileno(), disk, wake, stamps())
         except OSError as error:
             pytest.skip(f"this kernel has no asynchronous I/O: {error}")
         yield stack.enter_context(closing(calls)), kernel, wake
@@ -84,7 +89,7 @@ def test_every_result_arrives_once_while_the_ring_wraps(calls, tmp_path):
 
 def test_the_end_of_the_connection_is_an_error_of_receive_but_not_of_reply(calls):
     memory, wake = memoryview(mmap.mmap(-1, SLOTS * ROOM)), -1
-    with closing(calls(memory, SLOTS, -1, -1, wake)) as transfers:
+    with closing(calls(memory, SLOTS, -1, -1, wake, stamps())) as transfers:
         with pytest.raises(OSError, match="Bad file descriptor"):
             transfers.receive(0)
         assert transfers.reply(0, 5) is False
@@ -94,7 +99,9 @@ def test_the_c_form_refuses_arguments_that_lead_outside_its_memory(calls_in_c):
     memory = memoryview(mmap.mmap(-1, SLOTS * ROOM))
     for wrong, slots in ((memory, 0), (memory, 5), (memory, 1 << 40), (memory[1:], 1), (memory[:PAGE], 1)):
         with pytest.raises(ValueError, match="whole pages"):
-            calls_in_c(wrong, slots, -1, -1, -1)
+            calls_in_c(wrong, slots, -1, -1, -1, stamps())
+    with pytest.raises(ValueError, match="stamp"):
+        calls_in_c(memory, SLOTS, -1, -1, -1, stamps()[1:])
     with connected(calls_in_c) as (transfers, _, _):
         for index in (-1, SLOTS):
             with pytest.raises(IndexError):

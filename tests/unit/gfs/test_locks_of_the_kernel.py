@@ -18,6 +18,7 @@ from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.posix.locktable import RecordTable
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.restart.graces import Graces
 
 SIZE = 12  # bytes of the small world
 WAITS = 1  # in the place of an error
@@ -28,7 +29,7 @@ class Ours:
 
     def __init__(self):
         self.world = World()
-        self.records = RecordLocks(self.world, Glocks(self.world, None), 0)
+        self.records = RecordLocks(self.world, Glocks(self.world, None), 0, Graces(self.world))
         self.ended = {}
 
     def _settled(self):

@@ -7,7 +7,7 @@ table has room. Its content is valid only while its glock is held in SH or EX (`
 
 from typing import Any, Final, final
 
-from corral.api.gfs import Attributes
+from corral.api.gfs import INO_MASK, Attributes
 from corral.gfs.data import FileData
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
@@ -257,7 +257,7 @@ class Inode(ExtentOwner):
         if self.grant is not None:
             self.grant.is_writable = False  # A program has seen the times, so the next write must change them.
         return Attributes(
-            ino,
+            ino & INO_MASK,
             self.mode,
             self.nlink,
             self.uid,

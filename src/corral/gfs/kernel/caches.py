@@ -13,11 +13,11 @@ The size in a reply to SETATTR always counts. So the glock is kept until the ker
 `KernelView` has the state of each file. This file reports its notifications there.
 """
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, final
 
-from corral.api.gfs import ROOT, Notifier
+from corral.api.gfs import INO_MASK, ROOT, Notifier
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.disk.format import BLOCK
@@ -51,6 +51,7 @@ class KernelCaches:
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root
+        self._renamed: Final[dict[int, int]] = {}  # These inode numbers have another node id.
         self._waiting: dict[int, list[Any]] = {}  # by inode: futures that complete when a notification of it ends
         self._notifying = 0
         self._unwanted: list[int] = []  # inodes that the kernel is to be asked to forget
@@ -65,10 +66,32 @@ class KernelCaches:
     # --- node ids ----------------------------------------------------------------------------------------------------
 
     def number_of(self, ino: int) -> int:
-        return self._root if ino == ROOT else ino
+        """Returns the inode number of a node id, or 0 if that id is retired."""
+        if ino == ROOT:
+            return self._root
+        if not self._renamed:
+            return ino
+        number = ino & INO_MASK
+        return number if self._renamed.get(number, number) == ino else 0
 
     def ino_of(self, number: int) -> int:
-        return ROOT if number == self._root else number
+        if number == self._root:
+            return ROOT
+        return self._renamed.get(number, number) if self._renamed else number
+
+    def retire(self, ino: int) -> None:
+        """Makes a node id and all earlier ones of its inode number name no file any more (FUSE-14)."""
+        number = ino & INO_MASK
+        self._renamed[number] = max(self._renamed.get(number, 0), ino + INO_MASK + 1)
+
+    def retired_ids(self) -> list[int]:
+        """Returns the last retired id of each inode number."""
+        return [ino - INO_MASK - 1 for ino in self._renamed.values()]
+
+    def inherit_ids(self, known: Iterable[int], retired: Iterable[int]) -> None:
+        """Takes over the ids of an earlier process. Only the highest id of an inode number can name a file."""
+        for ino in [*retired, *(each - INO_MASK - 1 for each in known if each > INO_MASK)]:
+            self.retire(ino)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
@@ -153,7 +176,7 @@ class KernelCaches:
             if notifier is not None and view.caches and inode.in_use():
                 view.invalidation_begun()
                 passes += 1
-                if passes > PASSES_MAX or (view.was_used and inode.size > SWEPT_SIZE) or self._writes_late(inode):
+                if passes > PASSES_MAX or (view.was_used and inode.size > SWEPT_SIZE) or self.writes_late(inode):
                     known = await self._sweep(inode, notifier)
                 else:
                     known = await notifier.invalidate_inode(self.ino_of(inode.number))
@@ -169,7 +192,7 @@ class KernelCaches:
                 served = glock.io_served
                 await notifier.setattr_applied(self.ino_of(inode.number))  # of truncations served in the meantime
                 if glock.io_served == served and not view.notifying:
-                    if self._writes_late(inode):
+                    if self.writes_late(inode):
                         inode.filled = FilledPages()
                     return
 
@@ -179,7 +202,7 @@ class KernelCaches:
         if inode.view.replied and inode.in_use():
             await self.void_replies(inode)
 
-    def _writes_late(self, inode: Inode) -> bool:
+    def writes_late(self, inode: Inode) -> bool:
         """Returns whether the kernel may write pages of this file back after an invalidation has ended."""
         return inode.may_be_mapped() and self.notifier is not None and not self.notifier.waits_for_writes
 
@@ -199,7 +222,7 @@ class KernelCaches:
         inode.view.sweep_begun()
         try:
             known = await sweep.run(inode.size)
-            if self._writes_late(inode):
+            if self.writes_late(inode):
                 await self._take_write_backs(inode, notifier)
             return known
         finally:

@@ -158,6 +158,13 @@ class KernelView:
             self.size_min = self.size_enough = self.size_next = size
         self.lookups += 1
 
+    def inherited(self, lookups: int, size_min: int, size_max: int) -> None:
+        """An earlier process has named the file, and callers may still apply its replies."""
+        self.lookups = lookups
+        self.size_min = self.size_enough = self.size_next = size_min
+        self.size_max = self.size_max_next = size_max
+        self.earlier_replies = True
+
     def forgotten(self, lookups: int) -> None:
         self.lookups = max(0, self.lookups - lookups)
         if not self.lookups:

@@ -25,9 +25,10 @@ from corral.base.world import World
 FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
+RESTART: Final = "restart"
 UNWRITTEN: Final = "unwritten"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, UNWRITTEN)
+SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, RESTART, UNWRITTEN)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.
@@ -139,6 +140,10 @@ class Features:
         self.claims.append(Claim(self, feature, purpose))
         return self.claims[-1]
 
+    async def supporting_in_round(self, feature: str) -> set[MemberId]:
+        """Returns the mounts with the feature, for the start of a round, which reports this wait."""
+        return await self._delay("the lock manager", self._supporting(feature))
+
     async def _supporting(self, feature: str) -> set[MemberId]:
         return set() if self._holders is None else await self._holders(lock_of(feature))
 
@@ -157,7 +162,7 @@ class Features:
         `go_on()` lets this mount continue, because no journal waits for a replay in such a round."""
         older: dict[str, set[MemberId]] = {}
         for feature in SUPPORTED if round.joined else ():
-            supporting = await self._delay("the lock manager", self._supporting(feature))
+            supporting = await self.supporting_in_round(feature)
             older[feature] = set(round.joined) - supporting
             self._note(feature, supporting, self._mounts - supporting)
         if any(older.values()) and not round.failed:

@@ -197,10 +197,12 @@ class GlockTable:
         "finished",
         "gate_closed",
         "glocks",
+        "grants_inodes",
         "kept_for_now",
         "local",
         "min_hold_ns",
         "requests",
+        "withheld",
     )
 
     def __init__(self, *, local: bool, min_hold_ns: int = MIN_HOLD_NS) -> None:
@@ -210,6 +212,8 @@ class GlockTable:
         self.glocks: dict[tuple[int, int], Glock] = {}
         self.gate_closed = False
         self.at_gate: dict[tuple[int, int], Glock] = {}  # used while the gate was closed: holders may wait
+        self.grants_inodes = True  # A mount that restarts requests no further mode of an inode.
+        self.withheld: dict[Glock, None] = {}  # Holders of these glocks have waited for that reason.
         self.requests: list[tuple[Glock, Request]] = []
         self.demotions: list[tuple[Glock, int]] = []  # demotions to begin, each with its target
         self.finished: list[GlockHolder] = []  # holders that were granted or have failed
@@ -538,6 +542,9 @@ class GlockTable:
             return
         if self.gate_closed and not head.flags & NOEXP:
             return  # GFS-3
+        if not self.grants_inodes and glock.kind == INODE:
+            self.withheld[glock] = None
+            return
         flags = NOQUEUE | NOQUEUEBAST
         if head.flags & TRY:
             flags = NOQUEUE | (NOQUEUEBAST if head.flags & TRY_CALLBACK else 0)

@@ -127,7 +127,7 @@ class Glimpses:
             inode = self._count_lookup(number, formal, place, attributes.size)
             if inode.iopen is None:
                 inode.iopen, kept = iopen, True
-            return Entry(number, formal, attributes)
+            return Entry(self.volume.kernel.ino_of(number), formal, attributes)
         finally:
             if not kept:
                 locks.drop(iopen, SH)

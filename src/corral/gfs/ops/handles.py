@@ -3,7 +3,7 @@
 from errno import EBADF
 from typing import Final, final
 
-from corral.api.gfs import O_ACCMODE, O_APPEND, O_DIRECT, O_DSYNC, O_RDONLY, O_RDWR, Opened, is_mappable
+from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
 from corral.gfs.disk.inode import Inode
 from corral.gfs.inodetable import InodeTable
 
@@ -14,11 +14,12 @@ class OpenHandle:
     change the file through a mapping, which also needs the right to read. `sync`: each write must be durable when it
     returns. The server syncs only direct writes. After other writes, the kernel sends an FSYNC."""
 
-    __slots__ = ("direct", "flags", "inode", "mappable", "sync", "writable")
+    __slots__ = ("direct", "flags", "inode", "is_directory", "mappable", "sync", "writable")
 
     def __init__(self, inode: Inode, flags: int, writable: bool, direct: bool = False) -> None:
         self.sync = direct and bool(flags & O_DSYNC)
         self.inode = inode
+        self.is_directory = False
         self.flags = flags
         self.writable = writable
         self.direct = direct
@@ -43,15 +44,14 @@ class Handles:
     def __init__(self, inodes: InodeTable) -> None:
         self.by_number: Final[dict[int, OpenHandle]] = {}
         self._inodes: Final = inodes
-        self._next = 1
+        self.next_number = 1
 
     def add(self, inode: Inode, flags: int) -> Opened:
         """Makes a handle for a file whose `opens` has been counted."""
         writable = flags & O_ACCMODE != O_RDONLY
         if writable:
             inode.write_opens += 1
-        # Only this node knows the end of the file. The kernel would append at its own, possibly old, size.
-        direct = bool(flags & O_DIRECT) or (writable and bool(flags & O_APPEND))
+        direct = is_direct(flags)
         handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
         inode.direct_opens += handle.may_become_mappable
@@ -63,11 +63,13 @@ class Handles:
         return Opened(self._number(handle), direct=direct, keep=not direct)
 
     def add_directory(self, inode: Inode, flags: int) -> Opened:
-        return Opened(self._number(OpenHandle(inode, flags, False)))
+        handle = OpenHandle(inode, flags, False)
+        handle.is_directory = True
+        return Opened(self._number(handle))
 
     def _number(self, handle: OpenHandle) -> int:
-        number = self._next
-        self._next += 1
+        number = self.next_number
+        self.next_number += 1
         self.by_number[number] = handle
         return number
 

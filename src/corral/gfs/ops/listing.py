@@ -4,7 +4,7 @@ from contextlib import suppress
 from errno import EIO, ESTALE
 from typing import Final, final
 
-from corral.api.gfs import Dirent
+from corral.api.gfs import INO_MASK, Dirent
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Listed
 from corral.gfs.disk.format import BlockDamaged
@@ -20,7 +20,7 @@ class Listing:
         self.volume: Final = names.volume
 
     async def readdir(self, ino: int, handle: int, offset: int, size: int, *, plus: bool) -> list[Dirent]:
-        volume, ino_of = self.volume, self.volume.kernel.ino_of
+        volume, ino_of = self.volume, self._shown
         inode, directory = await self.names.hold_directory(ino, SH)
         try:
             out, room = _dots(ino_of(inode.number), ino_of(inode.parent), offset, size, plus)
@@ -39,6 +39,9 @@ class Listing:
             # others that look up the same names, and they may wait for that node.
         out.extend(Dirent(one.name, ino_of(one.number), one.type, one.cookie) for one in listed)
         return out
+
+    def _shown(self, number: int) -> int:
+        return self.volume.kernel.ino_of(number) & INO_MASK
 
     async def _list(self, directory: Directory, after: int, room: int, plus: bool) -> list[Listed]:
         out: list[Listed] = []
@@ -92,7 +95,7 @@ class Listing:
             except OSError as error:
                 if error.errno not in (ESTALE, EIO) or volume.refusal is not None:
                     raise
-            out.append(Dirent(one.name, volume.kernel.ino_of(one.number), one.type, one.cookie, entry))
+            out.append(Dirent(one.name, self._shown(one.number), one.type, one.cookie, entry))
 
 
 def dirent_size(name: bytes, plus: bool) -> int:

@@ -43,6 +43,7 @@ class References:
         self.freeing: Final = freeing
         self.lingering: Final = Lingering(volume)
         self._due: Final[deque[tuple[int, int]]] = deque()  # inodes to be freed, with their formal numbers
+        self._kept: Final[dict[int, int]] = {}  # These inodes wait for the end of a grace, with their formal numbers.
         self._watched: Final[set[int]] = set()  # formal numbers of removed files that other nodes use
         volume.locks.removed = self._removed_elsewhere
 
@@ -106,6 +107,9 @@ class References:
         volume = self.volume
         if volume.changes.level != OPEN:
             return  # The thaw calls this again.
+        if self._kept and not volume.graces.keeps_files:
+            self._due.extend(self._kept.items())
+            self._kept.clear()
         while self._due and len(volume.freeing) < FREEING_MAX and not volume.refuses():
             number, formal = self._due.popleft()
             task = volume.world.spawn(self.reclaim_quietly(number, formal), "gfs: reclaim")
@@ -165,7 +169,11 @@ class References:
                     self._watch(inode.number, inode.formal, SECOND)
                 return
             try:
-                await self._free_inode(inode)
+                # A mount that restarts releases its iopen glocks only after this one has begun to keep its grace.
+                if volume.graces.keeps_files:
+                    self._kept[inode.number] = inode.formal
+                else:
+                    await self._free_inode(inode)
             finally:
                 locks.drop(glock, EX)
                 # The next file in this block may belong to another node. If the glock stayed here, that node could not

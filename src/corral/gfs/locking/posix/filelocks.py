@@ -9,6 +9,7 @@ from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.ranges import F_UNLCK
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.handles import Handles
+from corral.gfs.restart.state import HeldLock
 from corral.gfs.volume import Volume
 
 
@@ -41,6 +42,20 @@ class FileLocks:
             await self.flocks.set(inode.number, owner, handle, lock.type, wait=wait, pid=lock.pid)
         if lock.type != F_UNLCK:
             await self.reads.prepare(inode)
+
+    def held(self) -> list[HeldLock]:
+        """Returns the locks of this node, for a restart. No request for a lock may go on after this call."""
+        return self.flocks.held() + self.records.held()
+
+    async def take_again(self, held: HeldLock) -> None:
+        """Takes a lock that the process before this one had. Another mount can have an flock for a moment, until it has
+        seen that it keeps it for this one. Raises OSError."""
+        kept = held.range
+        if kept.is_flock:
+            await self.flocks.set(kept.file, held.owner, held.handle, kept.type, wait=True, pid=held.pid)
+        else:
+            lock = LockRange(kept.start, kept.end, kept.type, held.pid)
+            await self.records.set(PLOCK, kept.file, held.owner, held.handle, lock, wait=False)
 
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
         await self.records.drop_owner(PLOCK, self.handles.inode_of(ino, handle).number, lock_owner)

@@ -13,10 +13,13 @@ from errno import EAGAIN, EINTR
 from typing import Any, Final, final
 
 from corral.api.dlm import EX, NOORDER, NOQUEUE, PR, Completion, Lockspace, Request
+from corral.api.gfs import LockRange
 from corral.base.errors import ClusterError
 from corral.base.world import World
 from corral.gfs.locking.glock import FLOCK, lock_name
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, OFFSET_MAX
+from corral.gfs.restart.graces import Graces
+from corral.gfs.restart.state import HeldLock, KeptRange
 
 _DLM_EAGAIN: Final = -11
 
@@ -51,8 +54,9 @@ class _Request:
 
 @final
 class Flocks:
-    def __init__(self, world: World, lockspace: Lockspace | None) -> None:
+    def __init__(self, world: World, lockspace: Lockspace | None, graces: Graces) -> None:
         self._world = world
+        self._graces = graces
         self._lockspace = lockspace
         self._held: dict[tuple[int, int], _Lock] = {}  # by file and owner
         self._requests: dict[tuple[int, int], _Request] = {}
@@ -62,6 +66,14 @@ class Flocks:
         locks = [(file, lock) for (file, _), lock in self._held.items() if lock.blocks]
         locks += [(file, request.lock) for (file, _), request in self._requests.items() if request.lock.handle]
         return [(lock.handle, file, lock.pid) for file, lock in locks]
+
+    def held(self) -> list[HeldLock]:
+        """Returns the locks of this node."""
+        found = []
+        for (file, owner), lock in self._held.items():
+            kept = KeptRange(file, True, F_RDLCK if lock.mode == PR else F_WRLCK, 0, OFFSET_MAX)
+            found.append(HeldLock(kept, owner, lock.opened, lock.pid))
+        return found
 
     async def drop_handle(self, file: int, owner: int, opened: int) -> None:
         """The last descriptor of the open file was closed."""
@@ -95,7 +107,7 @@ class Flocks:
         a shared lock and request an exclusive one would wait for each other."""
         held = self._held.pop(key, None)
         if held is not None:
-            if kind != F_UNLCK and (held.mode == lock.mode or await self._convert(held.handle, lock.mode)):
+            if kind != F_UNLCK and (held.mode == lock.mode or await self._convert(key[0], kind, held.handle)):
                 held.mode, held.opened, held.pid = lock.mode, lock.opened, lock.pid
                 self._held[key] = held
                 return
@@ -104,19 +116,38 @@ class Flocks:
                 raise OSError(EAGAIN, "locked")
         if kind == F_UNLCK:
             return
-        name = lock_name(FLOCK, key[0])
-        # As in Linux, a lock is granted if it is compatible with those that are held, even if others wait.
-        request = Request("lock", name, lock.mode, NOORDER if wait else NOORDER | NOQUEUE)
-        completion = await self._submit(request, lock)
-        if completion.status == _DLM_EAGAIN:
-            raise OSError(EAGAIN, "locked")
-        if completion.status:
-            raise OSError(EINTR, "the lock request was cancelled")
+        while not await self._take(key[0], kind, lock, wait=wait):
+            if not wait:
+                raise OSError(EAGAIN, "locked")
+            while self._is_kept(key[0], kind):
+                await self._graces.next_change()
         self._held[key] = lock
 
-    async def _convert(self, lock: int, mode: int) -> bool:
+    async def _take(self, file: int, kind: int, lock: _Lock, *, wait: bool) -> bool:
+        """Returns False if the lock is not free. The lock manager also grants a lock that a restarting mount has just
+        released, so the grace of that mount is examined again after the grant."""
+        if self._is_kept(file, kind):
+            return False
+        # As in Linux, a lock is granted if it is compatible with those that are held, even if others wait.
+        request = Request("lock", lock_name(FLOCK, file), lock.mode, NOORDER if wait else NOORDER | NOQUEUE)
+        completion = await self._submit(request, lock)
+        if completion.status == _DLM_EAGAIN:
+            return False
+        if completion.status:
+            raise OSError(EINTR, "the lock request was cancelled")
+        if self._is_kept(file, kind):
+            self._give_back(lock.handle)
+            lock.handle = 0
+            return False
+        return True
+
+    def _is_kept(self, file: int, kind: int) -> bool:
+        return self._graces.blocker(file, LockRange(0, OFFSET_MAX, kind), flock=True) is not None
+
+    async def _convert(self, file: int, kind: int, lock: int) -> bool:
+        mode = PR if kind == F_RDLCK else EX
         completion = await self._submit(Request("convert", mode=mode, flags=NOQUEUE, lock=lock))
-        return completion.status == 0
+        return completion.status == 0 and not self._is_kept(file, kind)
 
     async def _submit(self, request: Request, new: _Lock | None = None) -> Completion:
         """Sends one request and waits for its result. If the caller is interrupted, no lock is left. `new` is the lock

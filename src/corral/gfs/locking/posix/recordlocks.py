@@ -35,6 +35,8 @@ from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, RecordRequest, RecordTable, decode
 from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
 from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
+from corral.gfs.restart.graces import Graces
+from corral.gfs.restart.state import HeldLock, KeptRange
 
 TABLES_MAX: Final = 1000  # lock tables kept in memory; above this number, tables without local locks leave
 SHED_STEP: Final = 4  # tables examined in one call
@@ -45,7 +47,7 @@ class RecordLocks:
     """The record locks of one mount. The kind and number of its glock identify a file. `began(number)` is called when a
     request begins to wait."""
 
-    def __init__(self, world: World, locks: Glocks, slot: int) -> None:
+    def __init__(self, world: World, locks: Glocks, slot: int, graces: Graces) -> None:
         self.tables_max = TABLES_MAX
         self.me = MemberId(0, 0, 0)
         self.members: frozenset[MemberId] = frozenset()
@@ -53,6 +55,7 @@ class RecordLocks:
         self._world = world
         self._locks = locks
         self._slot = slot
+        self._graces = graces
         self._number = 0  # the number of the last wait or change
         self._waits: dict[int, RecordRequest] = {}  # by number
         self._waits_of: dict[int, list[RecordRequest]] = {}  # by owner
@@ -65,7 +68,7 @@ class RecordLocks:
         self.me = next(entry.member for entry in round.members if entry.slot == self._slot)
 
     def finished(self) -> None:
-        """Requests that wait for a lock of a failed node check the table again."""
+        """Requests that wait for a lock of a failed or restarted mount check the table again."""
         for kind, number in self._used:
             table = self._locks.table.get(kind, number).cached
             if table is not None:
@@ -75,9 +78,28 @@ class RecordLocks:
     async def conflict(self, kind: int, number: int, owner: int, lock: LockRange) -> LockRange | None:
         """Returns a lock that conflicts with `lock` (F_GETLK)."""
         glock, table = await self._hold(kind, number, SH)
-        found = table.blocker(owner, lock)
+        found = self._blocker(table, number, owner, lock)
         self._locks.drop(glock, SH)
         return found[1] if found else None
+
+    def _blocker(self, table: RecordTable, number: int, owner: int, lock: LockRange) -> tuple[int, LockRange] | None:
+        found = table.blocker(owner, lock)
+        if found is None and self._graces.kept:
+            kept = self._graces.blocker(number, lock, flock=False)
+            return None if kept is None else (ELSEWHERE, kept)
+        return found
+
+    def held(self) -> list[HeldLock]:
+        """Returns the locks of this node."""
+        found = []
+        for key in self._used:
+            table = self._locks.table.glocks[key].cached
+            for owner, through in table.through.items() if table is not None else ():
+                for handle in through.owners():
+                    for span in through.of(handle):
+                        kept = KeptRange(key[1], False, span.type, span.start, span.end)
+                        found.append(HeldLock(kept, owner, handle, table.pids.get(owner, 0)))
+        return found
 
     async def set(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
         """Takes, changes or releases a record lock. Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is
@@ -122,7 +144,7 @@ class RecordLocks:
         the state of the glock for the next attempt."""
         glock, table = await self._hold(kind, number, state)
         try:
-            found = table.blocker(owner, lock)
+            found = self._blocker(table, number, owner, lock)
             if found is None:
                 if state != EX:
                     return EX

@@ -1,0 +1,149 @@
+"""A mount point outlives the crash of its process: who gets errors, and who goes on (docs/design/restart.md)."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from corral.fuse.mounting import is_dead
+from corral.fuse.mounttable import mounted_at
+from corral.mount import processes
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.puppets import Staying
+from tests.support.real.stories import until
+
+pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    cluster = Staying(tmp_path_factory.mktemp("failed") / "c")
+    try:
+        cluster.restore()
+        yield cluster
+    finally:
+        cluster.end()
+
+
+@pytest.fixture
+def cluster(whole):
+    whole.restore()
+    whole.remount(1, "")
+    yield whole
+    whole.end_puppets()
+
+
+def test_programs_that_may_have_lost_something_get_errors_and_all_others_go_on(cluster, tmp_path):
+    other = cluster.puppet(2)
+    other("os.mkdir('a'); [open(f'a/{name}', 'w').write('old') for name in ('w', 'r', 'l', 'm')]")
+    writer, locker, mapper, closer, syncer, reader, idle = (cluster.puppet(1) for _ in range(7))
+    writer(
+        "f = os.open('a/w', os.O_WRONLY); older = subprocess.Popen(['sh', '-c', 'read x; ls a'], stdin=-1, stdout=-1)"
+    )
+    locker("f = os.open('a/l', os.O_RDONLY); fcntl.flock(f, fcntl.LOCK_EX); os.read(f, 1)")
+    mapper("f = os.open('a/m', os.O_RDWR); m = mmap.mmap(f, 3); os.close(f); m[0]")
+    reader("f = os.open('a/r', os.O_RDONLY); os.read(f, 1)")
+    idle("os.chdir('a')")
+    bound = tmp_path / "bound"
+    bound.mkdir()
+    subprocess.run(["mount", "--bind", cluster.mount(1) / "a", bound], check=True)
+    try:
+        syncer("f = os.open('a/s', os.O_WRONLY | os.O_CREAT); os.write(f, b'kept'); os.fsync(f); os.close(f)")
+        device = mounted_at(str(cluster.mount(1))).device
+        closer("f = os.open('a/c', os.O_WRONLY | os.O_CREAT); os.write(f, b'lost'); os.close(f)")
+        old = cluster.crash(1)
+
+        assert other("f = os.open('a/l', os.O_RDONLY); fcntl.flock(f, fcntl.LOCK_EX)") is None
+        other("open('a/r', 'r+').write('new')")
+        assert sorted(idle("os.listdir()"))[-4:] == ["m", "r", "s", "w"]
+        cluster.server(1, other_than=old)
+        assert mounted_at(str(cluster.mount(1))).device == device
+        assert reader("os.read(f, 9)") == b"ew"
+        assert syncer("open('a/s').read()") == (bound / "s").read_text() == "kept"
+        assert writer("os.write(f, b'x')") == locker("os.read(f, 1)") == "EIO"
+        for barred in (writer, locker, mapper, closer):
+            assert barred("open('a/r').read()") == "EIO"
+        assert writer("subprocess.run(['cat', 'a/r'], capture_output=True).stdout") == b""
+        assert b"w\n" in writer("older.communicate(b'')[0]")
+        assert other("open('a/w').read()") == "old"
+    finally:
+        subprocess.run(["umount", "-i", "-l", bound], check=True)
+
+
+def test_a_barred_mapping_cannot_change_the_pages_of_the_next_program(cluster):
+    barred = cluster.puppet(1)
+    barred("f = os.open('shared', os.O_RDWR | os.O_CREAT); os.write(f, b'a' * 4096); os.fsync(f); m = mmap.mmap(f, 0)")
+    cluster.server(1, other_than=cluster.crash(1))
+    healthy = cluster.puppet(1)
+    assert healthy("f = os.open('shared', os.O_RDWR); m = mmap.mmap(f, 0); m[0] = ord('b')") is None
+    barred.begin("m[1] = ord('X')")
+    assert barred.process.wait(60) == -signal.SIGBUS
+    healthy("m.flush()")
+    assert healthy("os.fstat(f).st_ino") == cluster.puppet(2)("os.stat('shared').st_ino")
+    assert cluster.puppet(2)("open('shared').read(3)") == "baa"
+
+
+def test_a_node_id_never_names_the_file_that_has_got_the_block_of_a_removed_one(cluster):
+    other, reader = cluster.puppet(2), cluster.puppet(1)
+    other("os.mkdir('b'); open('b/old', 'w').write('old')")
+    reader("f = os.open('b/old', os.O_RDONLY); os.read(f, 1)")
+    number = reader("os.fstat(f).st_ino")
+    guardian = cluster.guardian(1)
+    os.kill(guardian, signal.SIGSTOP)
+    try:
+        old = cluster.crash(1)
+        other("os.unlink('b/old')")
+        other("names = iter(range(10**6))")
+        make = "(n := f'b/{next(names)}', open(n, 'w').write('new'), os.stat(n).st_ino, os.sync())"
+        name = until(lambda: (made := other(make))[2] == number and made[0], "a new file in the same block")
+    finally:
+        os.kill(guardian, signal.SIGCONT)
+    cluster.server(1, other_than=old)
+    assert reader(f"(open({name!r}).read(), os.stat({name!r}).st_ino)") == ("new", number)
+    assert reader("os.read(f, 2)") in ("ESTALE", "EIO")
+
+
+def test_a_call_that_waits_for_the_node_can_be_killed_and_the_mount_unmounted(cluster):
+    waiter, killed = cluster.puppet(1), cluster.puppet(1)
+    processes.kill([processes.read_pid_file(cluster.layout.node(1).pid)])
+    until(lambda: (found := cluster.waiting(1)) and "corrald" in found.error, "the guardian to wait for corrald")
+    for puppet in (waiter, killed):
+        puppet.begin("os.listdir() is not None")
+    assert not waiter.has_result(0.5)
+    killed.process.terminate()
+    assert killed.process.wait(60) == -signal.SIGTERM
+    cluster.start(1)
+    assert waiter.result() is True
+
+    cluster.end_puppets()
+    processes.kill([processes.read_pid_file(cluster.layout.node(1).pid)])
+    until(lambda: cluster.waiting(1), "the guardian to wait")
+    guardian = cluster.keeper(1)
+    subprocess.run(["umount", "-i", cluster.mount(1)], check=True, timeout=60)
+    assert not processes.wait_gone([guardian], 60)
+
+
+def test_the_option_lost_kills_the_programs(cluster):
+    cluster.remount(1, "lost=kill")
+    writer, idle = cluster.puppet(1), cluster.puppet(1)
+    writer("f = os.open('killed', os.O_WRONLY | os.O_CREAT); os.fsync(f)")
+    cluster.crash(1)
+    assert writer.process.wait(60) == -signal.SIGKILL
+    assert "killed" in until(lambda: (names := idle("os.listdir()")) != "EIO" and names, "a listing")
+
+
+def test_a_killed_guardian_is_replaced(cluster):
+    first = cluster.guardian(1)
+    os.kill(first, signal.SIGKILL)
+    until(lambda: cluster.guardian(1) != first, "another guardian")
+    cluster.server(1, other_than=cluster.crash(1))
+    assert cluster.puppet(1)("os.mkdir('guarded')") is None
+
+
+def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
+    cluster.remount(1, "noautoremount")
+    guardian = cluster.guardian(1)
+    cluster.crash(1)
+    until(lambda: is_dead(str(cluster.mount(1))), "a dead mount")
+    until(lambda: processes.has_died(guardian), "the end of the guardian")

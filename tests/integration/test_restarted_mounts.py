@@ -1,0 +1,197 @@
+"""A planned restart of corrald keeps the mount under running programs (docs/design/restart.md)."""
+
+import os
+import signal
+import struct
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from corral.base.errors import ClusterError
+from corral.fuse.mounting import is_dead
+from corral.ipc.restart import WaitKind
+from corral.mount import processes
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.puppets import Staying
+from tests.support.real.stories import until
+
+pytestmark = [*needs_fuse, pytest.mark.root]
+slow = pytest.mark.slow
+
+FLOCK = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)"
+OPEN = "f = os.open({!r}, os.O_RDWR | os.O_CREAT)"
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    cluster = Staying(tmp_path_factory.mktemp("restarted") / "c")
+    try:
+        yield cluster
+    finally:
+        cluster.end()
+
+
+@pytest.fixture
+def cluster(whole):
+    whole.restore()
+    yield whole
+    whole.end_puppets()
+
+
+class Gap:
+    """Keeps node 1 between the end of its old process and the start of its successor."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+
+    def __enter__(self):
+        self.guardian = self.cluster.guardian(1)
+        os.kill(self.guardian, signal.SIGSTOP)
+        self.old = self.cluster.begin_restart(1)
+        assert not processes.wait_gone([self.old], 120)
+        return self
+
+    def descriptor(self, name):
+        """Lets the guardian take the state, and returns its file. The successor is stopped before it reads that."""
+        os.kill(self.guardian, signal.SIGCONT)
+        starting = 0
+        while not starting:
+            starting = getattr(self.cluster.waiting(1), "starting", 0)
+        os.kill(starting, signal.SIGSTOP)
+        self.successor = starting
+        return next(each for each in Path(f"/proc/{self.guardian}/fd").iterdir() if name in os.readlink(each))
+
+    def __exit__(self, *_error):
+        os.kill(self.guardian, signal.SIGCONT)
+
+
+def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tmp_path):
+    holder, waiter, standby, other = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2), cluster.puppet(3)
+    holder("os.mkdir('a'); os.chdir('a')")
+    holder(OPEN.format("image") + f"; os.write(f, b'x' * 8192); os.lseek(f, 10, 0); {FLOCK}; m = mmap.mmap(f, 0)")
+    holder("m[0] = ord('m'); fcntl.lockf(f, fcntl.LOCK_EX, 10, 100); log = open('log', 'ab', 0); log.write(b'1')")
+    holder("[(g := os.open(name, os.O_RDWR | os.O_CREAT), os.write(g, b'y' * 5000)) for name in ('here', 'there')]")
+    holder("here = os.open('here', os.O_RDONLY); os.unlink('here'); listing = os.scandir(); next(listing)")
+    standby(OPEN.format("a/image"))
+    standby.begin("fcntl.flock(f, fcntl.LOCK_EX)")
+    other(OPEN.format("a/image") + "; held = os.open('a/held', os.O_RDWR | os.O_CREAT); fcntl.flock(held, 2)")
+    waiter(OPEN.format("a/held"))
+    waiter.begin("fcntl.flock(f, fcntl.LOCK_EX)")
+    bound = tmp_path / "bound"
+    bound.mkdir()
+    subprocess.run(["mount", "--bind", cluster.mount(1) / "a", bound], check=True)
+    try:
+        with Gap(cluster):
+            holder.begin("os.write(f, b'during')")
+            assert other(FLOCK) == other("fcntl.lockf(f, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 105)") == "EAGAIN"
+            assert other("fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 110)") is None
+            assert other("os.pread(f, 2, 0)") == b"mx"
+            other("os.unlink('a/there'); os.pwrite(f, b'o', 4096); open('a/log', 'a').write('2')")
+            other("[open(f'a/fill{n}', 'w').write('z' * 5000) for n in range(50)] and os.sync()")
+        assert holder.result() == 6
+        assert holder("(m[:17], m[4096], os.lseek(f, 0, 1))") == (b"m" + b"x" * 9 + b"duringx", ord("o"), 16)
+        assert holder("os.pread(g, 9000, 0) == os.pread(here, 9000, 0) == b'y' * 5000") is True
+        assert holder("log.write(b'3') and open('log').read()") == (bound / "log").read_text() == "123"
+        assert holder("len(list(listing)) >= 2") is True
+        assert other(FLOCK) == other("fcntl.lockf(f, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 105)") == "EAGAIN"
+        assert not standby.has_result(0)
+        assert not waiter.has_result(0)
+        other("os.close(held)")
+        assert waiter.result() is None
+        holder("m.close(); os.close(f)")
+        assert standby.result() is None
+        assert other("fcntl.lockf(f, fcntl.LOCK_EX, 1, 105)") is None
+    finally:
+        subprocess.run(["umount", "-i", "-l", bound], check=True)
+
+
+@slow
+def test_the_space_of_files_that_were_removed_around_a_restart_comes_back(cluster):
+    holder, other = cluster.puppet(1), cluster.puppet(2)
+    for name in ("mine", "theirs"):
+        holder(f"{name} = os.open({name!r}, os.O_RDWR | os.O_CREAT); os.posix_fallocate({name}, 0, 70 << 20)")
+    holder("os.unlink('mine')")
+    with Gap(cluster):
+        other("os.unlink('theirs')")
+    holder("os.close(mine); os.close(theirs)")
+    other(OPEN.format("large"))
+    until(lambda: other("os.posix_fallocate(f, 0, 130 << 20)") is None, "the space")
+    other("os.close(f); os.unlink('large')")
+
+
+@slow
+def test_after_the_grace_time_the_standby_gets_the_lock_and_its_holder_gets_errors(cluster):
+    cluster.remount(1, "grace=1")
+    holder, idle, standby = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2)
+    holder(OPEN.format("late") + f"; {FLOCK}")
+    standby(OPEN.format("late"))
+    standby.begin("fcntl.flock(f, fcntl.LOCK_EX)")
+    with Gap(cluster):
+        holder.begin("os.write(f, b'late')")
+        idle.begin("'late' in os.listdir()")
+        assert standby.result() is None
+    assert holder.result() == "EIO"
+    assert idle.result() is True
+    assert standby("os.read(f, 9)") == b""
+    cluster.end_puppets()
+    cluster.remount(1, "")
+
+
+@slow
+@pytest.mark.parametrize("visitor", [False, True])
+def test_the_only_mount_keeps_its_locks_unless_another_one_was_there_in_between(cluster, visitor):
+    for node in (2, 3):
+        cluster.cluster.mounts.unmount(node)
+    holder = cluster.puppet(1)
+    holder(OPEN.format("alone") + f"; {FLOCK}; os.unlink('alone')")
+    with Gap(cluster) as gap:
+        if visitor:
+            cluster.remount(2, "ro")
+            cluster.cluster.mounts.unmount(2)
+    cluster.server(1, other_than=gap.old)
+    assert holder("os.write(f, b'1')") == ("EIO" if visitor else 1)
+
+
+@slow
+def test_a_mount_that_joins_during_a_restart_keeps_the_locks_too(cluster):
+    cluster.cluster.mounts.unmount(3)
+    holder = cluster.puppet(1)
+    holder(OPEN.format("joined") + f"; {FLOCK}")
+    with Gap(cluster):
+        cluster.mount_again(3)
+        cluster.cluster.mounts.unmount(2)
+        assert cluster.puppet(3)(OPEN.format("joined") + f"; {FLOCK}") == "EAGAIN"
+        with pytest.raises(ClusterError, match="node 1 is restarting"):
+            cluster.ask(3, "restart")
+    assert holder("os.write(f, b'1')") == 1
+
+
+@slow
+@pytest.mark.parametrize("fault", ["newer", "damaged", "successor killed", "guardian killed"])
+def test_a_successor_that_cannot_take_over(cluster, fault):
+    holder, other = cluster.puppet(1), cluster.puppet(2)
+    for puppet in (holder, other):
+        puppet(OPEN.format(fault))
+    holder(FLOCK)
+    with Gap(cluster) as gap, gap.descriptor("corral-restart").open("r+b", 0) as state:
+        if fault == "newer":
+            os.pwrite(state.fileno(), struct.pack("<I", 2), 8)
+        elif fault == "damaged":
+            os.pwrite(state.fileno(), b"?", 20)
+        elif fault == "guardian killed":
+            gap.guardian, guardian = os.getpid(), gap.guardian
+            os.kill(guardian, signal.SIGKILL)
+        os.kill(gap.successor, signal.SIGKILL if fault == "successor killed" else signal.SIGCONT)
+        if fault == "newer":
+            waiting = until(lambda: (found := cluster.waiting(1)).error and found, "the error of the successor")
+            assert (waiting.kind, "a newer version" in waiting.error) == (WaitKind.RESTART, True)
+            assert other(FLOCK) == "EAGAIN"
+            os.pwrite(state.fileno(), struct.pack("<I", 1), 8)
+    assert holder("os.write(f, b'1')") == ("EIO" if fault == "damaged" else 1)
+    cluster.server(1, other_than=gap.old)
+    assert not is_dead(str(cluster.mount(1)))
+    if fault == "damaged":
+        until(lambda: other(FLOCK) is None, "the lock of the barred program")
+    else:
+        assert other(FLOCK) == "EAGAIN"
