@@ -101,7 +101,8 @@ def test_the_types_in_messages_have_the_documented_fields() -> None:
 def test_every_question_is_documented() -> None:
     class Nobody: ...
 
-    assert {row[0] for row in table(IPC, "Questions")} == set(Answers(Nobody())._table)  # type: ignore[arg-type]
+    known = {*Answers(Nobody())._table, "restart"}  # type: ignore[arg-type]  # node/restart.py adds that one.
+    assert {row[0] for row in table(IPC, "Questions")} == known
 
 
 def test_the_page_is_laid_out_as_documented() -> None:

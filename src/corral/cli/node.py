@@ -13,7 +13,7 @@ from corral.cli.join import token
 from corral.cli.local import DIRECTORY, dir_option, existing, refuse_lost
 from corral.cli.nodeoptions import Reached, force_option, machine_options, new_node_options, reach_options, ssh_option
 from corral.cli.output import print_lines, tell
-from corral.deploy.member import note_of
+from corral.deploy.member import Task, note_of
 from corral.deploy.nodelist import Wanted
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
@@ -21,7 +21,7 @@ from corral.localcluster.layout import Layout
 
 @click.group(cls=Commands)
 def node() -> None:
-    """Add, remove, replace and maintain nodes while the cluster runs.
+    """Add, remove, replace, restart and maintain nodes while the cluster runs.
 
     kill, stop, start and pause cause and repair the faults of a node of `corral up`."""
 
@@ -150,6 +150,23 @@ def standby(reached: Reached, node: str, force: bool, ssh: str | None) -> None:
     """Begin the maintenance of a node. It unmounts, keeps its vote, and mounts nothing until `corral node resume`."""
     with reached.nodes(node, ssh) as cluster:
         print_lines(cluster.standby(node, force=force))
+
+
+@node.command()
+@click.argument("node", required=False, shell_complete=_complete)
+@click.option("--force", is_flag=True, help="Also restart if a mount cannot be kept. Its programs get errors.")
+@ssh_option
+@reach_options
+def restart(reached: Reached, node: str | None, force: bool, ssh: str | None) -> None:
+    """Restart corrald with the installed version. The mounts stay, and their programs only pause.
+
+    It returns when the node is healthy and serves its mounts again. Without NODE it restarts the node of this
+    machine."""
+    if node is None:
+        print_lines(*reached.here(Task("restart", force)))
+        return
+    with reached.nodes(node, ssh) as cluster:
+        print_lines(cluster.restart(node, force=force))
 
 
 @node.command()

@@ -9,6 +9,7 @@ from typing import Any, Final, final
 
 import click
 from click.core import ParameterSource
+from msgspec.structs import replace
 
 from corral.base.errors import ConfigurationError
 from corral.cli.finding import init_directory_at, init_directory_here
@@ -16,6 +17,7 @@ from corral.cli.local import DIRECTORY, existing
 from corral.cli.output import ask_secret, tell
 from corral.cman.quorum import VOTES_MAX
 from corral.deploy.directory import InitDirectory
+from corral.deploy.member import Task, perform
 from corral.deploy.nodelist import Wanted
 from corral.deploy.nodes import WAIT_SECONDS, Newcomer, Nodes, Site
 from corral.localcluster.layout import Layout
@@ -164,6 +166,12 @@ class Reached:
             except KeyboardInterrupt:
                 tell("", "interrupted; the same command continues")
                 raise SystemExit(130) from None
+
+    def here(self, task: Task) -> list[str]:
+        """Runs a task beside the corrald of `--socket`, for a command that names no node."""
+        if self._directory is not None or self._via or self.local == DIRECTORY:
+            raise click.UsageError("name the node, such as: corral node restart 2")
+        return perform(self._socket, replace(task, seconds=self._seconds))
 
     def _init_directory(self) -> InitDirectory | None:
         if self._directory is not None:

@@ -166,7 +166,7 @@ class HeartbeatEngine:
             return
         self._leased = 0  # whose votes count may change
         if isinstance(event, PeerUp):
-            self._guard.session_begun(event.peer.node)
+            self._guard.session_begun(NodeIncarnation(event.peer.node, event.peer.incarnation))
             self._peer_up(now, event.peer, event.session)
         elif isinstance(event, PeerDown):
             self._peer_down(event)

@@ -73,10 +73,11 @@ class LeaseGuard:
         """That incarnation leaves, and uses no lease any more, whatever extends it."""
         self._given_up[member.node] = member
 
-    def session_begun(self, node: NodeId) -> None:
+    def session_begun(self, member: NodeIncarnation) -> None:
         """A node that has lost its state may return with the same incarnation. A node that still leaves repeats that it
-        has given up its lease."""
-        self._given_up.pop(node, None)
+        has given up its lease. Another incarnation changes nothing, so its first view does not wait after a restart."""
+        if self._given_up.get(member.node) == member:
+            del self._given_up[member.node]
 
     def until(self, members: tuple[NodeIncarnation, ...]) -> Instant:
         """Returns the time when the leases of all incarnations outside `members` have ended; 0 if there was none."""

@@ -26,6 +26,7 @@ from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import Instant
 from corral.base.view import QuorumRecord, View
 from corral.cman import quorum
+from corral.cman.agreement import voters
 from corral.cman.events import (
     Active,
     Attach,
@@ -222,6 +223,11 @@ class MembershipEngine:
         """Returns whether the other members of this quorate view are a quorum, without the members that are already
         leaving it."""
         return self._local.can_spare(member)
+
+    def not_voting(self) -> list[NodeId]:
+        """Returns the nodes with a link that are quiet or have no memory."""
+        flags = {node: row.flags for node, row in self._peers.rows.items()}
+        return sorted(flags.keys() - voters(flags))
 
     def is_active(self) -> bool:
         """Returns whether the installed view is active, and this node has promised no other one."""

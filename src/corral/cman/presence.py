@@ -175,7 +175,7 @@ class PresenceEngine:
         elif isinstance(event, Presence):
             self._reported(event)
         elif isinstance(event, PeerUp):
-            self._guard.session_begun(event.peer.node)
+            self._guard.session_begun(NodeIncarnation(event.peer.node, event.peer.incarnation))
             self._peer_up(now, event.peer, event.session)
         elif isinstance(event, PeerDown):
             self._peer_down(now, event)

@@ -3,8 +3,8 @@
     corrald --config cluster.toml --node 1 --state /var/lib/corral [--certificates DIR] [--socket PATH] [--group NAME]
 
 It runs in the foreground and logs to standard error. After SIGTERM it leaves the cluster cleanly; after SIGKILL or a
-crash the other nodes fence this node. Exit status: 0 left cleanly, 1 could not start or continue, 2 wrong usage, 3
-wrong configuration.
+crash the other nodes fence this node. After SIGHUP it restarts with the installed version, and the mounts stay. Exit
+status: 0 left cleanly, 1 could not start or continue, 2 wrong usage, 3 wrong configuration.
 """
 
 import argparse
@@ -27,6 +27,7 @@ from corral.base.arguments import encoded_length
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import encodable, printable
 from corral.base.world import ProcessId
+from corral.corrald import restarting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
 from corral.corrald.hostmounts import RealHostMounts
@@ -34,13 +35,14 @@ from corral.corrald.joining import Invitations
 from corral.corrald.presence import follow, provider_of
 from corral.corrald.records import RecordReader
 from corral.corrald.remounting import Remounting
-from corral.corrald.reporting import extend_timeout, extend_watchdog, keep_alive, report
+from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, report
 from corral.corrald.room import StateRoom
 from corral.ipc.condition import Installation
+from corral.ipc.restart import HAND_OVER_SECONDS
 from corral.node.config import ClusterConfig, load
 from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
-from corral.node.roles import Roles
+from corral.node.restart import Restart
 from corral.real import systemd
 from corral.real.certificate import ends_of, load_certificate
 from corral.real.hostfiles import RealHostFiles
@@ -84,6 +86,9 @@ def parser() -> argparse.ArgumentParser:
         help="members of this group may take locks and query the cluster; root and corrald's user may do all",
     )
     parser.add_argument("--no-lock-service", action="store_true", help="do not run the lock service for light clients")
+    parser.add_argument(
+        restarting.CHECK_OPTION, action="store_true", help="only read the configuration and the certificates, and end"
+    )
     return parser
 
 
@@ -158,7 +163,7 @@ async def serve(
     certificate: NodeCertificate,
     config_path: Path,
 ) -> NodeExit:
-    """Runs one incarnation after another, until one ends for good."""
+    """Runs one incarnation after another, until one ends for good. With `again`, the installed version is to follow."""
     world.spawn(keep_alive(), "the watchdog of systemd")
     files = RealHostFiles()
     units = RealUnits()
@@ -201,7 +206,7 @@ async def serve(
             await asyncio.shield(node.close())
             if presence is not None:
                 await asyncio.shield(presence.close())
-        if not ended.again:
+        if node.restarts or not ended.again:
             await room.close()
             await config_file.close()
             return ended
@@ -231,46 +236,78 @@ async def _run_incarnation(
     again: Remounting,
     services: Iterable[CertificateKeeper | Invitations],
 ) -> NodeExit:
-    extend_timeout(node.config, stops=False)
+    extend_start(node.config)
     await node.start()
     for service in services:
         service.attach(node)
+    restart = Restart(node, ask_to_end, restarting.try_installed)
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGHUP, lambda: node.world.spawn(_on_hangup(restart), "restart after SIGHUP"))
     extend_watchdog(node.config)
     node.roster.watch(lambda _, new: extend_watchdog(new))
     if node.condition is not None:
         node.condition.bring_mounts_back(node.roles.return_delay, again)
-    supervisor = asyncio.ensure_future(_supervise(lock_service, node.roles)) if lock_service else None
+    supervisor = asyncio.ensure_future(_supervise(lock_service, node)) if lock_service else None
     reporting = None
     if systemd.is_notified():
         reporting = node.world.spawn(report(node, lock_socket if lock_service else None), "report to systemd")
     try:
-        return await asyncio.shield(node.ended)
+        ended = await asyncio.shield(node.ended)
+        return ended._replace(again=ended.again or node.restarts)
     except asyncio.CancelledError:
-        # SIGTERM or SIGINT: leave cleanly, but take no longer than the other nodes would need to fence this node.
-        systemd.notify("STOPPING=1")
-        extend_timeout(node.config, stops=True)
-        if supervisor is not None:
-            supervisor.cancel()
-        await node.leave()
-        try:
-            async with asyncio.timeout(2 * node.config.recover_ns / 1e9):
-                return await asyncio.shield(node.ended)
-        except TimeoutError:
-            return NodeExit("leaving took too long, so this node counts as failed until it is fenced", again=False)
+        return (await _stop(node, restart))._replace(again=False)
     finally:
+        loop.add_signal_handler(signal.SIGHUP, log.warning, "corrald does not restart: it is ending or starting")
         if reporting is not None:
             reporting.cancel()
         if supervisor is not None:
             supervisor.cancel()
 
 
-async def _supervise(argv: list[str], roles: Roles) -> None:
+async def _on_hangup(restart: Restart) -> None:
+    with contextlib.suppress(ClusterError):  # The log has the refusal.
+        await restart.begin(force=False)
+
+
+async def _stop(node: Node, restart: Restart) -> NodeExit:
+    """Leaves cleanly after SIGTERM or SIGINT, but takes no longer than the other nodes would need to fence this node.
+    The mounts stay if systemd will start corrald again."""
+    systemd.notify("STOPPING=1")
+    if await restarting.is_restart_job():
+        await _keep_mounts(node, restart)
+    else:
+        await restarting.stop_mount_units()
+    systemd.extend_timeout(systemd.timeouts(node.config.recover_ns).stop)
+    await node.leave()
+    try:
+        async with asyncio.timeout(2 * node.config.recover_ns / 1e9):
+            return await asyncio.shield(node.ended)
+    except TimeoutError:
+        return NodeExit("leaving took too long, so this node counts as failed until it is fenced", again=False)
+
+
+async def _keep_mounts(node: Node, restart: Restart) -> None:
+    """A job of systemd cannot be refused. So the mounts that object are stopped, and mounted again after the start."""
+    stop_seconds = systemd.timeouts(node.config.recover_ns).stop
+    systemd.extend_timeout(restarting.CHECK_SECONDS + HAND_OVER_SECONDS + 2 * stop_seconds)
+    for _ in range(2):  # The first call may join a restart without force.
+        with contextlib.suppress(ClusterError):
+            if (await restart.begin(force=True)).stopped:
+                await restarting.start_mount_units()
+            await restart.wait_handed_over()
+            return
+
+
+async def _supervise(argv: list[str], node: Node) -> None:
     """Keeps the lock service running. It is a participant like any other, so corrald may end it. If it fails again and
     again, each exit status is logged once, and so is a machine without memory or processes for it. A witness
     has no lock service."""
     pause, logged = RESTART_SECONDS, -1
     refused = ""
-    while not roles.is_witness:
+    while not node.roles.is_witness and not node.supervisor.leaving:
+        if node.supervisor.restarting:
+            await asyncio.sleep(RESTART_SECONDS)
+            continue
         try:
             process = await asyncio.create_subprocess_exec(
                 *argv, stdin=asyncio.subprocess.DEVNULL, start_new_session=True
@@ -287,7 +324,7 @@ async def _supervise(argv: list[str], roles: Roles) -> None:
         status = await process.wait()
         if asyncio.get_running_loop().time() - started > RESTART_SECONDS_MAX:
             pause, logged = RESTART_SECONDS, -1
-        if status != logged:
+        if status != logged and not (node.supervisor.restarting or node.supervisor.leaving):
             log.info("the lock service ended with status %d; it is started again", status)
             logged = status
         await asyncio.sleep(pause)
@@ -318,12 +355,15 @@ def main(argv: list[str] | None = None) -> None:
         for path in (arguments.state, arguments.socket or "", certificates):  # programs receive them in messages
             encoded_length(str(path), "a path of corrald")
         certificate = load_certificate(certificates, number)
+        if arguments.check:
+            return
         paths = paths_of(arguments.state, arguments.socket, certificates)
         arguments.state.mkdir(mode=0o700, parents=True, exist_ok=True)
     except ClusterError as error:
         fail(str(error), 3)
     except OSError as error:
         fail(f"the state directory {arguments.state} cannot be created: {error.strerror or error}", 1)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # A node that has not started needs no restart.
     raise_limits()
     systemd.start_logging("corrald", cluster=config.name, node=number)
     guests = arguments.group is not None and join(arguments.group)
@@ -357,5 +397,10 @@ def main(argv: list[str] | None = None) -> None:
         fail(f"{error}; the log has the details", 1)
     except asyncio.CancelledError:
         fail("stopped", 1)
+    if ended.again:
+        try:
+            restarting.start_installed()
+        except OSError as error:
+            fail(f"the installed version cannot be started: {error}; install corral again, and start corrald", 1)
     if not ended.clean:
         fail(ended.reason, 1)

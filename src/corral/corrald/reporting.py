@@ -30,11 +30,10 @@ async def keep_alive() -> None:
         await asyncio.sleep(limit / PER_LIMIT)
 
 
-def extend_timeout(config: ClusterConfig, *, stops: bool) -> None:
-    """Has the limit of a start or stop follow `recover`. The unit was written for version 0 of the configuration."""
+def extend_start(config: ClusterConfig) -> None:
+    """Has the limit of a start follow `recover`. The unit was written for version 0 of the configuration."""
     if config.version:
-        timeouts = systemd.timeouts(config.recover_ns)
-        systemd.extend_timeout(timeouts.stop if stops else timeouts.start)
+        systemd.extend_timeout(systemd.timeouts(config.recover_ns).start)
 
 
 def extend_watchdog(config: ClusterConfig) -> None:

@@ -19,7 +19,7 @@ from corral.asking import answer_to, connected, is_served
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import count
-from corral.deploy import host
+from corral.deploy import host, restarting
 from corral.deploy.host import Action, Text
 from corral.deploy.shell import Here
 from corral.fuse import journals
@@ -27,6 +27,8 @@ from corral.fuse.mounttable import mounted_at
 from corral.fuse.users import named, users_of
 from corral.ipc.answers import NODE_STATE, SERVICE_GROUPS, SETTINGS
 from corral.ipc.condition import MountCondition, MountState
+from corral.monitor.snapshot import snapshot_at
+from corral.monitor.status import mounts_in
 from corral.mount import servers
 from corral.mount.control import end_mounts, mount_in_background, record
 from corral.mount.options import parse
@@ -56,10 +58,11 @@ class Share(msgspec.Struct, frozen=True):
 class Task(msgspec.Struct, frozen=True):
     """The work for one member. `nodes` is the number of nodes that need a journal, and `newcomer` is one of them."""
 
-    name: Literal["journals", "units", "users", "unmount", "remount", "leave"]
+    name: Literal["journals", "units", "users", "unmount", "remount", "leave", "restart"]
     force: bool = False
     nodes: int = 0
     newcomer: NodeId = 0
+    seconds: float = 0  # A restarted node has this time to become healthy.
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -85,6 +88,8 @@ def perform(socket: str, task: Task, mount: Callable[[Share], None] | None = Non
         case "leave":
             asyncio.run(_leave(socket))
             return []
+        case "restart":
+            return restart(socket, task, mount or partial(mount_again, socket))
 
 
 def _mounts(socket: str) -> tuple[MountCondition, ...]:
@@ -173,6 +178,17 @@ def remount(socket: str, mount: Callable[[Share], None]) -> list[str]:
         mount(share)
     note_of(socket).unlink(missing_ok=True)
     return [f"{mountpoint} is mounted" for mountpoint in missing]
+
+
+def restart(socket: str, task: Task, mount: Callable[[Share], None]) -> list[str]:
+    """Restarts corrald, and mounts again what the option `force` has stopped."""
+    before = asyncio.run(snapshot_at(socket))
+    done = restarting.restart(socket, before, force=task.force, seconds=task.seconds)
+    mounts = [each for each in mounts_in(before.here) or () if is_usable(each)]
+    again = [Share.of(each) for each in mounts if each.mountpoint in done.begun.stopped]
+    for share in again:
+        mount(share)
+    return [*done.lines(), *(f"{share.mountpoint} is mounted" for share in again)]
 
 
 def mount_again(socket: str, share: Share) -> None:

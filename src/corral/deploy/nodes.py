@@ -229,6 +229,14 @@ class Nodes:
         self._perform(host, label, Task("remount"))
         return f"node {label} is in service"
 
+    def restart(self, text: str, *, force: bool = False) -> str:
+        """Restarts the corrald of a node with the version that is installed there. It needs no active view."""
+        config = self._current()
+        node = _find(config, text)
+        label = _label(config, node)
+        self._perform(self._site.host(config, node), label, Task("restart", force, seconds=self._seconds))
+        return f"node {label} has restarted"
+
     # -- the steps of an addition
 
     def _continue(self, newcomer: Newcomer, new: NewNode, config: ClusterConfig, entry: NodeConfig) -> str:

@@ -345,6 +345,16 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     disk_waits: list[DiskWait] = []
     disks: list[MountDisk] = []
     condition: NodeCondition | None = None
+    restarts: bool = False  # Its corrald knows the command `restart`.
+
+
+class RestartBegun(msgspec.Struct, frozen=True):
+    """The corrald that is about to end, and the mount points that it keeps and that it has stopped."""
+
+    version: str
+    incarnation: int
+    kept: list[str]
+    stopped: list[str]
 
 
 # The causes for which the answer of a node is not known.
@@ -388,4 +398,5 @@ FILE_USES: Final = Question[list[MountUses]]("file.uses", list[MountUses])
 DISKS: Final = Question[list[MountDisk]]("disks", list[MountDisk])
 REACH: Final = Question[Reached]("reach", Reached)
 NODE_STATE: Final = Question[NodeState]("node.state", NodeState)
+RESTART_NODE: Final = Question[RestartBegun]("restart", RestartBegun)
 NODES_ASK: Final = Question[list[NodeAnswer]]("nodes.ask", list[NodeAnswer])

@@ -56,7 +56,7 @@ UNREAD_MAX: Final = 16 << 20  # bytes a caller may leave unread
 NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
 # Only operators may ask these. All other questions read, so a bug in their answers is no reason to end a process.
-CHANGING: Final = frozenset({"config.change", "config.reset", "fence.ack", "fence.node", "leave"})
+CHANGING: Final = frozenset({"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart"})
 # Only operators may ask these, also of other nodes, because they describe any process, file, setting or log.
 PRIVATE: Final = ("config.check", "config.get", "waits.details", "report.ask", "report.records", "reach")
 # Only operators may ask these either. They change the certificate or the tokens of the node that answers.

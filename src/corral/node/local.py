@@ -64,6 +64,7 @@ class Local:
         "purpose",
         "removal",
         "reports",
+        "restarts",
         "spared_until",
         "starting",
         "watches_disk",
@@ -83,6 +84,7 @@ class Local:
         self.purpose = excerpt(attach.purpose, PURPOSE_MAX)
         self.kind, self.mount = attach.described()
         self.reports = attach.mount is not None  # it answers the question for its MountReport
+        self.restarts = attach.restarts  # It is a mount that can hand over to a successor.
         self.connection = connection
         self.groups: set[str] = set()  # groups that it is in or has asked to join
         self.has_files = False  # it was admitted to a filesystem, so it may have data to write until it is gone

@@ -214,6 +214,8 @@ class Node:
         self._listeners: list[Listener] = []
         self._recovery_driver: Driver[RecoveryEvent]
         self._leaving = False
+        self.restarts = False  # It leaves for a planned restart (restart.py).
+        self._returns_quiet = False
 
     @property
     def config(self) -> ClusterConfig:
@@ -493,11 +495,14 @@ class Node:
         except OSError as error:
             raise ClusterError(f"cannot listen at {path}: {error.strerror or error}") from None
 
-    async def leave(self) -> None:
+    async def leave(self, *, restarts: bool = False) -> None:
         """Leaves the cluster cleanly. `ended` resolves when that is over, whether it was clean or not."""
         if self._leaving:
             return
-        self._leaving = True
+        self._leaving, self.restarts = True, restarts
+        # A quiet node joins at once if two others are a quorum, so a restart need not wait for the end of its echoes.
+        others = 0 if self.view is None else len(self.view.members) - 1
+        self._returns_quiet = restarts and others > 1 and self.agreement.membership.can_spare(self.me)
         if self._ask_to_end is not None:
             await self.supervisor.end_in_order(self._ask_to_end)
         lease_unused = not self.supervisor.may_have_clients
@@ -674,9 +679,11 @@ class Node:
     def _left(self, event: Left) -> None:
         if not event.clean:
             self.end("this node left without the agreement of a quorum: it counts as failed until it is fenced")
-            return
-        wait = max(self.agreement.links.engine.echoes_end(), self.world.now())
-        self.world.call_at(wait, self.agreement.services_stopped)
+        elif self._returns_quiet:
+            self.end("this node left the cluster", clean=True)
+        else:
+            wait = max(self.agreement.links.engine.echoes_end(), self.world.now())
+            self.world.call_at(wait, self.agreement.services_stopped)
 
     # -- output of the recovery coordinator
 

@@ -119,6 +119,7 @@ class Answers:
             participants=self._participants({}),
             disks=self._disks({}),
             condition=condition,
+            restarts=answers.RESTART_NODE.what in self._table,
             **waits._asdict(),
         )
 

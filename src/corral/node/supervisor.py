@@ -14,7 +14,7 @@ None of these limits ends while a participant waits for a silent disk: `diskwatc
   SETTINGS-1  A change of the times evicts no participant that works.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -95,7 +95,8 @@ class Supervisor:
         self._admit = admit
         self._serial = 0
         self.stopped = False
-        self._leaving = False
+        self.leaving = False
+        self.restarting = False  # The successors of the mounts must wait for the next corrald.
         self.locals: dict[MemberId, Local] = {}
         self.evictions = 0
         self.changed: Callable[[Local], None] = lambda local: None
@@ -116,7 +117,9 @@ class Supervisor:
 
     def admit(self, connection: Connection, process: ProcessId, attach: Attach) -> tuple[Local, int] | str:
         """Registers a participant and returns it with its line of the page, or returns the reason for the refusal."""
-        if self._leaving:
+        if self.restarting:
+            return "corrald restarts; try again in a few seconds"
+        if self.leaving:
             # No code would end it any more, so this node could not leave cleanly.
             return "this node is leaving the cluster; try again when it has joined again"
         if refusal := self.refusal(attach.mount is not None):
@@ -334,12 +337,16 @@ class Supervisor:
         """Asks participants to leave their groups: first those with files, which write their data, for up to `recover`;
         then the lock service, which hands over value blocks, for half of that. `end_all` ends the rest. From now on,
         no new participant is admitted."""
-        self._leaving = True
-        await self._end_some(True, self._timing.recover_ns, ask_to_end)
-        await self._end_some(False, self._timing.recover_ns // 2, ask_to_end)
+        self.leaving = True
+        await self.end_others(ask_to_end, ())
 
-    async def _end_some(self, has_files: bool, limit: Nanoseconds, ask_to_end: Callable[[ProcessId], None]) -> None:
-        chosen = [local for _, local in sorted(self.locals.items()) if local.has_files == has_files and local.groups]
+    async def end_others(self, ask_to_end: Callable[[ProcessId], None], kept: Collection[Local]) -> None:
+        """Asks all participants but `kept` to leave their groups, in the order of `end_in_order`."""
+        for has_files, limit in ((True, self._timing.recover_ns), (False, self._timing.recover_ns // 2)):
+            others = [local for _, local in sorted(self.locals.items()) if local.groups and local not in kept]
+            await self._end_some([local for local in others if local.has_files == has_files], limit, ask_to_end)
+
+    async def _end_some(self, chosen: list[Local], limit: Nanoseconds, ask_to_end: Callable[[ProcessId], None]) -> None:
         for local in chosen:
             if not local.dying:
                 ask_to_end(local.process)
@@ -359,7 +366,7 @@ class Supervisor:
     async def end_all(self, reason: str) -> bool:
         """Kills every participant and waits up to `recover` until all are gone. Returns whether they are: a process
         that is not may still write, so this node must count as failed until it is fenced."""
-        self.stopped = self._leaving = True
+        self.stopped = self.leaving = True
         for local in list(self.locals.values()):
             self.evict(local, reason, Removal.NODE)
         deadline = self._world.now() + self._timing.recover_ns

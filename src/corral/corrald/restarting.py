@@ -1,0 +1,130 @@
+"""Starts the installed version of corrald in place of this one, and finds out what systemd means by a SIGTERM."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
+
+from corral.base.limits import NOTICE_MAX
+from corral.base.text import excerpt
+from corral.node.restart import NoSuccessor
+from corral.real import systemd
+
+CHECK_OPTION: Final = "--check"
+CHECK_SECONDS: Final = 60
+WRONG_USAGE: Final = 2  # A version that lacks the option ends with this exit status.
+SYSTEMCTL_SECONDS: Final = 10
+UNMOUNT_SECONDS: Final = 300  # This includes the stop of the services that need the mounts.
+
+log = logging.getLogger("corral")
+
+
+class Ran(NamedTuple):
+    """The result of a program. `status` is None if it could not start, or has not ended in time."""
+
+    status: int | None
+    output: str
+
+
+async def _run(argv: Sequence[str], seconds: float) -> Ran:
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *argv, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+            env=environment,
+        )  # fmt: skip
+    except OSError as error:
+        return Ran(None, f"{argv[0]}: {error.strerror or error}")
+    try:
+        async with asyncio.timeout(seconds):
+            output = (await process.communicate())[0]
+    except TimeoutError:
+        return Ran(None, f"{argv[0]} has not ended in {seconds:g} s")
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+    return Ran(process.returncode, output.decode(errors="replace").strip())
+
+
+# --- the installed version -------------------------------------------------------------------------------------------
+
+
+def _command() -> list[str]:
+    """Returns the command line of this process. A script is started itself, because it names its interpreter, and gives
+    the process its name."""
+    is_script = sys.modules["__main__"].__spec__ is None and os.access(sys.argv[0], os.X_OK)
+    return [os.path.abspath(sys.argv[0]), *sys.argv[1:]] if is_script else [sys.executable, *sys.orig_argv[1:]]
+
+
+async def try_installed() -> None:
+    """Lets the installed version read the files of this node. Raises NoSuccessor. This also compiles its code and
+    brings it into the page cache, before any program waits for it."""
+    status, output = await _run([*_command(), CHECK_OPTION], CHECK_SECONDS)
+    if status == WRONG_USAGE:
+        sentence = "the installed version is an earlier one, which cannot take mounts over: unmount them first"
+        raise NoSuccessor(sentence, keeps_mounts=False)
+    if status != 0:
+        reason = excerpt(output.rpartition("\n")[2].strip().removeprefix("corrald: "), NOTICE_MAX)
+        raise NoSuccessor(f"the installed version would not start: {reason or f'exit status {status}'}")
+
+
+def start_installed() -> NoReturn:
+    """Replaces the program of this process, which keeps its pid. Raises OSError."""
+    with contextlib.suppress(ChildProcessError):  # The next program would not collect the children that have ended.
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    logging.shutdown()
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    command = _command()
+    os.execv(command[0], command)
+
+
+# --- systemd ---------------------------------------------------------------------------------------------------------
+
+
+def _unit() -> str:
+    """Returns the service whose main process this is, or ""."""
+    if not systemd.is_notified() or os.getppid() != 1:
+        return ""
+    try:
+        groups = Path("/proc/self/cgroup").read_text(errors="replace").splitlines()
+    except OSError:
+        return ""
+    return next((name for line in groups if (name := line.rpartition("/")[2]).endswith(".service")), "")
+
+
+async def _systemctl(*arguments: str, seconds: float = SYSTEMCTL_SECONDS) -> str:
+    status, output = await _run(["systemctl", "--no-ask-password", *arguments], seconds)
+    if status != 0:
+        log.warning("systemctl %s has failed: %s", " ".join(arguments), excerpt(output, NOTICE_MAX))
+    return output if status == 0 else ""
+
+
+async def is_restart_job() -> bool:
+    """Returns whether systemd stops this process in order to start it again. It sends SIGTERM in both cases."""
+    unit = _unit()
+    jobs = await _systemctl("list-jobs", "--no-legend", "--full", "--plain", "--", unit) if unit else ""
+    return any(line.split()[1:3] == [unit, "restart"] for line in jobs.splitlines())
+
+
+async def stop_mount_units() -> None:
+    """Has systemd stop the mount units that are ordered after corrald, and before them the services that need them.
+    No dependency does that, because each one that passes a stop on also passes on a restart or a crash."""
+    unit = _unit()
+    later = await _systemctl("show", "--value", "--property=Before", "--", unit) if unit else ""
+    # systemctl puts a name with a backslash between quotation marks, and doubles the backslash.
+    names = [word.strip('"').replace("\\\\", "\\") for word in later.split()]
+    if mounts := [name for name in names if name.endswith(".mount")]:
+        systemd.extend_timeout(UNMOUNT_SECONDS + SYSTEMCTL_SECONDS)
+        await _systemctl("stop", "--", *mounts, seconds=UNMOUNT_SECONDS)
+
+
+async def start_mount_units() -> None:
+    """Has systemd mount what is missing of /etc/fstab, after the start that it has queued."""
+    await _systemctl("start", "--no-block", "--", _unit())

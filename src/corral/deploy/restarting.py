@@ -1,0 +1,107 @@
+"""Restarts the corrald of this machine, and waits until its node works as before."""
+
+import asyncio
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from corral.asking import connected, is_served
+from corral.base.errors import ClusterError
+from corral.ipc.answers import RESTART_NODE, NodeState, RestartBegun
+from corral.ipc.condition import MountState
+from corral.ipc.control import LOCK_SERVICE
+from corral.ipc.restart import HAND_OVER_SECONDS
+from corral.monitor.health import verdict_of
+from corral.monitor.snapshot import Snapshot, snapshot_at
+from corral.monitor.status import mounts_in
+from corral.monitor.verdict import CheckCode, Health
+
+SERVED: Final = frozenset({MountState.MOUNTED, MountState.DETACHED})
+LOOK_SECONDS: Final = 0.2
+END_SECONDS: Final = (
+    5.0 * HAND_OVER_SECONDS
+)  # The checks, the hand-over and the leave have shorter limits of their own.
+EARLIER_VERSION: Final = (
+    "its corrald has an earlier version, which cannot keep mounts: unmount them, and run `systemctl restart corrald`"
+)
+
+
+class Restarted(NamedTuple):
+    begun: RestartBegun
+    version: str
+
+    def lines(self) -> list[str]:
+        same = self.version == self.begun.version
+        return [
+            f"corrald runs again with version {self.version}" + (f" (before: {self.begun.version})" * (not same)),
+            *(f"{mountpoint} has stayed mounted" for mountpoint in self.begun.kept),
+            *(f"{mountpoint} was unmounted by force" for mountpoint in self.begun.stopped),
+        ]
+
+
+def restart(socket: str, before: Snapshot, *, force: bool, seconds: float) -> Restarted:
+    """Returns when the node is healthy, and the mounts that it has kept are served. `seconds` limits the wait for that.
+    Raises ClusterError with the refusal, or with the cause for which the node still waits."""
+    if not before.here.restarts:
+        raise ClusterError(EARLIER_VERSION)
+    begun = asyncio.run(_end(socket, force))
+    return Restarted(begun, wait_healthy(socket, before, begun.kept, seconds).version)
+
+
+async def _end(socket: str, force: bool) -> RestartBegun:
+    try:
+        async with asyncio.timeout(END_SECONDS), connected(socket) as client:
+            begun = await RESTART_NODE.ask(client, force=force)
+            await client.gone
+    except TimeoutError:
+        raise ClusterError(f"corrald has not left in {END_SECONDS:g} s; `corral explain` shows why") from None
+    return begun
+
+
+def wait_healthy(socket: str, before: Snapshot, mountpoints: Collection[str], seconds: float) -> NodeState:
+    """Waits until a later incarnation than that of `before` serves these mounts, and has no error that is new."""
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            now = asyncio.run(snapshot_at(socket))
+        except ClusterError:
+            cause = "corrald does not answer; its log shows why"
+        else:
+            if not (cause := _lacks(socket, before, now, mountpoints)):
+                return now.here
+        if time.monotonic() > deadline:
+            raise ClusterError(f"the node is not healthy {seconds:g} s after its restart: {cause}")
+        time.sleep(LOOK_SECONDS)
+
+
+def _lacks(socket: str, before: Snapshot, now: Snapshot, mountpoints: Collection[str]) -> str:
+    """Returns a sentence with the first thing that is not as it was before the restart, or ""."""
+    view = now.membership
+    if view.incarnation <= before.membership.incarnation:
+        return "its earlier corrald has not ended"
+    if before.membership.active and not (view.active and view.lease):
+        return f"it waits for {view.waits_for or 'its lease'}"
+    known = _errors(before)
+    if errors := [sentence for code, sentence in _errors(now).items() if code not in known]:
+        return errors[0]
+    mounts = mounts_in(now.here) or ()
+    if missing := set(mountpoints) - {each.mountpoint for each in mounts if each.state in SERVED}:
+        return f"no process serves {min(missing)}; `corral health` shows why"
+    if not asyncio.run(_has_locks(socket, before)):
+        return "its lock service does not answer"
+    return ""
+
+
+def _errors(snapshot: Snapshot) -> dict[CheckCode, str]:
+    return {
+        check.code: f"{check.cause}; {check.next_step}"
+        for check in verdict_of(snapshot).checks
+        if check.severity is Health.ERROR and check.node == snapshot.asked
+    }
+
+
+async def _has_locks(socket: str, before: Snapshot) -> bool:
+    if all(each.purpose != LOCK_SERVICE for each in before.here.participants):
+        return True
+    return await is_served(str(Path(socket).with_name("lock.sock")))
