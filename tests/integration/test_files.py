@@ -14,6 +14,7 @@ from corral.api.gfs import Caller
 from corral.base.errors import LockLost
 from corral.base.time import MILLISECOND
 from corral.files import Files
+from corral.files.access import Access
 from corral.files.gate import Gate
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
@@ -43,7 +44,13 @@ async def run(directory: Path, story: Callable[[Files], Awaitable[None]], gate: 
         await filesystem.go_live()
         known = {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.view.lookups}
         caller = Caller(os.geteuid(), os.getegid(), os.getpid())
-        await story(Files(filesystem, caller, gate or Gate(lambda: True, MILLISECOND)))
+        access = Access(filesystem, caller, gate or Gate(lambda: True, MILLISECOND))
+
+        async def source() -> Access:
+            return access
+
+        await story(Files(source))
+        assert not access.handles
         assert {number for number, inode in filesystem.volume.inodes.by_number.items() if inode.view.lookups} == known
         assert not filesystem.handles.by_number
         await filesystem.destroy()
@@ -316,13 +323,14 @@ def test_a_file_whose_lock_was_lost_with_its_node_is_closed_without_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(files: Files) -> None:
-        release = files._filesystem.release
+        filesystem = (await files._source()).filesystem
+        release = filesystem.release
 
         async def lost(*arguments: Any) -> None:
             await release(*arguments)
             raise LockLost("the connection to corrald broke")
 
-        monkeypatch.setattr(files._filesystem, "release", lost)
+        monkeypatch.setattr(filesystem, "release", lost)
         async with files.open("f", "w") as file:
             await file.flock()
         assert file.closed
@@ -365,14 +373,15 @@ def test_an_interrupted_thread_leaves_no_lock_on_a_file(tmp_path: Path) -> None:
 
 def test_no_write_ends_after_the_close_of_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(files: Files) -> None:
-        write = files._filesystem.write
+        filesystem = (await files._source()).filesystem
+        write = filesystem.write
 
         async def slow(*arguments: Any, **named: Any) -> int:
             await asyncio.sleep(0.01)
             return await write(*arguments, **named)
 
         async with files.open("f", "w+b") as next_holder:
-            monkeypatch.setattr(files._filesystem, "write", slow)
+            monkeypatch.setattr(filesystem, "write", slow)
             file = await files.open("f", "r+b")
             calls = [asyncio.create_task(file.write(data)) for data in (bytes(20 << 20), b"late")]
             await asyncio.sleep(0)

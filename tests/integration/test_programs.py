@@ -306,7 +306,8 @@ import asyncio, corral, sys
 async def main():
     opening = corral.open_filesystem(*sys.argv[1:])
     task = asyncio.create_task(opening.__aenter__())
-    while opening._native is None or not opening._native.has_begun:
+    attachment = opening.renewal._present
+    while attachment._native is None or not attachment._native.has_begun:
         await asyncio.sleep(0)
     task.cancel()
     await asyncio.wait([task])

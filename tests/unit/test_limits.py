@@ -12,7 +12,8 @@ from corral import recipes
 from corral.api import group
 from corral.base import limits
 from corral.base.errors import ClusterError
-from corral.files.paths import Files
+from corral.files.access import Access
+from corral.files.tree import Tree
 from corral.gfs.disk import format as disk
 from corral.gfs.disk.superblock import TABLE_SIZE
 from corral.node.config import parse
@@ -108,7 +109,7 @@ def test_a_name_of_a_program_has_its_limit_in_bytes(what):
 
 def test_a_path_has_its_limit():
     with pytest.raises(OSError, match="a path has at most 65536 bytes") as refused:
-        asyncio.run(Files(None, None, None)._walk("a/" * 32769, [], follow=True))
+        asyncio.run(Tree(Access(None, None, None))._walk("a/" * 32769, [], follow=True))
     assert refused.value.errno == errno.ENAMETOOLONG
 
 

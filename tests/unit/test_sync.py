@@ -392,7 +392,7 @@ def test_files_report_at_the_end_of_a_with_that_changes_may_be_lost() -> None:
         async def close() -> None:
             raise OSError(EIO, "may be lost")
 
-        opening: Any = SimpleNamespace(close=close)
+        opening: Any = SimpleNamespace(close=close, renewal=None)
         return sync.Files(LoopThread(), opening, SimpleNamespace())  # type: ignore[arg-type]
 
     with pytest.raises(OSError, match="may be lost"), lost():

@@ -141,7 +141,8 @@ class File(Generic[AnyText]):
 
     async def close(self) -> None:
         """Returns when the calls under way have ended and the flock is free: waiting for a flock, and a write of more
-        than 1 MiB, end with a ValueError. A second call does nothing."""
+        than 1 MiB, end with a ValueError. A second call does nothing. Raises EIO if the flock was lost with corrald and
+        no call has reported that."""
         await self.handle.close()
 
     @property

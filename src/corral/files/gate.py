@@ -38,6 +38,15 @@ class Gate:
             for task in self._inside:
                 task.cancel()
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._inside)
+
+    @property
+    def has_caller(self) -> bool:
+        """True if the running task is within a request."""
+        return asyncio.current_task() in self._inside
+
     @asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
         """The context of one request of an application. Raises EIO when the guarantee is lost. A request within another

@@ -9,7 +9,7 @@ import io
 import os
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime
 from errno import EINVAL, EISDIR
 from shutil import SameFileError
@@ -21,6 +21,7 @@ from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
 from corral.api.gfs import Attributes
+from corral.base.time import Seconds
 from corral.integrations.volumes import BUFFER, Buffered, RawFile, Volume, Volumes
 from corral.sync import Files
 
@@ -37,7 +38,8 @@ class CorralFileSystem(AbstractFileSystem):
 
     `device`: a block device or an image. Without it fsspec's own configuration decides, for example the environment
     variable FSSPEC_CORRAL_DEVICE. `socket`: the socket of corrald; the default is $CORRAL_SOCKET, or
-    /run/corral/corrald.sock. `auto_mkdir`: writing a file makes its directories.
+    /run/corral/corrald.sock. `auto_mkdir`: writing a file makes its directories. `reconnect`: as for
+    `corral.open_filesystem`.
 
     The filesystem is opened at its first use, which takes a second. All objects of a process share it."""
 
@@ -50,6 +52,7 @@ class CorralFileSystem(AbstractFileSystem):
         socket: str | os.PathLike[str] | None = None,
         auto_mkdir: bool = False,
         fo: str | None = None,  # the device in a chain of URLs: corral://sales/2024.csv::/dev/sdb
+        reconnect: bool | Seconds = True,
         **options: Any,
     ) -> None:
         super().__init__(**options)
@@ -62,11 +65,12 @@ class CorralFileSystem(AbstractFileSystem):
         self.device: Final = os.fspath(found)
         self.socket: Final = None if socket is None else os.fspath(socket)
         self.auto_mkdir: Final = auto_mkdir
+        self.reconnect: Final = reconnect
         self._volumes = _volumes  # through this reference, the end of the program finds the owners of this object
 
     @property
     def _volume(self) -> Volume:
-        return self._volumes.get(self.device, self.socket)
+        return self._volumes.get(self.device, self.socket, self.reconnect)
 
     @property
     def _files(self) -> Files:
@@ -143,14 +147,14 @@ class CorralFileSystem(AbstractFileSystem):
         if create_parents:
             self.makedirs(path)
         else:
-            self._files.mkdir(path)
-            self._store_names(path)
+            with self._storing(path) as files:
+                files.mkdir(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         path = self._strip_protocol(path)
         try:
-            self._files.mkdir(path)
-            self._store_names(path)
+            with self._storing(path) as files:
+                files.mkdir(path)
         except FileExistsError:
             if not exist_ok or not self.isdir(path):
                 raise
@@ -158,32 +162,32 @@ class CorralFileSystem(AbstractFileSystem):
             self.makedirs(self._parent(path), exist_ok=True)
             self.makedirs(path, exist_ok=exist_ok)
 
-    def _store_names(self, path: str) -> None:
-        """Makes the names beside this path durable, as the content of a file is when it is closed."""
-        self._files.fsyncdir(self._parent(path))
+    def _storing(self, path: str) -> AbstractContextManager[Files]:
+        """Makes the names beside this path durable at its end, as the content of a file is when it is closed."""
+        return self._volume.storing(self._parent(path))
 
     def rmdir(self, path: str) -> None:
         path = self._strip_protocol(path)
-        self._files.rmdir(path)
-        self._store_names(path)
+        with self._storing(path) as files:
+            files.rmdir(path)
 
     def rm_file(self, path: str) -> None:
         path = self._strip_protocol(path)
-        self._files.unlink(path)
-        self._store_names(path)
+        with self._storing(path) as files:
+            files.unlink(path)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Links are removed, not what they lead to."""
         if maxdepth is not None:
             raise ValueError("rm removes whole directories: it has no maxdepth")
         for one in self.expand_path(path):
-            if not S_ISDIR(self._files.stat(one, follow=False).mode):
-                self._files.unlink(one)
-            elif recursive:
-                self._remove_tree(one)
-            else:
-                raise OSError(EISDIR, "is a directory; remove it with recursive=True", one)
-            self._store_names(one)
+            with self._storing(one) as files:
+                if not S_ISDIR(files.stat(one, follow=False).mode):
+                    files.unlink(one)
+                elif recursive:
+                    self._remove_tree(one)
+                else:
+                    raise OSError(EISDIR, "is a directory; remove it with recursive=True", one)
 
     def _remove_tree(self, path: str) -> None:
         for name, kind in self._files.scandir(path):
@@ -203,8 +207,8 @@ class CorralFileSystem(AbstractFileSystem):
         if self.isdir(new) and old != new:
             new = f"{new.rstrip('/')}/{old.rpartition('/')[2]}"
         self._make_parent(new)
-        self._files.rename(old, new)
-        self._store_names(new)
+        with self._storing(new) as files:
+            files.rename(old, new)
 
     def _make_parent(self, path: str) -> None:
         if self.auto_mkdir:
@@ -229,7 +233,7 @@ class CorralFileSystem(AbstractFileSystem):
             return volume.open(path, mode, buffer)
         if mode not in ("wb", "xb"):
             raise OSError(EINVAL, f"a transaction writes whole files: open it with 'w' or 'x', not {mode!r}", path)
-        return Uncommitted(volume.files, path, buffer, replaces=mode == "wb")
+        return Uncommitted(volume, path, buffer, replaces=mode == "wb")
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
         """Raises shutil.SameFileError for two names of one file, which the copy would empty."""
@@ -252,9 +256,8 @@ class CorralFileSystem(AbstractFileSystem):
     def touch(self, path: str, truncate: bool = True, **_: Any) -> None:
         path = self._strip_protocol(path)
         with self.open(path, "wb" if truncate else "ab"):
-            pass
-        now = time.time_ns()
-        self._files.utime(path, now, now)
+            now = time.time_ns()
+            self._files.utime(path, now, now)  # closing the file makes it durable
 
 
 @final
@@ -262,8 +265,9 @@ class Uncommitted(io.BufferedWriter):
     """A new file of a transaction. It has another name until `commit`, so other programs see either the old content or
     the whole new one."""
 
-    def __init__(self, files: Files, path: str, buffer: int, *, replaces: bool) -> None:
-        self._files = files
+    def __init__(self, volume: Volume, path: str, buffer: int, *, replaces: bool) -> None:
+        self._volume = volume
+        self._files = files = volume.files
         self._path = path
         self._replaces = replaces
         self._directory = path.rpartition("/")[0]
@@ -272,12 +276,13 @@ class Uncommitted(io.BufferedWriter):
 
     def commit(self) -> None:
         self.close()
-        try:
-            self._files.rename(self._written, self._path, 0 if self._replaces else RENAME_NOREPLACE)
-        except OSError:
-            self._files.unlink(self._written)
-            raise
-        self._files.fsyncdir(self._directory)
+        with self._volume.storing(self._directory) as files:
+            try:
+                files.rename(self._written, self._path, 0 if self._replaces else RENAME_NOREPLACE)
+            except OSError:
+                with suppress(OSError):  # the first error is the cause
+                    files.unlink(self._written)
+                raise
 
     def discard(self) -> None:
         try:

@@ -9,15 +9,18 @@ import io
 import os
 import sys
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from errno import EIO
 from functools import partial
 from typing import TYPE_CHECKING, Final, final
 from weakref import WeakSet
 
 from corral.base.errors import ClusterError
+from corral.base.time import Seconds
 from corral.cluster import socket_path
 from corral.files.modes import flags_of
-from corral.files.paths import naming
+from corral.files.tree import naming
 from corral.sync import File, Files, open_filesystem
 from corral.sync.finalizers import deferred
 from corral.sync.loop import EXITS
@@ -159,11 +162,25 @@ Buffered = io.BufferedReader | io.BufferedWriter | io.BufferedRandom
 
 @final
 class Volume:
-    """One filesystem that this process has open."""
+    """One filesystem that this process has open. Each change is durable when its call or the `close` of its file has
+    returned, or that call raises an error. So changes that are lost with corrald do not fail the calls of other
+    users."""
 
     def __init__(self, files: Files) -> None:
         self.files: Final = files
         self._writing: WeakSet[io.BufferedWriter | io.BufferedRandom] = WeakSet()
+
+    @contextmanager
+    def storing(self, directory: str) -> Iterator[Files]:
+        """The context of changes to names, which are durable with `directory` at its end. Raises EIO if corrald has
+        died in between, and they may be lost."""
+        renewal = self.files._renewal
+        self.files._loop.call(renewal.access())  # counts the losses from before this call
+        losses = renewal.losses
+        yield self.files
+        self.files.fsyncdir(directory)
+        if renewal.losses != losses:
+            raise OSError(EIO, "corrald has ended during this call, and its changes may be lost", directory)
 
     def open(self, path: str, mode: str, buffer: int = BUFFER) -> Buffered:
         """Opens a file. `mode` is a mode of Python's own `open` for bytes, such as "rb"."""
@@ -207,8 +224,8 @@ class Volumes:
         self._turn = threading.RLock()  # a signal handler may call `close` while its own thread opens a filesystem
         self._open: dict[tuple[str, str], Volume] = {}
 
-    def get(self, device: str, socket: str | None) -> Volume:
-        """Opens the filesystem at the first call. Raises ClusterError."""
+    def get(self, device: str, socket: str | None, reconnect: bool | Seconds = True) -> Volume:
+        """Opens the filesystem at the first call, whose `reconnect` applies. Raises ClusterError."""
         if sys.is_finalizing():  # a thread that does not run any more may have the turn
             raise ClusterError(EXITS)
         key = _key(device, socket)
@@ -216,7 +233,9 @@ class Volumes:
             return volume
         with self._turn:
             if key not in self._open:
-                self._open[key] = Volume(open_filesystem(*key))
+                files = open_filesystem(*key, reconnect=reconnect)
+                files._renewal.counts_losses = True
+                self._open[key] = Volume(files)
             return self._open[key]
 
     def close(self, device: str, socket: str | None) -> None:

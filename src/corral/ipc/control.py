@@ -52,7 +52,8 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The first message. `role` is PARTICIPANT, which receives a serial and a line of the page, or CLIENT. `purpose` is
     for operators. With `answers`, the participant answers Inquire. `kind` is a ParticipantKind, and a mount also sends
     `mount`. With `watches_disk`, it answers HoldWrites, and sends DiskState while it has a filesystem. With
-    `follows`, the caller receives Reconfigured. With `restarts`, a mount answers the questions of restart.py."""
+    `follows`, the caller receives Reconfigured. With `restarts`, a mount answers the questions of restart.py.
+    With `leaves`, the participant follows AskToLeave."""
 
     version: int
     role: str
@@ -63,6 +64,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     watches_disk: bool = False
     follows: bool = False
     restarts: bool = False
+    leaves: bool = False
 
     def described(self) -> tuple[ParticipantKind, MountRequest | None]:
         """Returns the kind and the mount. An earlier version sends only its purpose, in which a path may be cut."""
@@ -271,6 +273,11 @@ class Reconfigured(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
     identity: Attached
 
 
+class AskToLeave(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
+    """corrald stops. The participant leaves its groups and closes the connection, and its process lives on. It is sent
+    only to a participant with `leaves`, in place of SIGTERM."""
+
+
 FromCorrald = (
     Attached
     | StopGroups
@@ -284,6 +291,7 @@ FromCorrald = (
     | Inquire
     | HoldWrites
     | Reconfigured
+    | AskToLeave
 )
 FROM_CORRALD: Codec[FromCorrald] = Codec(
     (
@@ -299,6 +307,7 @@ FROM_CORRALD: Codec[FromCorrald] = Codec(
         Inquire,
         HoldWrites,
         Reconfigured,
+        AskToLeave,
     )
 )
 

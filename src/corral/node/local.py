@@ -57,6 +57,7 @@ class Local:
         "is_cut_off",
         "killed_at",
         "kind",
+        "leaves",
         "leaving",
         "member",
         "mount",
@@ -96,6 +97,7 @@ class Local:
         self.counter_since = now
         self.answers = attach.answers  # questions of corrald
         self.follows = attach.follows  # It follows changes of the settings.
+        self.leaves = attach.leaves  # It follows AskToLeave.
         self.first_recover_ns = 0  # Otherwise it keeps the times with which it has attached.
         self.dying = False
         self.killed_at: Instant = 0

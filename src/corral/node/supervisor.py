@@ -42,6 +42,7 @@ from corral.cman.recovery_events import (
 from corral.cman.timing import Timing
 from corral.ipc.condition import Removal
 from corral.ipc.control import (
+    AskToLeave,
     Attach,
     Deregister,
     DiskState,
@@ -343,19 +344,33 @@ class Supervisor:
     async def end_others(self, ask_to_end: Callable[[ProcessId], None], kept: Collection[Local]) -> None:
         """Asks all participants but `kept` to leave their groups, in the order of `end_in_order`."""
         for has_files, limit in ((True, self._timing.recover_ns), (False, self._timing.recover_ns // 2)):
-            others = [local for _, local in sorted(self.locals.items()) if local.groups and local not in kept]
-            await self._end_some([local for local in others if local.has_files == has_files], limit, ask_to_end)
+            others = [local for _, local in sorted(self.locals.items()) if local not in kept]
+            # A program that is still opening its filesystem must be asked too, or `end_all` would kill it.
+            chosen = [
+                local
+                for local in others
+                if (has_files if local.leaves else local.groups and local.has_files == has_files)
+            ]
+            await self._end_some(chosen, limit, ask_to_end)
 
     async def _end_some(self, chosen: list[Local], limit: Nanoseconds, ask_to_end: Callable[[ProcessId], None]) -> None:
         for local in chosen:
-            if not local.dying:
+            if local.dying:
+                continue
+            if local.leaves:
+                local.send(AskToLeave())
+            else:
                 ask_to_end(local.process)
         deadline = self._world.now() + limit
-        while left := [local for local in chosen if not self._world.process.is_gone(local.process)]:
+        while left := [local for local in chosen if not self._has_ended(local)]:
             deadline = max(deadline, *(local.spared_until for local in left))
             if self._world.now() >= deadline:
                 return
             await self._world.sleep_until(min(deadline, self._world.now() + self._timing.recover_ns // 100))
+
+    def _has_ended(self, local: Local) -> bool:
+        """A participant that follows AskToLeave has ended when it is forgotten, because its process lives on."""
+        return (local.leaves and local.member not in self.locals) or self._world.process.is_gone(local.process)
 
     @property
     def may_have_clients(self) -> bool:

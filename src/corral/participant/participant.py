@@ -7,7 +7,7 @@ A round starts here once there is a session to every other member. A session tha
 recovery coordinator then begins a new round of that group, in which engines repeat all messages without an answer.
 
 When the connection to corrald breaks, the participant freezes at once and is lost for good. It never attaches to
-another incarnation; the owner of the process ends it at `lost`.
+another incarnation; at `lost` its owner ends the process, or closes the participant and its disk.
 """
 
 import asyncio
@@ -32,6 +32,7 @@ from corral.ipc.control import (
     PARTICIPANT,
     TO_CORRALD,
     Answer,
+    AskToLeave,
     Attach,
     Attached,
     Deregister,
@@ -145,6 +146,7 @@ class Participant:
         kind: ParticipantKind = ParticipantKind.PROGRAM,
         mount: MountRequest | None = None,
         restarts: bool = False,
+        leaves: bool = False,
     ) -> None:
         self._world = world
         self._socket = socket
@@ -153,7 +155,7 @@ class Participant:
         self.purpose = excerpt(purpose, PURPOSE_MAX)
         self._attach = Attach(
             IPC_VERSION, PARTICIPANT, self.purpose, True, kind, mount, watches_disk=True, follows=True,
-            restarts=restarts,
+            restarts=restarts, leaves=leaves,
         )  # fmt: skip
         self.disk = MountedDisk("", 0)
         """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
@@ -191,6 +193,8 @@ class Participant:
         """The time until which this process may act; 0 when frozen or lost."""
         self.lost: asyncio.Future[str] = world.future()
         """Resolves with the reason when this participant may never act again."""
+        self.leave_asked: asyncio.Future[None] = world.future()
+        """With `leaves`, this resolves when corrald stops. The owner then leaves the groups and calls `close`."""
         self.figures: Final[dict[str, Callable[[], dict[str, Any]]]] = {}
         """Returns the metrics of this process for `corral metrics`, beside the metrics of its services."""
         self.answers[""] = self._measured
@@ -406,6 +410,9 @@ class Participant:
             self._end(message.group)
         elif isinstance(message, Refusal):
             self._corrald.stop(message.reason)
+        elif isinstance(message, AskToLeave):
+            if not self.leave_asked.done():
+                self.leave_asked.set_result(None)
         elif isinstance(message, HoldWrites):
             self.hold.set(message.number)
         elif isinstance(message, Inquire):

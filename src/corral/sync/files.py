@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, final, ove
 from corral import files as asynchronous
 from corral.api.gfs import Attributes, FilesystemUsage, Growth
 from corral.base.errors import ClusterError
+from corral.base.time import Seconds
 from corral.base.world import Buffer
 from corral.files.handle import Handle
 from corral.files.modes import PERMISSIONS
 from corral.files.opening import reported_beside
-from corral.files.paths import Listed, Path
 from corral.files.streams import Stream, count, finished, stream, write_lines
+from corral.files.tree import Listed, Path
 from corral.sync.finalizers import deferred
 from corral.sync.loop import Closing, LoopThread
 
@@ -234,6 +235,7 @@ class Files(Closing):
     def __init__(self, loop: LoopThread, opening: asynchronous.Opening, files: asynchronous.Files) -> None:
         self._loop = loop
         self._files = files
+        self._renewal = opening.renewal
         loop.serve(_Filesystem(opening))
 
     @overload
@@ -340,11 +342,13 @@ class Files(Closing):
         self._loop.close_fully()
 
 
-def open_filesystem(device: str | os.PathLike[str], socket: str | os.PathLike[str] | None = None) -> Files:
+def open_filesystem(
+    device: str | os.PathLike[str], socket: str | os.PathLike[str] | None = None, *, reconnect: bool | Seconds = True
+) -> Files:
     """Opens a filesystem as `corral.open_filesystem` does."""
     loop = LoopThread()
     try:
-        opening = asynchronous.open_filesystem(device, socket)
+        opening = asynchronous.open_filesystem(device, socket, reconnect=reconnect)
         return Files(loop, opening, loop.call(opening.__aenter__(), lambda files: loop.begin(files.close())))
     except BaseException:
         loop.close()

@@ -71,9 +71,7 @@ def withdrawn_opening() -> Opening:
     async def nothing() -> None: ...
 
     opening: Any = open_filesystem("device")
-    opening._native = SimpleNamespace(close=nothing)
-    opening._filesystem = SimpleNamespace(lost_changes=True, withdrawn="corrald has ended")
-    opening._release = nothing
+    opening.renewal._present = SimpleNamespace(close=nothing, lost_changes="they may be lost: corrald has ended")
     return opening  # type: ignore[no-any-return]
 
 

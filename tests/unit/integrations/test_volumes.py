@@ -97,7 +97,7 @@ def test_data_that_the_buffer_does_not_keep_is_not_taken_for_a_repetition(loop: 
 def test_a_signal_handler_closes_while_its_thread_opens_a_filesystem(monkeypatch: pytest.MonkeyPatch) -> None:
     opened = Volumes()
 
-    def opening(*_: object) -> Any:
+    def opening(*_: object, **_options: object) -> Any:
         opened.close("device", "socket")  # as a handler would at this moment
         raise Interrupted
 
