@@ -135,11 +135,13 @@ nav:
           - The identity of a disk: docs/design/disk.md
           - A silent disk: docs/design/disk-health.md
           - The freeze: docs/design/freeze.md
+          - The mount point stays: docs/design/restart.md
       - Formats:
           - Wire: docs/format/wire.md
           - Cluster: docs/format/cluster.md
           - Locks: docs/format/dlm.md
           - Mounts: docs/format/mounts.md
+          - The restart of a mount: docs/format/restart.md
           - Process groups: docs/format/groups.md
           - Events: docs/format/events.md
           - Local sockets: docs/format/ipc.md

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from mmap import mmap
 from typing import Final, NamedTuple, final
 
+from corral.api.gfs import FileUse
 from corral.base.coroutines import awaited_by
+from corral.base.hitters import HeavyHitters
 from corral.base.world import Buffer
 from corral.fuse import protocol as p
 from corral.fuse.backlog import interrupt_of
@@ -36,6 +38,23 @@ class FuseStatistics(NamedTuple):
     read_bytes: int  # bytes that programs have read, except from the kernel's cache
     write_bytes: int
     direct: int = 0  # reads and writes that the direct loop has served
+
+
+def most_used(hitters: HeavyHitters[int], limit: int) -> list[FileUse]:
+    """Returns the most used files first, without their paths."""
+    now = time.monotonic_ns()
+    return [
+        FileUse(
+            file=hitter.key,
+            count=hitter.count,
+            counted_ns=now - hitter.since,
+            read_bytes=hitter.read_bytes,
+            write_bytes=hitter.write_bytes,
+            waited_ns=hitter.waited_ns,
+            waiting=hitter.waiting,
+        )
+        for hitter in hitters.top(now, limit)
+    ]
 
 
 @final

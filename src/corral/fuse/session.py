@@ -56,7 +56,7 @@ from corral.fuse.ledger import MINOR, Ledger
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import Durability, FuseOperations, Payload
-from corral.fuse.requests import FuseStatistics, Waiting
+from corral.fuse.requests import FuseStatistics, Waiting, most_used
 from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling
 
@@ -284,20 +284,7 @@ class Session:
         ]
 
     def file_uses(self, limit: int) -> list[FileUse]:
-        """The most used files first, without their paths."""
-        now = time.monotonic_ns()
-        return [
-            FileUse(
-                file=hitter.key,
-                count=hitter.count,
-                counted_ns=now - hitter.since,
-                read_bytes=hitter.read_bytes,
-                write_bytes=hitter.write_bytes,
-                waited_ns=hitter.waited_ns,
-                waiting=hitter.waiting,
-            )
-            for hitter in self.hitters.top(now, limit)
-        ]
+        return most_used(self.hitters, limit)
 
     def sample_use(self, file: int) -> None:
         self.hitters.take(time.monotonic_ns(), file)

@@ -164,7 +164,7 @@ def read_state(fd: int) -> bytes:
             "install that version again before the grace time ends"
         )
     body = content[STATE_HEAD.size :]
-    if (magic, version, checksum) != (STATE_MAGIC, STATE_VERSION, zlib.crc32(body)):
+    if not body or (magic, version, checksum) != (STATE_MAGIC, STATE_VERSION, zlib.crc32(body)):
         raise StateDamaged("the state of its restart is damaged")
     return body
 

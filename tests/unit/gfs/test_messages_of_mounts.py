@@ -9,15 +9,18 @@ import pytest
 
 from corral.base.ids import MemberId
 from corral.gfs.locking.posix import wire
-from corral.participant import devicesights, directwriters
+from corral.gfs.restart.state import KeptRange
+from corral.participant import devicesights, directwriters, gracekeeper
 from corral.wire.codec import Codec
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
 TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
 TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
+TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange"}
 
-CODEC: Codec[typing.Any] = Codec((*wire.CODEC.types, *devicesights.CODEC.types, *directwriters.CODEC.types))
+MODULES = (wire, devicesights, directwriters, gracekeeper)
+CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
 WAIT_BYTES = "9b93010203 0405060708 090a010b 9193010203"
@@ -30,6 +33,10 @@ VERSION_1 = [
     (directwriters.Glimpse(1, 2, 3), "9406 010203"),
     (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1), "9b07 0102030405 0607 0809ff"),
     (directwriters.NotGlimpsed(1), "9208 01"),
+    (gracekeeper.Keep(1, ME, 4, [KeptRange(5, True, 1, 0, 6)]), "9509 01 93010203 04 91 9505c3010006"),
+    (gracekeeper.Kept(1), "920a 01"),
+    (gracekeeper.Release(1), "920b 01"),
+    (gracekeeper.AllKept(), "910c"),
 ]
 
 
@@ -42,7 +49,7 @@ def test_the_page_describes_the_messages() -> None:
         elif row := re.match(r"\| (\d+) \| (\w+) \| ([^|]+) \|", line):
             fields.append((int(row[1]), row[2], row[3]))
     coded = {}
-    for kind in (*CODEC.types, wire.RecordWait, wire.RecordHolder):
+    for kind in (*CODEC.types, KeptRange, wire.RecordWait, wire.RecordHolder):
         tag = kind.__struct_config__.tag
         hints = typing.get_type_hints(kind)
         numbered = enumerate(kind.__struct_fields__, 0 if tag is None else 1)
