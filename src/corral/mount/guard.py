@@ -6,9 +6,12 @@ import os
 import sys
 from typing import Final, final
 
+import msgspec
+
 from corral.fuse.backlog import write_backlog
 from corral.fuse.ledger import FINAL, OVERFLOWED
 from corral.fuse.session import Session
+from corral.gfs.restart.state import RestartState
 from corral.mount import succession
 from corral.mount.succession import HandedOver, MountPoint, Orders
 
@@ -67,9 +70,10 @@ class Guard:
         self._session.ledger.detach()
         return True
 
-    def hand_over(self, state: bytes, backlog: list[bytes], deadline: int) -> bool:
+    def hand_over(self, state: RestartState, backlog: list[bytes]) -> bool:
         """Returns False if there is no guardian that could take the connection."""
-        return self._pass(HandedOver(deadline), [succession.write_state(state), write_backlog(backlog)])
+        files = [succession.write_state(msgspec.msgpack.encode(state)), write_backlog(backlog)]
+        return self._pass(HandedOver(state.deadline, state.grace), files)
 
     def _pass(self, message: succession.Message, fds: list[int]) -> bool:
         self._keeping.cancel()

@@ -93,6 +93,7 @@ class Guardian:
             orders.mount.filesystem, 0, log=encodable(_log_file()),
         )  # fmt: skip
         self._successor: subprocess.Popen[bytes] | None = None
+        self._abandoned = 0  # The other mounts may still keep this grace, which no successor can use.
         self._is_deciding = False  # A successor has been told to go on, and may serve at any moment.
 
     async def run(self) -> None:
@@ -166,6 +167,7 @@ class Guardian:
             await self._after_failure(reason, [], has_crashed=True)
         elif reason := await self._after_restart(message.deadline, *fds[:2]):
             log.error("the restart of %s has failed: %s", self._path, reason)
+            self._abandoned = message.grace
             if self._stays:
                 await self._after_failure(f"its restart has failed: {reason}", read_backlog(fds[1]), has_crashed=False)
             else:
@@ -229,7 +231,8 @@ class Guardian:
                 await asyncio.sleep(min(first * 2 ** min(self._mount.failures - 1, 16), longest))
             await self._wait_for_corrald()
             self._mount = replace(self._mount, failures=self._mount.failures + 1, incarnation=0)
-            if await self._attempt(Orders(self._mount, self._orders.fuse, self._ledger.fd, -1), go):
+            orders = Orders(self._mount, self._orders.fuse, self._ledger.fd, -1, abandoned=self._abandoned)
+            if await self._attempt(orders, go):
                 return
             standin.resume()
 

@@ -5,8 +5,6 @@ import logging
 import time
 from typing import Any, Final, final
 
-import msgspec
-
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.fuse.session import Session
@@ -49,7 +47,7 @@ class HandOver:
             return f"its hand-over has waited {time.monotonic() - began:.0f} s for {self._restarting.step}"
         except (ClusterError, OSError) as error:
             return f"its hand-over has failed: {error}"
-        if not self._guard.hand_over(msgspec.msgpack.encode(state), backlog, state.deadline):
+        if not self._guard.hand_over(state, backlog):
             return "it has no guardian that could keep it for its next process"
         log.info(
             "handed over in %.2f s: %d known files, %d open files, %d locks, %d requests",

@@ -39,8 +39,9 @@ class MountPoint(msgspec.Struct, frozen=True):
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """The argument of a guardian or a successor. All numbers are inherited descriptors, or -1. A guardian gets
-    `server`, which is a pidfd. A successor gets `state` and `backlog` after a restart, and neither after a failure."""
+    """The argument of a guardian or a successor. A descriptor is inherited, or is -1. A guardian gets `server`,
+    which is a pidfd. A successor gets `state` and `backlog` after a restart, and neither after a failure. `abandoned`
+    is the grace of a restart that has failed."""
 
     mount: MountPoint
     fuse: int
@@ -51,6 +52,7 @@ class Orders(msgspec.Struct, frozen=True):
     state: int = -1
     backlog: int = -1
     deadline: int = 0
+    abandoned: int = 0
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
@@ -63,6 +65,7 @@ class HandedOver(msgspec.Struct, frozen=True, tag="handed over"):
     """The serving process has left the cluster in order. The descriptors of the state and the backlog come with it."""
 
     deadline: int
+    grace: int
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):

@@ -103,6 +103,8 @@ class Successor:
             raise ClusterError(f"its device has another filesystem now, and not {self.mount.filesystem}")
         if state is not None:
             await native.restarting.take_locks(state, lambda: succession.void_state(self._orders.state))
+        elif self._orders.abandoned:
+            native.keeper.release(self._orders.abandoned)
         self._backlog = await self._ask_for_connection(world)
         ledger.load()
         for _, opcode, unique, *_ in map(head_of, self._backlog):
