@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.common import Results, Row, cluster, corral
+
 from corral.localcluster.demo.vm import guest, parts
 from corral.localcluster.demo.vm.qemu import INITRAMFS, Qemu
 from corral.localcluster.layout import Layout
@@ -87,7 +88,9 @@ def transfers(path: Path, node: int) -> Iterator[None]:
         database.executescript("CREATE TABLE IF NOT EXISTS rows (node, total UNIQUE, filling)")
         for own in range(sys.maxsize):
             database.execute("BEGIN IMMEDIATE")
-            total, mine = database.execute("SELECT count(*), count(*) FILTER (WHERE node = ?) FROM rows", [node]).fetchone()
+            total, mine = database.execute(
+                "SELECT count(*), count(*) FILTER (WHERE node = ?) FROM rows", [node]
+            ).fetchone()
             assert mine == own, f"node {node} has committed {own} rows, and finds {mine}"
             database.execute("INSERT INTO rows VALUES (?, ?, randomblob(100))", (node, total))
             database.execute("COMMIT")
