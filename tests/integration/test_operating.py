@@ -233,7 +233,7 @@ def test_pacemaker_starts_watches_and_stops_a_mount(one: Local, unmounted: Path,
 
 
 def test_a_read_only_mount_writes_nothing_to_the_disk(one: Local, unmounted: Path) -> None:
-    earlier = servers.left_behind(one.layout.node(1).participants, one.layout.disk)
+    earlier = servers.left_behind(str(one.layout.node(1).socket), one.layout.node(1).participants, one.layout.disk)
     assert not processes.wait_gone(earlier, 60)  # umount(8) returns before they have written everything
     before = one.layout.disk.read_bytes()
     assert mount_by_hand(one, "-o", "ro").returncode == 0

@@ -6,16 +6,17 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from corral.base.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.base.time import SECOND
 from corral.deploy.changing import change_in
 from corral.deploy.nodelist import with_standby
 from corral.ipc import answers
 from corral.ipc.condition import MOUNT_REPORT, Removal
 from corral.ipc.control import DAMAGED, WITHDRAWN, MountRequest, ParticipantKind
+from corral.ipc.restart import WaitingMount, WaitKind
 from corral.node.causes import cause_of_node
 from corral.node.condition import config_digests
 from corral.node.config import CmanTable
+from corral.node.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -23,6 +24,9 @@ from corral.sim import harness
 from tests.support.nodes.nodes import PATHS, Cluster
 
 PLACE = Place(0, "/srv")
+GUARDIAN = 99999
+FAILED = WaitingMount(WaitKind.FAILURE, "/srv", "/dev/sdb", "ro", "home", 5, reason="it has crashed", attempts=2)
+RESTARTING = replace(FAILED, kind=WaitKind.RESTART, reason="", grace_ends=125)
 
 
 class Kernel:
@@ -35,15 +39,19 @@ class Kernel:
         self.namespace = 0  # of the processes
         self.hangs = self.read_only = False
         self.alive = lambda process: True
+        self.waiting = None  # A guardian shows this while no process serves.
+        self.unlisted = frozenset()  # These pids serve a mount that is in no table.
 
     async def look(self, pids, places):
         if self.hangs:
             await asyncio.Event().wait()
         mounts = [
-            KernelMount(place, "/dev/sdb", self.read_only, server=process.pid if self.alive(process) else 0)
+            KernelMount(place, "/dev/sdb", self.read_only, process.pid)
+            if self.alive(process)
+            else KernelMount(place, "/dev/sdb", self.read_only, GUARDIAN if self.waiting else 0, 0, self.waiting)
             for place, process in self.servers.items()
         ]
-        return MountTables(tuple(mounts), self.expected, dict.fromkeys(pids, self.namespace))
+        return MountTables(tuple(mounts), self.expected, dict.fromkeys(pids, self.namespace), self.unlisted)
 
     async def recall(self):
         return self.notes
@@ -424,6 +432,54 @@ def test_attempts_have_a_growing_pause_and_end_with_an_unmount():
         assert len(times) == 4
 
     play(body)
+
+
+def test_a_mount_comes_back_by_corrald_only_when_its_guardian_has_ended():
+    async def body(cluster):
+        await cluster.mount()
+        cluster.kernel.waiting = FAILED
+        cluster.remove()
+        await cluster.passes(10)
+        (mount,) = (await cluster.condition()).mounts
+        assert (mount.state, mount.waiting, mount.guardian, cluster.attempts) == ("dead", FAILED, GUARDIAN, [])
+        assert (mount.reason, mount.returns.removal, mount.returns.attempts) == (
+            "corrald has killed its process: a test", "disk", 2,
+        )  # fmt: skip
+        cluster.kernel.waiting = None
+        await cluster.passes(5)
+        assert (await cluster.states(), len(cluster.attempts)) == (["mounted"], 1)
+
+    play(body)
+
+
+@pytest.mark.parametrize("notes", ["kept", "lost"])
+def test_a_successor_is_the_same_mount_also_for_the_next_corrald(notes):
+    async def body(cluster):
+        await cluster.mount()
+        cluster.kernel.waiting = RESTARTING
+        if notes == "lost":
+            cluster.kernel.remember, cluster.kernel.notes = lambda data: None, b""
+        await cluster.restart(2)
+        (waiting,) = (await cluster.condition()).mounts
+        assert (waiting.state, waiting.shown_state, waiting.device) == ("starting", "restarting", "/dev/sdb")
+        await cluster.mount("never mounts")
+        assert (await cluster.condition()).mounts == (waiting,)
+        cluster.process.kill()
+        cluster.kernel.waiting = FAILED
+        (failed,) = (await cluster.condition()).mounts
+        assert (failed.state, failed.shown_state, failed.reason) == ("dead", "waiting", "it has crashed")
+        await cluster.mount()
+        (mount,) = (await cluster.condition()).mounts
+        assert (mount.state, mount.waiting, mount.guardian, cluster.attempts) == ("mounted", None, 0, [])
+
+    play(body)
+
+
+@story
+async def test_a_successor_of_a_detached_mount_is_detached(cluster):
+    await cluster.mount("never mounts")
+    cluster.kernel.unlisted = frozenset({cluster.process.identity.pid})
+    assert await cluster.states() == ["detached"]
 
 
 @pytest.mark.parametrize("case", ["killed", "stalled", "damaged", "option", "namespace", "released"])

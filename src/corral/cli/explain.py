@@ -15,6 +15,7 @@ from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.gathering import LIMIT_S, Gathering, ask_cluster
+from corral.monitor.explain.mounts import own_entries
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
 
@@ -78,7 +79,18 @@ def explain(context: click.Context, target: str | None, directory: Path, as_json
 
     One sentence for each step: the request, the lock that blocks it, and the program that holds it. The last one names
     the cause. Waits of less than 0.1 s are left out. Exit status 1 if no wait is known."""
-    found, report = asyncio.run(_report(context.obj, local_cluster(context, directory), target))
+    local = local_cluster(context, directory)
+    try:
+        found, report = asyncio.run(_report(context.obj, local, target))
+    except ClusterError as error:
+        if not (steps := own_entries("" if local else context.obj, str(local.root) if local else "", target)):
+            raise
+        if as_json:
+            print_json({"target": target, "steps": steps, "hidden": 0, "not_known": [str(error)]})
+        else:
+            print_lines(*(step["text"] for step in steps))
+        tell(str(error))
+        return
     if as_json:
         print_json({"target": target, "steps": report.steps, "hidden": report.hidden, "not_known": report.not_known})
     else:

@@ -83,7 +83,7 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, *, small_gro
 
 @gfs.command()
 @click.argument("device", type=click.Path(path_type=Path))
-@click.argument("mountpoint", type=click.Path(path_type=Path))
+@click.argument("mountpoint", type=Path)  # click.Path would access it, and a waiting mount does not answer.
 @click.option("--foreground", is_flag=True, help="Stay in the foreground and log to standard error.")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help="Mount options such as ro,noexec; see mount(8).")
 @helper_option("-f", "fake", is_flag=True)
@@ -129,8 +129,9 @@ def mount(
     elif foreground:
         if await_confirmation:
             callers.end_unless_confirmed()
+        mounts.refuse_waiting(Path(where))
         mountprocess.main(socket, str(device.absolute()), where, chosen)
-    else:
+    elif not mounts.await_waiting(socket, device.absolute(), Path(where), str(chosen), tell):
         mounts.refuse_used(Path(where))
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # the exception also ends the mount that is starting
         callers.end_with_callers()
@@ -147,7 +148,7 @@ def mount(
 
 
 @gfs.command()
-@click.argument("mountpoint", type=click.Path(path_type=Path))
+@click.argument("mountpoint", type=Path)  # click.Path would access it, and a waiting mount does not answer.
 @click.option("-l", "--lazy", is_flag=True, help="Unmount it even while it is in use; open files stay usable.")
 @click.option("-f", "--force", is_flag=True, help="Unmount it even while it is in use; open files give errors.")
 @click.option("-r", "--read-only", is_flag=True, help="Remount it read-only if it is in use.")

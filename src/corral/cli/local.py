@@ -19,8 +19,10 @@ from corral.cli.over import over_option
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.status import LocalStatus
+from corral.monitor.health import waiting_lines
 from corral.monitor.status import mounts_in
 from corral.node.config import ClusterConfig
+from corral.real.installation import LocalNode
 
 DIRECTORY: Final = Path("corral-local")
 dir_option = click.option(
@@ -205,6 +207,9 @@ def _print_status(found: LocalStatus) -> None:
     print_lines(
         *(f"node {number}: {entry['remedy']}" for number, entry in document["nodes"].items() if entry["remedy"])
     )
+    for number in map(int, document["nodes"]):
+        if number not in known:
+            print_lines(*waiting_lines(str(LocalNode.of(document["directory"], number).socket)))
     if snapshot is not None:
         print_lines(*vote_lines(snapshot.membership))
         nodestatus.print_details(snapshot, {node: mounts_in(state) for node, state in snapshot.nodes.items()})

@@ -6,15 +6,17 @@ from collections.abc import Iterable
 from typing import Any
 
 from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
 from corral.cli import nodes
-from corral.cli.output import print_json, print_lines, print_table
+from corral.cli.output import print_json, print_lines, print_table, tell
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.ipc.answers import NodeState, plain
 from corral.ipc.condition import MountCondition, MountState
-from corral.monitor.health import verdict_of
+from corral.monitor.health import verdict_of, waiting_lines
+from corral.monitor.ownmounts import waiting_for
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for, wait_lines
 from corral.monitor.top.text import size
@@ -23,10 +25,15 @@ from corral.mount import servers
 
 def show(socket: str, *, as_json: bool) -> None:
     """Exits with status 1 when this node is not in an active view."""
-    snapshot = asyncio.run(snapshot_at(socket))
+    try:
+        snapshot = asyncio.run(snapshot_at(socket))
+    except ClusterError:
+        for line in waiting_lines(socket):
+            tell(line)
+        raise
     mounted = {node: mounts_in(state) for node, state in snapshot.nodes.items()}
     own = mounted[snapshot.asked]
-    mounted[snapshot.asked] = own = _from_mount_table(snapshot.here) if own is None else own
+    mounted[snapshot.asked] = own = _from_mount_table(snapshot.here, socket) if own is None else own
     if as_json:
         print_json(_document(snapshot, own))
     else:
@@ -45,7 +52,7 @@ def _document(snapshot: Snapshot, own: Iterable[MountCondition]) -> dict[str, An
         "mounts": [
             {"path": each.mountpoint, "device": each.device, "served": each.served}
             for each in own
-            if each.state not in (MountState.STARTING, MountState.MISSING, MountState.DETACHED)
+            if each.waiting or each.state not in (MountState.STARTING, MountState.MISSING, MountState.DETACHED)
         ],
         "remedy": remedy_for(snapshot.membership),
         "health": verdict_of(snapshot),
@@ -88,9 +95,10 @@ def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition
         if found is None:
             rows.append((names.label(node), "not known", "", "", ""))
         for each in found or ():
-            state = f"{each.state} (ro)" if each.read_only and each.served else each.state
+            state = f"{each.state} (ro)" if each.read_only and each.served else each.shown_state
             state += " (discard)" if each.served and "discard" in each.options.split(",") else ""
             state += f" ({each.freeze.state})" if each.freeze else ""
+            state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
             rows.append((names.label(node), state, _space(each), each.mountpoint, each.device))
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
@@ -106,7 +114,7 @@ def _space(mount: MountCondition) -> str:
     return f"{size(mount.free_bytes)} of {size(mount.size_bytes)}"
 
 
-def _from_mount_table(state: NodeState) -> tuple[MountCondition, ...]:
+def _from_mount_table(state: NodeState, socket: str) -> tuple[MountCondition, ...]:
     """An older corrald does not report its mounts. They are those of its participants, and those without a process."""
     pids, serving, found = {each.pid for each in state.participants}, servers.servers(), []
     for each in mounts():
@@ -117,4 +125,4 @@ def _from_mount_table(state: NodeState) -> tuple[MountCondition, ...]:
             found.append(
                 MountCondition(state=condition, mountpoint=each.path, device=each.source, read_only=each.read_only)
             )
-    return tuple(found)
+    return (*found, *(mount for _, mount in waiting_for(socket)))

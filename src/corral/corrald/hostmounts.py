@@ -1,4 +1,4 @@
-"""Reads the mount tables and /etc/fstab for corrald (`base/hostmounts.py`).
+"""Reads the mount tables and /etc/fstab for corrald (`node/hostmounts.py`).
 
 Several corralds may share one machine. A line of /etc/fstab belongs to the one whose socket it names, or to the one
 with the default socket. The process of a mount is recognized by its name, so no mount is ever accessed.
@@ -12,14 +12,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
-from corral.base.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
 from corral.fuse.mounttable import SUBTYPE, absolute, mounts, unescape
-from corral.fuse.servername import connection_of
+from corral.fuse.servername import servers_among
+from corral.fuse.waiting import waiting_of, waits_at
+from corral.node.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.real.atomic import write_file
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
-from corral.real.procstat import has_died
 from corral.real.workers import Workers
 
 FSTAB: Final = Path("/etc/fstab")
@@ -76,27 +76,28 @@ class RealHostMounts:
         visitors = {namespace: pid for pid, namespace in namespaces.items() if namespace}
         if lacking := {place.namespace for place in places} - {0, *visitors}:
             visitors |= {found: pid for pid in _processes() if (found := _namespace_of(pid)) in lacking}
+        own_servers = servers_among(pids)
         tables = {0: mounts()} | {namespace: mounts(f"/proc/{pid}/mountinfo") for namespace, pid in visitors.items()}
         expected = tuple(self._expected({entry.path for entry in tables[0]}))
         wanted = {*places, *(Place(0, each.path) for each in expected)}
-        servers = _servers(pids)
         entries = {
-            place: entry  # of several at one place, the last is on top
+            Place(namespace, encodable(entry.path)): entry  # of several at one place, the last is on top
             for namespace, table in tables.items()
             for entry in table
             if entry.type == SUBTYPE
-            and ((place := Place(namespace, encodable(entry.path))) in wanted or entry.device in servers)
         }
+        servers = own_servers
         if any(entry.device not in servers for entry in entries.values()):
-            servers = _servers(_processes())
-        shown = (
-            KernelMount(
-                place, encodable(entry.source), entry.read_only, servers.get(entry.device, 0),
-                visitors.get(place.namespace, 0),
-            )
-            for place, entry in entries.items()
-        )  # fmt: skip
-        return MountTables(tuple(shown), expected, namespaces)
+            servers = servers_among(_processes())
+        shown = []
+        for place, entry in entries.items():
+            server = servers.get(entry.device, 0)
+            waiting = waiting_of(server) if server and server not in pids else None
+            awaits_us = waiting and waits_at(waiting, self._socket) and place == Place(0, waiting.mountpoint)
+            if place in wanted or entry.device in own_servers or awaits_us:
+                visitor = visitors.get(place.namespace, 0)
+                shown.append(KernelMount(place, encodable(entry.source), entry.read_only, server, visitor, waiting))
+        return MountTables(tuple(shown), expected, namespaces, frozenset(own_servers.values()))
 
     def _expected(self, mounted: Collection[str]) -> Iterator[Expected]:
         try:
@@ -149,8 +150,3 @@ def _namespace_of(process: int | str) -> int:
         return os.stat(f"/proc/{process}/ns/mnt").st_ino
     except OSError:
         return 0
-
-
-def _servers(pids: Collection[int]) -> dict[int, int]:
-    """Returns the processes among `pids` that serve a mount, by connection."""
-    return {found: pid for pid in pids if (found := connection_of(f"/proc/{pid}")) and not has_died(pid)}

@@ -7,9 +7,9 @@ import os
 import sys
 from typing import Final, final
 
-from corral.base.hostmounts import RemovedMount
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
+from corral.node.hostmounts import RemovedMount
 from corral.real import systemd
 
 # Without default dependencies, a shutdown does not stop the scope. The unmount ends the process, after the programs

@@ -30,7 +30,7 @@ from corral.ipc.condition import MountCondition, MountState
 from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 from corral.mount import servers
-from corral.mount.control import end_mounts, mount_in_background, record
+from corral.mount.control import await_waiting, end_mounts, mount_in_background, record
 from corral.mount.options import parse
 from corral.mount.unmounting import unmount_and_wait
 from corral.real.atomic import write_file
@@ -136,9 +136,10 @@ def users(socket: str) -> list[str]:
     """Returns a sentence for each mount that programs use."""
     found = []
     for mount in _mounts(socket):
-        if mount.served and mount.namespace_pid:
+        is_kept = mount.served or mount.waiting is not None
+        if is_kept and mount.namespace_pid:
             found.append(f"{mount.mountpoint} is mounted in the mount namespace of process {mount.namespace_pid}")
-        elif mount.served:
+        elif is_kept:
             programs = {pid: name for pid, name in users_of(mount.mountpoint).items() if pid != os.getpid()}
             found += [f"{mount.mountpoint} is in use by {named(programs)}"] if programs else []
     return found
@@ -152,7 +153,7 @@ def unmount(socket: str, *, force: bool) -> list[str]:
     _note(socket, [*_noted(socket), *map(Share.of, own)])
     said: list[str] = []
     if force:
-        pids = {each.pid for each in mounts}
+        pids = {each.guardian or each.pid for each in mounts}
         if lost := end_mounts([each for each in servers.servers().values() if each.pid in pids], said.append):
             raise ClusterError("; ".join(lost))
     for mount in own:
@@ -193,6 +194,8 @@ def restart(socket: str, task: Task, mount: Callable[[Share], None]) -> list[str
 
 def mount_again(socket: str, share: Share) -> None:
     device, mountpoint = Path(share.device), Path(share.mountpoint)
+    if await_waiting(socket, device, mountpoint, share.options, lambda _: None):
+        return
     if share.in_fstab:
         Here().run(f"mount {shlex.quote(share.mountpoint)}", seconds=MOUNT_SECONDS)
         return

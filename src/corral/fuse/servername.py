@@ -4,12 +4,17 @@ The kernel shows it in /proc/PID/comm, also when the main thread has died and ot
 """
 
 import ctypes
+from collections.abc import Iterable
 from typing import Final
+
+from corral.real.procstat import fields_of, has_died
 
 NAME: Final = "corral:"  # the kernel keeps 15 characters
 GUARDIAN: Final = "corral-guard"  # A guardian has this name while another process serves.
+SUCCESSOR: Final = "corral-start"  # A successor has this name until it serves.
 NO_CONNECTION: Final = 0  # the kernel gives this number to no mount
 _PR_SET_NAME: Final = 15
+_START_TIME: Final = 19  # This is its index in `fields_of`.
 
 
 def take_name(connection: int) -> None:
@@ -22,12 +27,35 @@ def take_guardian_name() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_NAME, GUARDIAN.encode(), 0, 0, 0)
 
 
+def take_successor_name() -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_NAME, SUCCESSOR.encode(), 0, 0, 0)
+
+
 def connection_of(process: str) -> int | None:
     """The number in the name of a process. `process`: its directory in /proc."""
-    try:
-        with open(f"{process}/comm", "rb") as file:
-            name = file.read().strip().decode("ascii", "replace")
-    except OSError:
-        return None
+    name = _name_of(process)
     number = name.removeprefix(NAME)
     return int(number) if name.startswith(NAME) and number.isdecimal() else None
+
+
+def servers_among(pids: Iterable[int]) -> dict[int, int]:
+    """Returns the living processes among `pids` that have the name of a connection, by connection. While one process
+    takes over from another, both have the name, and the younger one counts."""
+    named = []
+    for pid in pids:
+        if (connection := connection_of(f"/proc/{pid}")) and (fields := fields_of(pid)) and not has_died(pid):
+            named.append((int(fields[_START_TIME]), pid, connection))
+    return {connection: pid for _, pid, connection in sorted(named)}
+
+
+def is_of_mount(process: str) -> bool:
+    """Returns whether a process has the name of one that serves a mount, guards it, or starts to take it over."""
+    return _name_of(process).startswith((NAME, GUARDIAN, SUCCESSOR))
+
+
+def _name_of(process: str) -> str:
+    try:
+        with open(f"{process}/comm", "rb") as file:
+            return file.read().strip().decode("ascii", "replace")
+    except OSError:
+        return ""

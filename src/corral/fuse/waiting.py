@@ -10,6 +10,7 @@ from typing import Final, final
 
 import msgspec
 
+from corral.fuse.servername import connection_of
 from corral.ipc.restart import WaitingMount
 
 NAME: Final = "corral-waiting"
@@ -36,3 +37,14 @@ def waiting_of(pid: int) -> WaitingMount | None:
                     with open(f"/proc/{pid}/fd/{name}", "rb") as file:
                         return msgspec.json.decode(file.read(SIZE), type=WaitingMount)
     return None
+
+
+def waiting_mounts() -> dict[int, WaitingMount]:
+    """Returns the waiting mounts of this machine, by the pids of their guardians."""
+    named = (int(name) for name in os.listdir("/proc") if name.isdecimal() and connection_of(f"/proc/{name}"))
+    return {pid: waiting for pid in named if (waiting := waiting_of(pid)) is not None}
+
+
+def waits_at(waiting: WaitingMount, socket: str) -> bool:
+    """Returns whether the mount belongs to the corrald with this socket."""
+    return bool(socket and waiting.socket) and os.path.realpath(waiting.socket) == os.path.realpath(socket)

@@ -10,11 +10,16 @@ import msgspec
 
 from corral.base.ids import Incarnation, NodeId
 from corral.ipc.freezes import Freeze
+from corral.ipc.restart import WaitingMount, WaitKind
 
 MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount for its MountReport
+BARRED_MAX: Final = 16  # A mount reports so many of its barred processes.
 
 
 class MountState(StrEnum):
+    """Tools of earlier versions refuse further values. So a mount that waits for its next process is STARTING during a
+    restart, and DEAD or WITHDRAWN after a failure, and has `MountCondition.waiting`."""
+
     STARTING = "starting"
     MOUNTED = "mounted"
     DETACHED = "detached"  # it is unmounted, and its process still serves open files or writes its last changes
@@ -86,6 +91,17 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     discard_error: str = ""  # The option `discard` has met this error, and no discard has succeeded since.
     returns: MountReturn | None = None  # This is set if the mount is dead and will be mounted again.
     freeze: Freeze | None = None  # The changes of the mount wait for the end of this freeze.
+    waiting: WaitingMount | None = None  # This is set while the process `guardian` keeps the mount point.
+    guardian: int = 0
+    barred: tuple[int, ...] = ()  # These processes get errors until they end.
+    kept_for: tuple[NodeId, ...] = ()  # The mount keeps the locks of these nodes during their restart.
+
+    @property
+    def shown_state(self) -> str:
+        """The word for people, which tells a waiting mount from a dead one."""
+        if self.waiting is None:
+            return self.state
+        return "restarting" if self.waiting.kind is WaitKind.RESTART else "waiting"
 
     @property
     def served(self) -> bool:
@@ -104,6 +120,17 @@ class MountReport(msgspec.Struct, frozen=True):
     freeze: Freeze | None = None
     direct_off: str = ""
     discard_error: str = ""
+    barred: tuple[int, ...] = ()
+    kept_for: tuple[NodeId, ...] = ()
+
+
+def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:
+    """Returns the condition of a mount of which only its guardian knows."""
+    return MountCondition(
+        state=MountState.STARTING if waiting.kind is WaitKind.RESTART else MountState.DEAD,
+        mountpoint=waiting.mountpoint, device=waiting.device, filesystem=waiting.filesystem, options=waiting.options,
+        since=waiting.since, reason=waiting.reason, waiting=waiting, guardian=guardian,
+    )  # fmt: skip
 
 
 class Absence(msgspec.Struct, frozen=True):

@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from corral.base.words import count
+
 RESTART: Final = "restart"  # This is the group of both questions. Their error is the reason for a refusal.
 CHECK: Final = "check"  # This question changes nothing.
 BEGIN: Final = "begin"  # After the answer the mount hands over, leaves its groups, and its process ends.
@@ -34,3 +36,17 @@ class WaitingMount(msgspec.Struct, frozen=True):
     error: str = ""  # This is the reason why the last attempt has failed, or why none begins.
     barred: int = 0  # So many processes get errors until they end.
     log: str = ""  # This is the path of the mount's log, if it has a file.
+    socket: str = ""  # This is the absolute path of the socket of its corrald.
+
+    def progress(self) -> str:
+        """Returns a clause about the attempts to start its next process."""
+        if not self.attempts:
+            return "no process has been started yet" + f": {self.error}" * bool(self.error)
+        if not self.starting:
+            return f"{count(self.attempts, 'attempt')} to start one failed" + f": {self.error}" * bool(self.error)
+        running = f"attempt {self.attempts} runs as process {self.starting}"
+        return running + f", after this error: {self.error}" * bool(self.error)
+
+    def sentence(self) -> str:
+        cause = "a restart" if self.kind is WaitKind.RESTART else f"a failure ({self.reason})"
+        return f"the mount {self.mountpoint} waits for its next process after {cause}; {self.progress()}"

@@ -61,7 +61,7 @@ class Mounts:
             self.release_dead(node)
             if not self.is_mounted(node):
                 files.mount.mkdir(exist_ok=True)
-            end_left_behind(files.participants, self._layout.disk, self._progress)
+            end_left_behind(str(files.socket), files.participants, self._layout.disk, self._progress)
             start_mount(
                 str(files.socket), self._layout.disk, files.mount,
                 log=files.mount_log, pid_file=files.mount_pid, enter=self._enter(node), progress=self._progress,
@@ -71,7 +71,8 @@ class Mounts:
     def unmount(self, node: NodeId) -> None:
         """Unmounts cleanly if the process answers, and otherwise by force."""
         files = self._layout.node(node)
-        earlier = servers.left_behind(files.participants, self._layout.disk) if self._layout.disk.exists() else []
+        disk = self._layout.disk
+        earlier = servers.left_behind(str(files.socket), files.participants, disk) if disk.exists() else []
         server = self.server(node)
         waits_for = cluster_waits_for(str(files.socket), suspended=True)[0] if server or earlier else ""
         mounted = mounted_at(str(files.mount))

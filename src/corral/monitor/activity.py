@@ -14,6 +14,7 @@ from corral.api.dlm import IV, MODE_NAMES, ResourceUse
 from corral.api.gfs import FileUse
 from corral.api.locknames import KINDS, OF_FILES, parse
 from corral.base.ids import NodeId
+from corral.ipc.condition import MountCondition
 from corral.ipc.votes import VoteState
 from corral.ipc.waits import process_of
 from corral.monitor.explain.facts import LOCK, RECORD, REQUEST, Wait
@@ -65,8 +66,8 @@ class ShownWait(msgspec.Struct):
 
 
 class ShownMount(msgspec.Struct):
-    """A mountpoint, or all those of a node whose state is NOT_KNOWN. `state` is otherwise a `MountState`. `size` and
-    `free` are bytes, and None if they are not known."""
+    """A mountpoint, or all those of a node whose state is NOT_KNOWN. `state` is otherwise the `shown_state` of its
+    condition. `size` and `free` are bytes, and None if they are not known."""
 
     node: str
     name: str
@@ -139,10 +140,15 @@ def mounts_on(snapshot: Snapshot, node: NodeId) -> list[ShownMount]:
         return [ShownMount(name, "", "", NOT_KNOWN, "its corrald has an earlier version")]
     return [
         ShownMount(
-            name, each.mountpoint, each.filesystem, each.state, each.reason, each.pid, each.size_bytes, each.free_bytes
+            name, each.mountpoint, each.filesystem, each.shown_state, _remark(each), each.pid, each.size_bytes,
+            each.free_bytes,
         )
         for each in state.condition.mounts
-    ]
+    ]  # fmt: skip
+
+
+def _remark(mount: MountCondition) -> str:
+    return "; ".join(filter(None, (mount.reason, mount.waiting.progress() if mount.waiting else "")))
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

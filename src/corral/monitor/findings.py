@@ -13,9 +13,10 @@ from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.words import count
 from corral.ipc.answers import PackedCause
-from corral.ipc.condition import FileCondition, FileState, MountCondition, MountState
+from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCondition, MountState
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze
+from corral.ipc.restart import WaitingMount
 from corral.monitor.remedies import remedy_of
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
@@ -346,6 +347,11 @@ class MountFault(HealthFinding, frozen=True):
         if mount.state is MountState.NOT_ANSWERING:
             return f"{named} does not answer: process {mount.pid} is stopped, stalled or overloaded"
         since = _clause(" since", _at(mount.since).removeprefix(" at"))
+        if (waiting := mount.waiting) is not None:
+            barred = f"; {count(waiting.barred, 'program')} with locks or unsafe data must end" * bool(waiting.barred)
+            return (
+                f"{named} has no process{since}, and programs wait there: {mount.reason}; {waiting.progress()}{barred}"
+            )
         returns = _clause("; ", mount.returns.sentence() if mount.returns else "")
         return f"{named} is {mount.state}{since}, and programs get errors there: {mount.reason}{returns}"
 
@@ -354,11 +360,61 @@ class MountFault(HealthFinding, frozen=True):
         if mount.state is MountState.NOT_ANSWERING:
             text = "corrald kills it unless it continues soon; if it is stopped, continue it"
             return site.step(node, text, f"kill -CONT {mount.pid}")
+        if mount.waiting is not None:
+            return _for_waiting(mount.waiting, site, node, "repair that cause")
         if mount.returns is not None:
             text = "repair the cause of that failure" if mount.returns.last_error else "wait"
             return site.step(node, f"{text}; this shows for what the node waits", site.corral(node, "status"))
         texts = {MountState.MISSING: "mount it", MountState.WITHDRAWN: "repair that cause, and mount it again"}
         return site.step(node, texts.get(mount.state, "mount it again"), site.mount(node, mount))
+
+
+class MountRestart(HealthFinding, frozen=True):
+    """The mount of a filesystem is between two processes. `mount` is None if only the mounts of other nodes report
+    that, because its corrald does not answer."""
+
+    filesystem: str
+    mount: MountCondition | None = None
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        if self.mount is None or (waiting := self.mount.waiting) is None:
+            return f"the mount of filesystem {self.filesystem} on {site.node(node)} restarts, and its locks are kept"
+        return (
+            f"the mount {self.mount.mountpoint} on {site.node(node)} restarts, and programs wait for its next process; "
+            f"{waiting.progress()}; its locks are kept until{_at(waiting.grace_ends).removeprefix(' at')}"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.mount is None or self.mount.waiting is None:
+            return site.step(node, "wait; if this lasts, see for what the mount waits", site.corral(node, "health"))
+        repair = "repair that cause before then, or install the earlier version again"
+        return _for_waiting(self.mount.waiting, site, node, repair)
+
+
+def _for_waiting(waiting: WaitingMount, site: Site, node: NodeId, repair: str) -> NextStep:
+    if not site.answers:
+        return NextStep("the mount goes on when corrald runs, so start it unless it is starting", site.start(node))
+    if not waiting.error:
+        return site.step(node, "wait; this shows for what the node waits", site.corral(node, "status"))
+    command = f"tail {shell_word(waiting.log)}" if waiting.log else "journalctl -e -t corral-mount"
+    return site.step(node, f"{repair}; the mount tries again by itself, and this shows its log", command)
+
+
+class BarredPrograms(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        pids = self.mount.barred
+        return (
+            f"programs get errors in the mount {self.mount.mountpoint} on {site.node(node)} until they end, because "
+            f"they may have lost data or a lock when it failed: pid {', '.join(map(str, pids))}"
+            + " and perhaps more"
+            * (len(pids) >= BARRED_MAX)
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "end these programs, and start them again; this lists them"
+        return site.step(node, text, f"ps -f -p {','.join(map(str, self.mount.barred))}")
 
 
 class DiskFault(HealthFinding, frozen=True):

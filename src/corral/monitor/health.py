@@ -18,6 +18,7 @@ from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipSta
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
+from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
@@ -52,6 +53,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_files(snapshot),
         *_damage(snapshot),
         *_freezes(snapshot),
+        *_restarts_elsewhere(snapshot),
         *_space(snapshot, thresholds),
         *_spare(snapshot),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
@@ -77,19 +79,32 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
 
 def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:
     """The verdict when no snapshot could be taken. `local_cluster`: the directory of `corral up`; by default that of
-    the socket, if it has one. No corrald tells the facts, so this function alone looks at files."""
-    if not local_cluster and (node := local_node_of(socket)):
-        local_cluster = str(node.cluster)
+    the socket, if it has one. No corrald tells the facts, so this function alone looks at files,
+    and at the guardians of waiting mounts."""
+    site = _silent_site(socket, local_cluster)
     errors = (error, error.__cause__) if isinstance(error, Exception) else ()
     denied = any(isinstance(each, AccessDenied | PermissionError) for each in errors)
     finding = findings.CorraldUnreachable(
         socket, str(error), denied, any(isinstance(each, NoAnswer) for each in errors)
     )
-    site = Site(
+    waiting = [each for node, mount in waiting_for(socket, local_cluster) for each in _mount(node, mount)]
+    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, finding), *waiting], site)
+
+
+def waiting_lines(socket: str) -> list[str]:
+    """Returns the cause and the next step of each mount that waits for a corrald which does not answer."""
+    failed = [each for node, mount in waiting_for(socket) for each in _mount(node, mount)]
+    checks = _verdict(failed, _silent_site(socket, "")).checks
+    return [line for check in checks for line in (check.cause, f"what to do: {check.next_step}")]
+
+
+def _silent_site(socket: str, local_cluster: str) -> Site:
+    if not local_cluster and (node := local_node_of(socket)):
+        local_cluster = str(node.cluster)
+    return Site(
         NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster,
-        local_filesystem=bool(local_cluster) and has_filesystem(local_cluster),
+        local_filesystem=bool(local_cluster) and has_filesystem(local_cluster), answers=False,
     )  # fmt: skip
-    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, finding)], site)
 
 
 def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Site) -> Verdict:
@@ -152,7 +167,7 @@ def _maintenance(snapshot: Snapshot, site: Site) -> Iterator[str]:
 
 def _waits_for_resume(mount: MountCondition) -> bool:
     """Returns whether standby is the reason why this mount is not there."""
-    return mount.state is MountState.MISSING or mount.returns is not None
+    return mount.state is MountState.MISSING or mount.returns is not None or mount.waiting is not None
 
 
 # --- the cluster -----------------------------------------------------------------------------------------------------
@@ -325,6 +340,14 @@ def _freezes(snapshot: Snapshot) -> Failed:
         yield CheckCode.FILESYSTEM_FROZEN, CLUSTER, frozen[name]
 
 
+def _restarts_elsewhere(snapshot: Snapshot) -> Failed:
+    """Yields the restarts of which only the mounts of other nodes know."""
+    mounts = [mount for state in snapshot.known.values() for mount in _condition(state).mounts]
+    for node, filesystem in sorted({(node, mount.filesystem) for mount in mounts for node in mount.kept_for}):
+        if node not in snapshot.known:
+            yield CheckCode.MOUNT_RESTARTING, node, findings.MountRestart(filesystem)
+
+
 def _space(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     """A node knows its own changes before the others do, so the least free space counts."""
     filesystems: dict[str, list[findings.LowSpace]] = {}
@@ -391,14 +414,21 @@ def _deadlocks(snapshot: Snapshot) -> Failed:
 
 def _mounts(node: NodeId, state: NodeState, role: ConfiguredNode | None) -> Failed:
     for mount in _condition(state).mounts:
-        if role is not None and (role.standby or role.witness) and _waits_for_resume(mount):
-            continue
-        if mount.state in findings.MOUNT_CODES:
-            yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount)
-        if mount.direct_off:
-            yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
-        if mount.discard_error:
-            yield CheckCode.DISCARD_FAILED, node, findings.DiscardFailure(mount)
+        if role is None or not (role.standby or role.witness) or not _waits_for_resume(mount):
+            yield from _mount(node, mount)
+
+
+def _mount(node: NodeId, mount: MountCondition) -> Failed:
+    if mount.state in findings.MOUNT_CODES:
+        yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount)
+    elif mount.waiting is not None:
+        yield CheckCode.MOUNT_RESTARTING, node, findings.MountRestart(mount.filesystem, mount)
+    if mount.barred:
+        yield CheckCode.PROGRAMS_BARRED, node, findings.BarredPrograms(mount)
+    if mount.direct_off:
+        yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
+    if mount.discard_error:
+        yield CheckCode.DISCARD_FAILED, node, findings.DiscardFailure(mount)
 
 
 def _disks(node: NodeId, state: NodeState, thresholds: Thresholds) -> Failed:
@@ -437,7 +467,7 @@ def _waits(node: NodeId, state: NodeState, thresholds: Thresholds) -> Failed:
             findings.LongWait("lock", each.group.removeprefix(LOCKSPACE_PREFIX), each.wait.waited_ns / SECOND)
             for each in state.lock_waits
         ),
-        *(_wait_of(mount, condition.now) for mount in condition.mounts if mount.freeze is None),
+        *(_wait_of(mount, condition.now) for mount in condition.mounts if not (mount.freeze or mount.waiting)),
     ]
     long = {wait.name: wait for wait in reversed(waits) if wait.seconds >= thresholds.wait_seconds}
     for name in sorted(long):

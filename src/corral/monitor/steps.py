@@ -22,7 +22,8 @@ class NextStep(NamedTuple):
 class Site(NamedTuple):
     """The facts about a cluster that causes and next steps are worded from. `asked` is the node on which the operator
     works, and 0 if that is not known. `local` is the directory of a local cluster, and empty for a cluster of
-    machines. `needed` has the nodes without which the quorum would be lost, each with the absent nodes."""
+    machines. `needed` has the nodes without which the quorum would be lost, each with the absent nodes. `answers`
+    is False if no corrald has answered."""
 
     names: NodeNames
     asked: NodeId
@@ -31,6 +32,7 @@ class Site(NamedTuple):
     mountpoints: Mapping[NodeId, Sequence[str]] = {}
     needed: Mapping[NodeId, Sequence[NodeId]] = {}
     local_filesystem: bool = False
+    answers: bool = True
 
     def node(self, node: NodeId) -> str:
         return f"node {self.names.label(node)}" if node else "this node"

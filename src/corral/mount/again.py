@@ -52,6 +52,7 @@ def narrowed(options: MountOptions, flags: list[str]) -> MountOptions:
 
 def _dead_mount(mountpoint: str) -> MountEntry:
     dead = mounted_at(mountpoint)
+    control.refuse_waiting(Path(mountpoint))
     if dead is None or dead.type != SUBTYPE or servers.server_of(dead) is not None:
         raise ClusterError(f"{mountpoint} has been unmounted, or another filesystem is mounted there")
     if inner := next((each.path for each in mounts() if each.path.startswith(f"{mountpoint}/")), ""):

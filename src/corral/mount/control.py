@@ -16,9 +16,12 @@ from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
-from corral.fuse.mounttable import mounted_at, namespaces_with
+from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
+from corral.fuse.waiting import waits_at
 from corral.ipc.answers import MEMBERSHIP
+from corral.ipc.restart import WaitingMount
 from corral.mount import callers, processes, servers
+from corral.mount.options import parse
 from corral.mount.result import EndingMount
 
 MOUNT_SECONDS: Final = 20.0  # This is the time limit of the programs mount and umount.
@@ -29,6 +32,7 @@ COMMIT_SECONDS: Final = 60.0  # for the data that a mount still has to write whe
 LOOK_SECONDS: Final = 1.0
 START_ATTEMPTS: Final = 5  # for a mount that is to come back by itself
 RESTART_SECONDS: Final = 30.0  # A corrald that begins a new incarnation answers again within this time.
+HEIRS_MAX: Final = 4  # So many processes of one mount point are ended one after the other.
 LOG_NAME_MAX: Final = 200  # characters of a mountpoint in the name of its log
 
 Progress = Callable[[str], None]
@@ -115,10 +119,10 @@ def cluster_waits_for(socket: str, *, suspended: bool = False) -> tuple[str, Wai
     return status.waits_for, unpacked(status.cause, status.waits_for)
 
 
-def end_left_behind(participants: Path, device: Path, progress: Progress) -> None:
+def end_left_behind(socket: str, participants: Path, device: Path, progress: Progress) -> None:
     """Ends earlier mounts of this filesystem that only containers or open files still use. Each of them uses a journal
     and locks like another node, and its users would never see the next mount."""
-    left = servers.left_behind(participants, device)
+    left = servers.left_behind(socket, participants, device)
     for process in left:
         connection = servers.connection_of(process)
         if not connection:
@@ -139,7 +143,19 @@ def end_mounts(
 ) -> list[str]:
     """Sends SIGTERM, after which each mount unmounts and writes its data. A mount that has neither ended nor written
     anything for `seconds` is killed. `waits_for`: the cause for which the cluster prevents writes, if it does. Returns
-    a sentence for each mount whose data may be missing on the disk."""
+    a sentence for each mount whose data may be missing on the disk.
+
+    The guardian of a killed mount takes over, and a successor may just have done so. These are ended too."""
+    ledgers = set(map(servers.ledger_of, chosen))
+    missing: list[str] = []
+    for _ in range(HEIRS_MAX):
+        if chosen:
+            missing += _end_processes(chosen, progress, seconds, waits_for)
+            chosen = servers.heirs(ledgers)
+    return missing
+
+
+def _end_processes(chosen: Collection[ProcessId], progress: Progress, seconds: float, waits_for: str) -> list[str]:
     watched = {process: EndingMount(process) for process in chosen}
     for process in chosen:
         processes.send(process, signal.SIGTERM)
@@ -175,7 +191,7 @@ def mount_in_background(
     environment = ["env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
     with processes.alone(log):
         refuse_used(mountpoint)  # again, because another command may have mounted it in the meantime
-        end_left_behind(participants, device, progress)
+        end_left_behind(socket, participants, device, progress)
         for left in reversed(range(attempts)):
             try:
                 start_mount(
@@ -215,7 +231,44 @@ def record(device: Path, mountpoint: Path, options: str) -> None:
 
 def refuse_used(mountpoint: Path) -> None:
     """Raises ClusterError if a filesystem is already mounted there."""
+    refuse_waiting(mountpoint)
     if mounted_at(str(mountpoint)) is not None and not is_dead(str(mountpoint)):
         raise ClusterError(
             f"{mountpoint} is a mountpoint already; unmount it with: umount {shell_word(str(mountpoint))}"
         )
+
+
+def refuse_waiting(mountpoint: Path) -> None:
+    """Raises ClusterError if the mount there waits for its next process."""
+    if (waiting := _waiting_at(mountpoint)) is not None:
+        unmount = f"corral gfs umount {shell_word(str(mountpoint))}"
+        raise ClusterError(f"{waiting.sentence()}. Before another mount, unmount it with: {unmount}")
+
+
+def _waiting_at(mountpoint: Path) -> WaitingMount | None:
+    """A mount without any process may have a guardian that takes over in a moment, and then shows its state."""
+    mounted = mounted_at(str(mountpoint))
+    if mounted is not None and mounted.type == SUBTYPE and servers.server_of(mounted) is None:
+        is_dead(mounted.path)
+    return servers.waiting_at(mounted)
+
+
+def await_waiting(socket: str, device: Path, mountpoint: Path, options: str, progress: Progress) -> bool:
+    """Waits for the next process of the mount at this place, if it is the requested mount. A script that mounts again
+    after a failure thus ends with a mount that works. Returns False if no such mount waits there, or if it has ended.
+    Raises ClusterError if corrald does not answer, or an attempt fails."""
+    mounted, first = mounted_at(str(mountpoint)), _waiting_at(mountpoint)
+    if mounted is None or first is None or not waits_at(first, socket) or not servers.is_device(first, device):
+        return False
+    if parse([options]) != parse([first.options], sloppy=True):
+        return False
+    progress(first.sentence())
+    ended = first.attempts - bool(first.starting)
+    deadline = time.monotonic() + START_SECONDS
+    while (waiting := servers.waiting_at(mounted)) is not None:
+        if answer_to(MEMBERSHIP, socket).waits_for:
+            deadline = time.monotonic() + START_SECONDS
+        if (waiting.attempts > ended and not waiting.starting) or time.monotonic() > deadline:
+            raise ClusterError(f"{waiting.sentence()}; it tries again by itself")
+        time.sleep(LOOK_SECONDS / 5)
+    return is_mounted(mounted) and servers.server_of(mounted) is not None

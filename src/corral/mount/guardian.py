@@ -90,7 +90,7 @@ class Guardian:
         self._shown: ShownWait | None = None
         self._waiting = WaitingMount(
             WaitKind.RESTART, encodable(self._path), encodable(os.fsdecode(orders.mount.device)), orders.mount.options,
-            orders.mount.filesystem, 0, log=encodable(_log_file()),
+            orders.mount.filesystem, 0, log=encodable(_log_file()), socket=encodable(os.fsdecode(orders.mount.socket)),
         )  # fmt: skip
         self._successor: subprocess.Popen[bytes] | None = None
         self._abandoned = 0  # The other mounts may still keep this grace, which no successor can use.

@@ -319,6 +319,8 @@ def _report(
     )
     discards = native.filesystem.discards
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
+    reporter.barred = lambda: () if session.barred is None else session.barred.pids()
+    reporter.kept_for = native.keeper.kept_for
     if direct is not None:
         reporter.direct_off = lambda: direct.off_because
     participant.figures["loop"] = world.loop_figures

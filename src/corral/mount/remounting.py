@@ -26,6 +26,8 @@ def show_options(options: MountOptions) -> None:
 def _shown_options(mountpoint: str) -> MountOptions | None:
     """Returns None for a mount of an earlier version, and if its process cannot be examined."""
     mounted = mounted_at(mountpoint)
+    if (waiting := servers.waiting_at(mounted)) is not None:
+        return parse([waiting.options], sloppy=True)
     server = servers.server_of(mounted) if mounted is not None and mounted.type == SUBTYPE else None
     for descriptor in servers.descriptors(server) if server is not None else ():
         with contextlib.suppress(OSError):

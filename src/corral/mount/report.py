@@ -1,7 +1,7 @@
 """Answers corrald's question about this mount: its space, its longest wait, and the faults that it has met."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sized
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -13,7 +13,7 @@ from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
-from corral.ipc.condition import MountReport
+from corral.ipc.condition import BARRED_MAX, MountReport
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
@@ -39,6 +39,8 @@ class MountReporter:
         self.freeze: Callable[[], Freeze | None] = lambda: None
         self.direct_off: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
+        self.barred: Callable[[], Iterable[int]] = tuple
+        self.kept_for: Callable[[], Iterable[int]] = tuple
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -60,8 +62,9 @@ class MountReporter:
             self._reading = self._world.spawn(self._read(), "read the free space")
             await asyncio.wait((self._reading,), timeout=READ_SECONDS)
         report = msgspec.structs.replace(
-            self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error()
-        )
+            self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
+            barred=tuple(sorted(self.barred())[:BARRED_MAX]), kept_for=tuple(sorted(set(self.kept_for()))),
+        )  # fmt: skip
         return msgspec.to_builtins(report)
 
     async def _read(self) -> None:

@@ -1,7 +1,8 @@
 """Finds the process that serves a mount.
 
 Each such process is named after its FUSE connection. So the kernel's tables of mounts and processes have the answer for
-every mount, no matter which command started it, and a crash leaves no wrong records.
+every mount, no matter which command started it, and a crash leaves no wrong records. While a mount waits for
+its next process, its guardian has that name. A pid file has only the first process of a mount.
 
 A mount can be missing in this mount namespace and still be in use: a container has a copy of it, or files were open
 when it was unmounted with `umount -l`. Its process continues and keeps its journal.
@@ -9,14 +10,20 @@ when it was unmounted with `umount -l`. Its process continues and keeps its jour
 
 import contextlib
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import Final
 
 from corral.base.world import ProcessId
 from corral.fuse import servername
-from corral.fuse.mounttable import MountEntry, mounts
+from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
+from corral.fuse.waiting import waiting_mounts, waiting_of, waits_at
+from corral.ipc.restart import WaitingMount
 from corral.mount import processes
 from corral.real.process import boot_id, start_time
+
+LEDGER: Final = "/memfd:corral-ledger"
 
 
 def connection_of(process: ProcessId) -> int | None:
@@ -27,32 +34,74 @@ def connection_of(process: ProcessId) -> int | None:
 
 def servers() -> dict[int, ProcessId]:
     """The living processes that serve mounts, by connection. It reads one small file of every process."""
-    found = {}
-    for entry in os.listdir("/proc"):
-        connection = servername.connection_of(f"/proc/{entry}") if entry.isdecimal() else None
-        if connection and (start := start_time(int(entry))) is not None:
-            process = ProcessId(int(entry), start, boot_id())
-            if processes.is_alive(process):
-                found[connection] = process
-    return found
+    named = servername.servers_among(_pids())
+    return {connection: process for connection, pid in named.items() if (process := _living(pid)) is not None}
+
+
+def _pids() -> list[int]:
+    return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
+
+
+def _living(pid: int) -> ProcessId | None:
+    start = start_time(pid)
+    return process if start is not None and processes.is_alive(process := ProcessId(pid, start, boot_id())) else None
 
 
 def server_of(mounted: MountEntry) -> ProcessId | None:
-    """The living process that answers requests to this mount."""
+    """The living process that answers requests to this mount, or the guardian that keeps it for its next process."""
     return servers().get(mounted.device)
 
 
-def left_behind(participants: Path, device: Path) -> list[ProcessId]:
-    """Participants of one corrald that serve the filesystem on `device`, although it is no longer mounted here."""
+def waiting_at(mounted: MountEntry | None) -> WaitingMount | None:
+    """Returns the state of a mount if it waits for its next process. No request goes to the mount."""
+    server = server_of(mounted) if mounted is not None and mounted.type == SUBTYPE else None
+    return None if server is None else waiting_of(server.pid)
+
+
+def ledger_of(process: ProcessId) -> int:
+    """Returns a number that all processes of one mount point share, or 0 for a mount of an earlier version. Unlike the
+    number of the connection, no later mount gets it."""
+    for descriptor in descriptors(process):
+        with contextlib.suppress(OSError):
+            if os.readlink(descriptor).startswith(LEDGER):
+                return descriptor.stat().st_ino
+    return 0
+
+
+def heirs(ledgers: Collection[int]) -> list[ProcessId]:
+    """Returns the processes that go on with these mount points after one of their processes has ended. It waits up to
+    END_SECONDS for guardians and successors that have neither ended nor taken a connection over."""
+    deadline = time.monotonic() + processes.END_SECONDS
+    while any(ledgers):
+        ours = filter(None, (_living(pid) for pid in _pids() if servername.is_of_mount(f"/proc/{pid}")))
+        left = [process for process in ours if (ledger := ledger_of(process)) and ledger in ledgers]
+        named = [process for process in left if connection_of(process)]
+        if named or not left or time.monotonic() > deadline:
+            return named
+        time.sleep(0.01)
+    return []
+
+
+def left_behind(socket: str, participants: Path, device: Path) -> list[ProcessId]:
+    """The processes of one corrald that serve the filesystem on `device` or wait to, although it is no longer mounted
+    here."""
     here = {mounted.device for mounted in mounts()}
+    serving = [each for each in processes.read_participants(participants) if _is_mount(each, device)]
+    waiting = [pid for pid, each in waiting_mounts().items() if waits_at(each, socket) and is_device(each, device)]
     return [
         process
-        for process in processes.read_participants(participants)
-        if (connection := connection_of(process)) is not None and connection not in here and _has_open(process, device)
+        for process in (*serving, *filter(None, map(_living, waiting)))
+        if (connection := connection_of(process)) is not None and connection not in here
     ]
 
 
-def _has_open(process: ProcessId, device: Path) -> bool:
+def is_device(waiting: WaitingMount, device: Path) -> bool:
+    return os.path.realpath(waiting.device) == os.path.realpath(device)
+
+
+def _is_mount(process: ProcessId, device: Path) -> bool:
+    if connection_of(process) is None:
+        return False
     wanted = device.stat()
     for descriptor in descriptors(process):
         with contextlib.suppress(OSError):

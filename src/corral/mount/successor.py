@@ -27,6 +27,7 @@ from corral.fuse.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
 from corral.fuse.mount import Mount, served
 from corral.fuse.mounttable import SUBTYPE, MountEntry
 from corral.fuse.notify import KernelNotifier
+from corral.fuse.servername import take_successor_name
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused, read
 from corral.gfs.restart.state import KernelState, KnownFile, OpenFile, RestartState
@@ -157,6 +158,7 @@ def _read_state(fd: int) -> RestartState:
 
 
 def main() -> None:
+    take_successor_name()
     orders = succession.read_orders()
     channel = Channel(orders.channel)
     systemd.start_logging("corral-mount", mountpoint=encodable(os.fsdecode(orders.mount.mountpoint)))

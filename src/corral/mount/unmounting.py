@@ -4,6 +4,8 @@ umount(8).
 The process of a mount writes its data and ends when the kernel releases the filesystem. That happens with the last use
 on this machine: other uses are bind mounts, copies in other mount namespaces, and open files of a detached mount. While
 one of them remains there is no end to wait for, as with other filesystems.
+
+No step accesses the mount, because one that waits for its next process does not answer.
 """
 
 import math
@@ -18,6 +20,8 @@ from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import MountError, abort_and_detach, is_dead, unmount
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts, namespaces_with
+from corral.fuse.waiting import waiting_of
+from corral.ipc.restart import WaitKind
 from corral.mount import processes, servers
 from corral.mount.control import LOOK_SECONDS, MOUNT_SECONDS, Progress
 from corral.mount.result import EndingMount
@@ -35,7 +39,8 @@ def unmount_and_wait(
     mounted = _find(str(mountpoint))
     server = servers.server_of(mounted)
     watched = None if server is None or (lazy and not force) else EndingMount(server)
-    if server is None and is_dead(mounted.path):
+    ledger = 0 if server is None else servers.ledger_of(server)
+    if _has_failed(mounted, server):
         progress(
             f"the process of the mount on {mounted.path} had ended before; data that programs wrote without fsync just "
             "before that may be lost"
@@ -52,12 +57,22 @@ def unmount_and_wait(
             return False
         else:
             raise
-    if server is not None and watched is not None:
+    while server is not None and watched is not None:
         if left := _wait_written(mounted, server, progress, FORCE_SECONDS if force else math.inf):
             progress(left)
-        elif missing := watched.missing():
+            break
+        if missing := watched.missing():
             raise ClusterError(f"{mountpoint} is unmounted, but its mount ended: {missing}")
+        server = next(iter(servers.heirs([ledger])), None)  # A successor may have taken over before the unmount.
+        watched = None if server is None else EndingMount(server)
     return True
+
+
+def _has_failed(mounted: MountEntry, server: ProcessId | None) -> bool:
+    """Returns whether the last process of the mount has ended without writing everything."""
+    if server is None:
+        return is_dead(mounted.path)
+    return (waiting := waiting_of(server.pid)) is not None and waiting.kind is WaitKind.FAILURE
 
 
 def _leave(path: str) -> None:

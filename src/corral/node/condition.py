@@ -11,12 +11,12 @@ from typing import Final, final
 
 import msgspec
 
-from corral.base.hostmounts import HostMounts
 from corral.base.ids import Incarnation, NodeId, NodeIncarnation
 from corral.base.view import View
 from corral.base.world import World
 from corral.ipc.condition import Absence, Installation, NodeCondition
 from corral.node.config import ClusterConfig
+from corral.node.hostmounts import HostMounts
 from corral.node.inquiries import Inquiries
 from corral.node.mounts import KnownMount, MountWatch
 from corral.node.roster import Roster

@@ -9,9 +9,12 @@ So the kernel's table decides, and not the way in which the process ended: an un
 a mount that failed to start. A dead mount is forgotten when it has left the table, or when a process serves that place
 again. The tables are read for each question, and while a mount starts.
 
-A dead mount that the cluster has removed comes back (returns.py), but only if corrald can make the same mount. Every
-participant runs under the uid of corrald. A process in another mount namespace or root directory may still have fewer
-rights, and its paths name other files, so its mount stays dead.
+A mount that its guardian keeps is such a mount with `waiting`. The guardian starts its next process, which attaches
+like a new mount and replaces the entry when it serves.
+
+A dead mount without a guardian that the cluster has removed comes back (returns.py), but only if corrald can make the
+same mount. Every participant runs under the uid of corrald. A process in another mount namespace or root directory may
+still have fewer rights, and its paths name other files, so its mount stays dead.
 """
 
 import asyncio
@@ -23,17 +26,28 @@ from msgspec.structs import replace
 
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
-from corral.base.hostmounts import NO_RETURN, HostMounts, KernelMount, MountTables, Place, RemovedMount
+from corral.base.hostmounts import NO_RETURN
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import ProcessId, World
 from corral.cman.timing import Timing
-from corral.ipc.condition import MOUNT_REPORT, MountCondition, MountReport, MountState, Removal, ReturnWait
+from corral.ipc.condition import (
+    MOUNT_REPORT,
+    MountCondition,
+    MountReport,
+    MountReturn,
+    MountState,
+    Removal,
+    ReturnWait,
+    waiting_condition,
+)
+from corral.ipc.restart import WaitKind
+from corral.node.hostmounts import HostMounts, KernelMount, MountTables, Place, RemovedMount
 from corral.node.inquiries import Inquiries
 from corral.node.local import Local
 from corral.node.measuring import ANSWER_NS
 from corral.node.returns import Due, MountAgain, MountReturns
-from corral.node.supervisor import Supervisor
+from corral.node.supervisor import ENDED, Supervisor
 
 LOOK_NS: Final = 500 * MILLISECOND  # between two looks at the tables while a mount starts
 ENDED_MAX: Final = 100  # the oldest dead mounts beyond these are forgotten
@@ -83,9 +97,11 @@ class MountWatch:
         self._looking: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
         self._returns: MountReturns | None = None
+        self._delay: Callable[[], ReturnWait | None] = lambda: None
 
     def bring_back(self, delay: Callable[[], ReturnWait | None], mount_again: MountAgain) -> None:
         """Lets removed mounts come back from now on. `delay()` returns why none may come back now, or None."""
+        self._delay = delay
         self._returns = MountReturns(self._world, self._due, self._look, delay, mount_again)
         self._consider_returns()
 
@@ -94,12 +110,13 @@ class MountWatch:
             self._returns.consider()
 
     def _due(self) -> dict[str, Due]:
+        """Returns the mounts that are to come back, also those whose guardian takes care of that while it lives."""
         due = {}
         for known in self._ended.values():
             if known.removal is not None and known.repeatable is not None:
                 dead = known.condition
                 mount = RemovedMount(dead.device, dead.mountpoint, dead.options, dead.filesystem)
-                due[dead.mountpoint] = Due(mount, known.removal, known.repeatable)
+                due[dead.mountpoint] = Due(mount, known.removal, known.repeatable, dead.waiting is not None)
         return due
 
     def close(self) -> None:
@@ -148,13 +165,15 @@ class MountWatch:
 
     def _end(self, local: Local, known: KnownMount) -> None:
         _name_filesystem(local, known)
-        if not known.shown and known.place in self._ended:
-            return  # it has failed to replace a dead mount
-        state = MountState.WITHDRAWN if local.withdrawn else MountState.DEAD
-        removal = None if local.damaged or local.member in self._detached else local.removal
-        ended = _ended(known, state, local.withdrawn or local.end_reason, self._world.wall_seconds(), removal)
-        ended.shown = local.dying and known.shown and local.member not in self._detached
+        was_detached = local.member in self._detached
         self._detached.discard(local.member)
+        if not known.shown and known.place in self._ended:
+            return  # It has failed to replace a dead mount, or to take a waiting one over.
+        state = MountState.WITHDRAWN if local.withdrawn else MountState.DEAD
+        removal = None if local.damaged or was_detached else local.removal
+        ended = _ended(known, state, local.withdrawn or local.end_reason, self._world.wall_seconds(), removal)
+        ended.repeatable = None if local.damaged else ended.repeatable
+        ended.shown = local.dying and known.shown and not was_detached
         self._ended[ended.place] = ended
         if len(self._ended) > ENDED_MAX:
             del self._ended[next(iter(self._ended))]
@@ -164,7 +183,7 @@ class MountWatch:
     async def _watch(self) -> None:
         while True:
             await asyncio.wait((self._look(),))
-            if all(known.shown for _, known in self._living.values()):
+            if all(known.shown or member in self._detached for member, (_, known) in self._living.items()):
                 return
             await self._world.sleep_until(self._world.now() + LOOK_NS)
 
@@ -187,12 +206,17 @@ class MountWatch:
         # The tables may be older than a mount that has attached or ended meanwhile. The next look decides about it.
         served = {self._find(local, known) for member, (local, known) in living.items() if member in self._living}
         ending = {0, *(known.condition.pid for known in ended.values())}  # a process closes its socket before it ends
-        abandoned = {each.place: each for each in tables.mounts if each.server in ending and each.place not in served}
+        abandoned = {
+            each.place: each
+            for each in tables.mounts
+            if (each.server in ending or each.waiting is not None) and each.place not in served
+        }
         for place, known in ended.items():
             if self._ended.get(place) is known:
                 self._confirm(known, abandoned.get(place))
-        self._adopt(abandoned, {known.place for _, known in (*living.values(), *self._living.values())})
+        self._adopt(abandoned, [known for _, known in (*living.values(), *self._living.values())])
         self._changed()
+        self._consider_returns()
 
     def _find(self, local: Local, known: KnownMount) -> Place | None:
         """Notes where a living mount is, and returns that place."""
@@ -202,11 +226,12 @@ class MountWatch:
         found = [each for each in self._tables.mounts if each.server == local.process.pid]
         # The table may show its death before its socket does. A process of the first release never has a name.
         if known.shown or (not local.answers and local.has_files):
-            found += [each for each in self._tables.mounts if each.place == known.place and not each.server]
+            here = (each for each in self._tables.mounts if each.place == known.place)
+            found += [each for each in here if not each.server or each.waiting is not None]
         if known.shown:  # other places are bind mounts, or copies in containers
             found = [each for each in found if each.place == known.place] or found
         if not found:
-            if known.shown:
+            if known.shown or local.process.pid in self._tables.serving:  # A successor may take over a detached mount.
                 self._detached.add(local.member)
             return None
         # A mount that has propagated to the namespace of corrald is repaired there.
@@ -229,16 +254,28 @@ class MountWatch:
     def _confirm(self, known: KnownMount, entry: KernelMount | None) -> None:
         if entry is None:
             del self._ended[known.place]
-        else:
-            known.condition, known.shown = _at(known.condition, entry), True
+            return
+        dead, waiting = _at(known.condition, entry), entry.waiting
+        if waiting is not None and waiting.kind is WaitKind.RESTART:
+            # corrald has ended this mount, so it comes back in the other way if its guardian is killed.
+            dead, known.removal = replace(dead, reason=ENDED), Removal.NODE
+        known.condition, known.shown = replace(dead, waiting=waiting, guardian=entry.server if waiting else 0), True
 
-    def _adopt(self, abandoned: dict[Place, KernelMount], taken: set[Place]) -> None:
-        """Adds the dead mounts at the mountpoints of this node of which no notes exist, as after an upgrade."""
-        for expected in self._tables.expected:
-            place = Place(0, expected.path)
-            if place in abandoned and place not in taken and place not in self._ended:
+    def _adopt(self, abandoned: dict[Place, KernelMount], living: list[KnownMount]) -> None:
+        """Adds the mounts of this node of which no notes exist, as after an upgrade: the dead ones at its mountpoints,
+        and those that wait for it."""
+        expected = {Place(0, each.path) for each in self._tables.expected}
+        taken = {known.place for known in living}
+        for place, entry in abandoned.items():
+            if place in self._ended or any(known.shown and known.place == place for known in living):
+                continue
+            if entry.waiting is not None:
+                dead = replace(waiting_condition(entry.server, entry.waiting), state=MountState.DEAD, reason=ENDED)
+            elif place in expected and place not in taken:
                 dead = MountCondition(state=MountState.DEAD, mountpoint=place.path, reason="its process has ended")
-                self._ended[place] = KnownMount(_at(dead, abandoned[place]), shown=True)
+            else:
+                continue
+            self._ended[place] = KnownMount(_at(dead, entry), place.namespace, shown=True)
 
     # -- questions
 
@@ -263,10 +300,24 @@ class MountWatch:
         except (ClusterError, msgspec.ValidationError):
             return None if mounted else MountReport()  # a mount that starts has no report yet
 
+    def _shown(self, known: KnownMount) -> MountCondition:
+        """Adds the state that a guardian shows. Its reason replaces ENDED, with which corrald knows no cause."""
+        dead, waiting = known.condition, known.condition.waiting
+        if waiting is None:
+            return dead
+        if waiting.kind is WaitKind.RESTART:
+            return replace(dead, state=MountState.STARTING, reason="", since=waiting.since)
+        returns = None
+        if known.removal is not None:
+            wait = self._delay() or (ReturnWait.ATTEMPT if waiting.starting else ReturnWait.PAUSE)
+            returns = MountReturn(known.removal, wait, 0, waiting.attempts, waiting.error)
+        reason = waiting.reason if dead.reason == ENDED else dead.reason
+        return replace(dead, reason=reason, since=waiting.since, returns=returns)
+
     def _conditions(self, reports: dict[MemberId, MountReport | None]) -> Iterable[MountCondition]:
-        found = {place: known.condition for place, known in self._ended.items() if known.shown}
+        found = {place: self._shown(known) for place, known in self._ended.items() if known.shown}
         for path, due in self._due().items():
-            if self._returns is not None and (place := Place(0, path)) in found:
+            if self._returns is not None and not due.guarded and (place := Place(0, path)) in found:
                 found[place] = replace(found[place], returns=self._returns.state_of(due))
         detached = []  # they have no place, so another mount may have their mountpoint
         for member, (_, known) in self._living.items():

@@ -22,7 +22,6 @@ from corral.api.cman import FENCE_GROUP, LEVEL_GFS, PresenceProvider
 from corral.api.event import CLUSTER_CHANNEL
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.hostfiles import HostFiles
-from corral.base.hostmounts import HostMounts
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.machine import MachineControl
 from corral.base.reservations import Units
@@ -90,6 +89,7 @@ from corral.node.fencechanges import FenceChanges, names_of
 from corral.node.fencechecks import FenceChecks
 from corral.node.fencing import Fencing
 from corral.node.groups.service import GroupService
+from corral.node.hostmounts import HostMounts
 from corral.node.keys.answer import describe_unit, without_units
 from corral.node.keys.service import KeyService, KeysNode
 from corral.node.measuring import Measuring, RecoveryTimes

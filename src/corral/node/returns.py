@@ -1,4 +1,5 @@
-"""Brings back the mounts that the cluster has removed (FUSE-11, docs/design/processes.md).
+"""Brings back the mounts that the cluster has removed (FUSE-11, docs/design/processes.md), if no guardian keeps
+them: they are of an earlier version, or the guardian was killed too.
 
     removed -> its process is gone -> the view is active -> attempt -> mounted
                                             ^                  | fails
@@ -12,10 +13,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple, final
 
-from corral.base.hostmounts import RemovedMount
 from corral.base.time import SECOND, Instant, Nanoseconds
 from corral.base.world import ProcessId, World
 from corral.ipc.condition import MountReturn, Removal, ReturnWait
+from corral.node.hostmounts import RemovedMount
 
 LOOK_NS: Final = SECOND // 2
 PAUSE_NS: Final = 2 * SECOND  # This is the pause after the first attempt.
@@ -27,11 +28,12 @@ MountAgain = Callable[[RemovedMount], Awaitable[str]]
 
 
 class Due(NamedTuple):
-    """A mount that is to come back. `process` has served it."""
+    """A mount that is to come back. `process` has served it. If it is `guarded`, its guardian brings it back."""
 
     mount: RemovedMount
     removal: Removal
     process: ProcessId
+    guarded: bool = False
 
 
 @final
@@ -98,13 +100,15 @@ class MountReturns:
     async def _watch(self) -> None:
         while self._due():
             await self._world.sleep_until(self._world.now() + LOOK_NS)
-            if self._ready():
-                await asyncio.wait((self._look(),))  # an operator may have unmounted or replaced the dead mount
-                for due in self._ready():
+            if self._ready(guarded=True):
+                # An operator may have unmounted or replaced the dead mount, and a guardian may have come or ended.
+                await asyncio.wait((self._look(),))
+                for due in self._ready(guarded=False):
                     self._begin(due.mount)
 
-    def _ready(self) -> list[Due]:
-        states = ((due, self.state_of(due)) for due in self._due().values())
+    def _ready(self, *, guarded: bool) -> list[Due]:
+        """Returns the mounts whose attempt may begin, and with `guarded` also those that have a guardian."""
+        states = ((due, self.state_of(due)) for due in self._due().values() if guarded or not due.guarded)
         return [due for due, state in states if state.waits_for is ReturnWait.PAUSE and not state.seconds]
 
     def _begin(self, mount: RemovedMount) -> None:

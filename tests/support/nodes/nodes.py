@@ -20,7 +20,6 @@ from corral.api.cman import PresenceProvider
 from corral.api.dlm import EX, NOQUEUE, VALBLK, VALNOTVALID, Completion, Request
 from corral.api.fence import Device, FenceConfig, Method, NodeFencing
 from corral.base.errors import ClusterError
-from corral.base.hostmounts import HostMounts
 from corral.base.ids import NO_VIEW, MemberId, NodeId, NodeIncarnation
 from corral.base.reservations import Units
 from corral.base.time import MILLISECOND, SECOND
@@ -30,6 +29,7 @@ from corral.cman.state import first_state
 from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
 from corral.node.config import ClusterConfig, NodeConfig
+from corral.node.hostmounts import HostMounts
 from corral.node.node import Node, Paths
 from corral.node.revisions.file import ConfigFile
 from corral.participant.backend import NativeBackend

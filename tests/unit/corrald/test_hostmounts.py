@@ -2,8 +2,8 @@
 
 import asyncio
 
-from corral.base.hostmounts import Expected
 from corral.corrald.hostmounts import RealHostMounts
+from corral.node.hostmounts import Expected
 from corral.real.installation import DEFAULT_SOCKET
 
 FSTAB = """\

@@ -201,6 +201,8 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="NODE_NOT_JOINED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="QUORUM_AT_RISK",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="SUSPENDED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_RESTARTING",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="PROGRAMS_BARRED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_MISSING",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FENCE_MAY_FAIL",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CONFIG_DIFFERS",severity="warning"}', values: 0x10 1x70}
@@ -375,6 +377,22 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: SUSPENDED}
             exp_annotations:
               summary: Services of cluster home are suspended
+              description: *health
+      - {eval_time: 10m, alertname: CorralMountRestarting}
+      - eval_time: 75m
+        alertname: CorralMountRestarting
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: MOUNT_RESTARTING}
+            exp_annotations:
+              summary: A mount of cluster home does not come back from its restart, and will lose its locks
+              description: "`corral health` on that node has the cause and the next step."
+      - {eval_time: 11m, alertname: CorralProgramsBarred}
+      - eval_time: 75m
+        alertname: CorralProgramsBarred
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: PROGRAMS_BARRED}
+            exp_annotations:
+              summary: Programs of cluster home get errors since a mount has failed, and need a new start
               description: *health
       - {eval_time: 11m, alertname: CorralMountMissing}
       - eval_time: 75m

@@ -32,6 +32,7 @@ from corral.monitor.explain.gathering import PAGE_MAX, PAGES_MAX, QUESTIONS_MAX,
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
 from corral.mount.openers import OPENERS_MAX
+from tests.support.verdicts import state_of
 
 NODES = {1: "alpha", 2: "beta", 3: "gamma"}
 SERVICE, MOUNT = 1, 2  # the serials of the participants of each node
@@ -50,6 +51,7 @@ class Cluster:
     """Answers as the corrald of node 1 does. Each node has a lock service and a mount."""
 
     def __init__(self):
+        self.conditions = {}
         self.participants = {
             member(node, serial): ParticipantWaits(member(node, serial), pid_of(node, serial), kind, kind, mountpoint)
             for node in NODES
@@ -129,6 +131,8 @@ class Cluster:
                 "nodes": nodes,
                 **view,
             }
+        if what == "node.state":
+            return state_of(node, NODES, condition={"mounts": self.conditions.get(node, ())})
         if what == "groups":
             return [
                 answers.ServiceGroupState(name, "", 0, 0, [self._member(n, serial) for n in NODES], [])

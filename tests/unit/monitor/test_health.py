@@ -23,9 +23,19 @@ from corral.cli.main import main
 from corral.corrald.hostmounts import RealHostMounts
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
-from corral.ipc.condition import Absence, FileCondition, FileState, MountReturn, MountState, Removal, ReturnWait
+from corral.ipc.condition import (
+    Absence,
+    FileCondition,
+    FileState,
+    MountReturn,
+    MountState,
+    Removal,
+    ReturnWait,
+    waiting_condition,
+)
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze, FreezeState
+from corral.ipc.restart import WaitingMount, WaitKind
 from corral.ipc.votes import VoteState
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
@@ -41,6 +51,9 @@ from tests.support.verdicts import INSTALLATION, MOUNT, NOW, snapshot_of, state_
 
 GONE = NotKnown(answers.NO_LINK)
 DEAD = replace(MOUNT, state=MountState.DEAD, reason="it was killed", since=NOW)
+RESTARTING = WaitingMount(WaitKind.RESTART, "/srv/data", "/dev/sdb", "rw", "data", NOW - 9, NOW + 111, log="/log")
+FAILED = replace(RESTARTING, kind=WaitKind.FAILURE, grace_ends=0, reason="it was killed")
+REFUSED = {"attempts": 2, "error": "no journal is free"}
 
 RESTART = "umount /srv/data && systemctl restart corrald"
 OUTSIDE = {"outside_ports": [answers.OutsidePort(8, "mount /a", "b:4000")]}  # Only a restart of the node mends this.
@@ -125,6 +138,11 @@ FAULTS = [
     ("MOUNT_DEAD", mounted(DEAD, in_fstab=True), 2, "mount /srv/data"),
     ("MOUNT_DEAD", mounted(DEAD, mountpoint="/a b", options="ro"), 2, "corral gfs mount /dev/sdb '/a b' -o ro"),
     ("MOUNT_DEAD", mounted(DEAD, namespace_pid=9), 2, "nsenter --mount --target 9 corral gfs mount /dev/sdb /srv/data"),
+    ("MOUNT_DEAD", mounted(DEAD, waiting=FAILED), 2, "corral status"),
+    ("MOUNT_DEAD", mounted(DEAD, waiting=replace(FAILED, **REFUSED)), 2, "tail /log"),
+    ("MOUNT_RESTARTING", mounted(state=MountState.STARTING, waiting=RESTARTING), 2, "corral status"),
+    ("MOUNT_RESTARTING", mounted(state=MountState.STARTING, waiting=replace(RESTARTING, **REFUSED)), 2, "tail /log"),
+    ("PROGRAMS_BARRED", mounted(barred=(7, 8)), 2, "ps -f -p 7,8"),
     ("MOUNT_WITHDRAWN", mounted(DEAD, state=MountState.WITHDRAWN), 2, "corral gfs mount /dev/sdb /srv/data"),
     ("DISK_SILENT", on_2(disks=[MountDisk("data", 70, "/dev/sdb", waited_ns=6 * SECOND)]), 2, "dmesg | tail -n 40"),
     ("MOUNT_NOT_ANSWERING", mounted(state=MountState.NOT_ANSWERING), 2, "kill -CONT 70"),
@@ -195,6 +213,32 @@ def test_a_removed_node_is_told_to_stop_and_not_to_start_the_others():
     assert (check.code, check.command) == (CheckCode.NO_QUORUM, "systemctl disable --now corrald")
     assert "was removed" in check.cause
     assert "was removed" in remedy_for(view)
+
+
+@pytest.mark.parametrize("wait", [RESTARTING, FAILED], ids=["restart", "failure"])
+def test_a_waiting_mount_has_one_check_with_its_attempts_and_the_last_error(wait):
+    mount = waiting_condition(9, replace(wait, **REFUSED))
+    (check,) = verdict_of(mounted(mount)).checks
+    assert "2 attempts to start one failed: no journal is free" in check.cause
+    assert wait.reason in check.cause
+
+
+def test_a_restart_is_known_from_the_mounts_that_keep_its_locks():
+    keeping = state_of(2, (1, 2), condition={"mounts": (replace(MOUNT, kept_for=(3,)),)})
+    checks = verdict_of(snapshot_of({2: keeping, 3: GONE}, (1, 2))).checks
+    assert [(each.code, each.node) for each in checks] == [("NODE_ABSENT", 3), ("MOUNT_RESTARTING", 3)]
+
+
+def test_a_mount_that_waits_is_reported_without_its_corrald(monkeypatch):
+    guardians = {9: replace(FAILED, socket="/run/a.sock", **REFUSED), 10: replace(FAILED, socket="/run/b.sock")}
+    monkeypatch.setattr("corral.monitor.ownmounts.waiting_mounts", lambda: guardians)
+    verdict = unreachable("/run/a.sock", "it does not run")
+    assert (verdict.status, [each.code for each in verdict.checks]) == (
+        "unknown",
+        ["CORRALD_UNREACHABLE", "MOUNT_DEAD"],
+    )
+    assert "no journal is free" in verdict.checks[1].cause
+    assert verdict.checks[1].command == "systemctl start corrald"
 
 
 def test_a_healthy_cluster_is_ok():

@@ -13,7 +13,7 @@ from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.fuse.mounting import why_not_here
 from corral.localcluster.cluster import LocalCluster
-from corral.mount import images, processes
+from corral.mount import images
 
 NO_FUSE_OPTION: Final = "--no-fuse"
 JOURNALS: Final = 12  # one for each process that has the filesystem open, also during the recovery of a dead one
@@ -66,7 +66,7 @@ class Mounted:
         return ["mounted", str(self._cluster.layout.node(node).mount)]
 
     def processes(self, node: NodeId, applications: list[ProcessId]) -> list[ProcessId]:
-        mount = processes.read_pid_file(self._cluster.layout.node(node).mount_pid)
+        mount = self._cluster.mounts.server(node)
         return [mount] if mount is not None else []
 
 

@@ -15,6 +15,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.world import ProcessState
 from corral.gfs.locking.glock import FLOCK as FLOCK_KIND
 from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState
+from corral.ipc.condition import MountCondition
 from corral.ipc.freezes import Freeze
 from corral.ipc.waits import LISTED_MAX, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
 from corral.monitor.snapshot import NotKnown
@@ -75,6 +76,7 @@ class WaitFacts:
         self.groups: Final = {group.name: group for group in groups}
         self.not_known: Final[dict[NodeId, NotKnown]] = {}
         self.participants: Final[dict[MemberId, ParticipantWaits]] = {}
+        self.conditions: Final[dict[NodeId, tuple[MountCondition, ...]]] = {}
         self.processes: Final[dict[tuple[NodeId, int], ProcessState]] = {}
         self.ended: Final[set[tuple[NodeId, int]]] = set()
         self.no_details: Final[dict[NodeId, NotKnown]] = {}

@@ -22,6 +22,7 @@ from corral.ipc.waits import LISTED_MAX, WAIT_DETAILS, WAITS, NodeWaits
 from corral.monitor.explain.choice import Explanation, Target, explain
 from corral.monitor.explain.facts import WaitFacts, Wanted
 from corral.monitor.snapshot import NotKnown, ask_nodes
+from corral.monitor.status import mounts_in
 
 T = TypeVar("T")
 Asking = Coroutine[Any, Any, None]
@@ -77,11 +78,17 @@ class Gathering:
 
     async def explain(self, target: Target) -> Explanation:
         facts = self._facts
-        await self.list_waits(complete=True)
+        await asyncio.gather(self.list_waits(complete=True), self._list_mounts())
         await self.complete(lambda: explain(facts, target))
         found = explain(facts, target)
         await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
         return found
+
+    async def _list_mounts(self) -> None:
+        """Adds the conditions of the mounts, because one without a process reports no waits."""
+        with suppress(ClusterError):
+            for node, state in (await ask_nodes(self._corrald, answers.NODE_STATE, limit_s=LIMIT_S)).items():
+                self._facts.conditions[node] = mounts_in(state) or ()
 
     async def complete(self, look_up: Callable[[], object], rounds: int = ROUNDS_MAX) -> None:
         """Asks for the facts that `look_up` misses, until it misses none."""

@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
-from typing import Any, Final, final
+from typing import Final, final
 
 from corral.api.dlm import EX, MODE_NAMES
 from corral.api.locknames import name_file, name_glock, name_lock
@@ -17,9 +17,8 @@ from corral.monitor.explain import chains
 from corral.monitor.explain.chains import Chain, End, Holder, Step
 from corral.monitor.explain.choice import Explanation, Target
 from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
+from corral.monitor.explain.mounts import Entry, mount_entries
 from corral.monitor.remedies import remedy_of
-
-Entry = dict[str, Any]  # a step of --json
 
 STATES: Final = {
     "R": "runs (state R)",
@@ -123,6 +122,8 @@ class Report:
         for node in dict.fromkeys((facts.asked, target.node)):
             if node in facts.memberships and facts.memberships[node].waits_for:
                 self._add_chain(Chain((), End(chains.CLUSTER, node)))
+        for node, entry in mount_entries(facts, target):
+            self._add({**entry, "text": f"on {self._names.node(node)}, {entry['text']}", "node": node})
         for each in facts.own_participants:
             if each.waits_for and each.pid == target.pid:
                 self._add({"kind": "participant", "text": f"pid {each.pid} waits for {each.waits_for}"})

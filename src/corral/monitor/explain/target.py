@@ -32,6 +32,8 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
     ours = [mounted for mounted in mounts() if mounted.type == SUBTYPE]
     path = os.path.abspath(text)
     above = [mounted for mounted in ours if Path(path).is_relative_to(mounted.path)]
+    if above and servers.waiting_at(above[-1]) is not None:
+        return Target(text)  # The path would not answer, and its name is enough for the explanation.
     try:
         found = in_time(Path(text).stat)
     except (FileNotFoundError, NotADirectoryError):

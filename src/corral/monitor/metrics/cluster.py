@@ -13,7 +13,7 @@ from corral.base.ids import NodeId
 from corral.base.text import shortened
 from corral.base.time import SECOND
 from corral.ipc.answers import MountUses, NodeState
-from corral.ipc.condition import MountCondition, MountState, NodeCondition
+from corral.ipc.condition import BARRED_MAX, MountCondition, MountState, NodeCondition
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import FILES_MAX
 from corral.monitor.snapshot import NotKnown, Snapshot
@@ -56,6 +56,7 @@ def _mounts(found: Families, node: str, condition: NodeCondition) -> None:
         found.gauge("corral_cluster_mount_up", "1 if the mount is served and answers.", int(works), **labels)
         text = f"Always 1; `state` is one of: {', '.join(MountState)}."
         found.gauge("corral_cluster_mount_info", text, 1, **labels, filesystem=mount.filesystem, state=mount.state)
+        _succession(found, mount, labels)
         if works:
             labels["filesystem"] = mount.filesystem
             found.gauge("corral_cluster_mount_size_bytes", "The size of the filesystem.", mount.size_bytes, **labels)
@@ -63,6 +64,20 @@ def _mounts(found: Families, node: str, condition: NodeCondition) -> None:
             found.gauge("corral_cluster_mount_free_bytes", text, mount.free_bytes, **labels)
             text = "The space that a grow to the end of this node's device would add."
             found.gauge("corral_cluster_mount_spare_bytes", text, mount.spare_bytes, **labels)
+
+
+def _succession(found: Families, mount: MountCondition, labels: dict[str, str]) -> None:
+    barred = len(mount.barred)
+    if (waiting := mount.waiting) is not None:
+        text = "The attempts to start the next process of a waiting mount; `kind` is restart or failure."
+        found.gauge("corral_cluster_mount_waiting_attempts", text, waiting.attempts, **labels, kind=waiting.kind)
+        barred = waiting.barred
+    if barred:
+        text = f"The processes that get errors until they end. A served mount counts up to {BARRED_MAX}."
+        found.gauge("corral_cluster_mount_barred_processes", text, barred, **labels)
+    if mount.kept_for:
+        text = "The restarting nodes whose locks this mount keeps."
+        found.gauge("corral_cluster_mount_kept_nodes", text, len(mount.kept_for), **labels)
 
 
 def _waits(found: Families, node: str, state: NodeState, condition: NodeCondition) -> None:

@@ -251,6 +251,22 @@ groups:
           summary: Services of cluster {{ $labels.cluster }} are suspended
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralMountRestarting
+        expr: cluster:corral_health_check:max{code="MOUNT_RESTARTING"} > 0
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} does not come back from its restart, and will lose its locks
+          description: "`corral health` on that node has the cause and the next step."
+
+      - alert: CorralProgramsBarred
+        expr: cluster:corral_health_check:max{code="PROGRAMS_BARRED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: Programs of cluster {{ $labels.cluster }} get errors since a mount has failed, and need a new start
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralMountMissing
         expr: cluster:corral_health_check:max{code="MOUNT_MISSING"} > 0
         for: 10m

@@ -69,4 +69,5 @@ def _mounts(socket: str, snapshot: Snapshot | None) -> list[tuple[str, bool]]:
         pids = [] if snapshot is None else [each.pid for each in snapshot.here.participants]
         return [(mount["path"], mount["served"]) for mount in mounts_of(socket, pids)]
     absent = MountState.STARTING, MountState.MISSING, MountState.DETACHED
-    return [(each.mountpoint, each.served) for each in snapshot.here.condition.mounts if each.state not in absent]
+    mounts = snapshot.here.condition.mounts
+    return [(each.mountpoint, each.served) for each in mounts if each.waiting or each.state not in absent]

@@ -440,7 +440,7 @@ const placeOf = (mount) => `${mount.node} ${mount.path}`;
 
 function stateOf({ state, reason, recovers }) {
   if (state === "mounted") return recovers ? make("div", { class: "warn" }, "▲ recovers") : "";
-  const kind = ["starting", "detached", "missing", "not known"].includes(state) ? "warn" : "bad";
+  const kind = ["starting", "restarting", "detached", "missing", "not known"].includes(state) ? "warn" : "bad";
   return make("div", { class: kind }, `${SIGNS[kind]} ${state}`, reason && [": ", name(reason)]);
 }
 
