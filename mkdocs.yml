@@ -129,6 +129,7 @@ nav:
           - Locks: docs/design/dlm.md
           - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
           - Process groups: docs/design/groups.md
+          - Replicated recipes: docs/design/replicas.md
           - The filesystem: docs/design/gfs.md
           - The kernel's side of a mount: docs/design/fuse.md
           - The direct path: docs/design/direct.md
@@ -144,6 +145,7 @@ nav:
           - The restart of a mount: docs/format/restart.md
           - Process groups: docs/format/groups.md
           - Events: docs/format/events.md
+          - Replicated recipes: docs/format/replicas.md
           - Local sockets: docs/format/ipc.md
           - Codes of waits and events: docs/format/codes.md
           - Certificates and tokens: docs/format/certificates.md

@@ -12,7 +12,7 @@ and events in one process, without a daemon.
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Coroutine, Generator
 from functools import partial
 from importlib import import_module
 from types import TracebackType
@@ -168,6 +168,15 @@ class Cluster:
             self._link.close()
             await self._world.close()
 
+    @property
+    def _ended(self) -> str:
+        """The reason why it never connects again, or "". This and `_spawn` are for the recipes on groups."""
+        return self._link.ended
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Returns a task that `close` cancels."""
+        return self._link.world.spawn(work, name)
+
     def _disown(self) -> None:
         self._forked = True
         self._link.disown(FORKED)
@@ -266,8 +275,15 @@ class LocalCluster:
         return space
 
     def _check_open(self) -> None:
-        if self._closed:
-            raise NotMember("this local cluster was closed; call corral.local() again")
+        if self._ended:
+            raise NotMember(self._ended)
+
+    @property
+    def _ended(self) -> str:
+        return "this local cluster was closed; call corral.local() again" if self._closed else ""
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        return self._world.spawn(work, name)
 
     async def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None

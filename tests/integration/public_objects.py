@@ -14,9 +14,10 @@ import corral
 from corral import recipes, sync
 from corral.client.events import Channel, Subscription
 from corral.client.groups.group import Group
+from corral.client.space import ConnectedSpace
 from corral.cluster import LocalCluster
 from corral.files.streams import finished
-from corral.locks.space import HeldLock, LockSpace
+from corral.locks.space import HeldLock
 from corral.recipes import blocking
 
 
@@ -33,6 +34,12 @@ async def element(place: Any) -> Any:
     queue = await opened(place.recipes.Queue(place.space, "elements"))
     await got(queue.put(b"one"))
     return await got(queue.take())
+
+
+async def job(place: Any) -> Any:
+    jobs = await got(place.recipes.Jobs.open(place.cluster, f"{place.space.name}-taken"))
+    await got(jobs.put("one"))
+    return await got(jobs.take())
 
 
 async def subscription(place: Any) -> Any:
@@ -55,6 +62,9 @@ RECIPES = {
     "Permit": lambda place: place.recipes.Semaphore(place.space, "permits", 1).acquire(),
     "Leadership": lambda place: place.recipes.Election(place.space, "leader").stand(),
     "Element": element,
+    "SharedDict": lambda place: place.recipes.SharedDict.open(place.cluster, place.space.name),
+    "Jobs": lambda place: place.recipes.Jobs.open(place.cluster, place.space.name),
+    "Job": job,
 }
 
 # The class for asyncio, the class for threads, and how a program gets an object.
@@ -66,22 +76,22 @@ TABLE: list[tuple[type, type, Callable[[Any], Any]]] = [
     *((getattr(recipes, name), getattr(blocking, name), make) for name, make in RECIPES.items()),
     (corral.File, sync.File, lambda place: place.files.open("file", "w+b")),
     (corral.Files, sync.Files, lambda place: place.files),
-    (LockSpace, sync.Space, lambda place: place.space),
+    (ConnectedSpace, sync.Space, lambda place: place.space),
     (corral.Cluster, sync.Cluster, lambda place: place.cluster),
     (LocalCluster, sync.Cluster, lambda place: place.local),
 ]
 
 # These classes for asyncio have further methods for corral itself. A program uses those of the class for threads.
-PARTLY_PUBLIC = {HeldLock: sync.Held, Group: sync.Group, Subscription: sync.Subscription, LockSpace: sync.Space}
+PARTLY_PUBLIC = {HeldLock: sync.Held, Group: sync.Group, Subscription: sync.Subscription, ConnectedSpace: sync.Space}
 FOR_CORRAL = {"guarded", "told", "read_value", "update_value", "changed", "check", "newer", "carry_through", "call"}
 CLOSERS = {"close", "aclose", "stop", "Group.leave"}
 RELEASES = {"unlock", "resign", "give_back"}
 
 # By the name of a parameter.
 ARGUMENTS = {
-    **dict.fromkeys(("name", "resource", "topic", "path", "path1", "target", "existing"), "other"),
+    **dict.fromkeys(("name", "resource", "topic", "path", "path1", "target", "existing", "key"), "other"),
     **dict.fromkeys(("new", "path2"), "new"),
-    **dict.fromkeys(("data", "value", "group_id", "member_id"), b"data"),
+    **dict.fromkeys(("data", "value", "old", "job", "group_id", "member_id"), b"data"),
     **dict.fromkeys(("size", "offset", "uid", "gid", "atime_ns", "mtime_ns", "id", "number", "mode"), 1),
     "lines": [b"line"],
     "change": bytes,

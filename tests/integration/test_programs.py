@@ -182,7 +182,7 @@ def test_a_client_too_busy_to_hear_of_its_loss_counts_on_its_lock_no_longer_than
         "        space = await cluster.lockspace('s')\n"
         "        kept = sys.argv[2] == 'True'\n"
         "        held = await space.lock('a', keep=kept)\n"
-        "        if kept: space.leave(held)\n"
+        "        if kept: space.present.leave(held)\n"
         "        print('held', flush=True)\n"
         "        sure, end = 0, time.monotonic() + 10\n"
         "        with contextlib.suppress(corral.LockLost):\n"

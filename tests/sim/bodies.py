@@ -185,6 +185,8 @@ BODIES: Final[Mapping[str, Body]] = {
     "files.grown": Body("growing:grown", 30, 1, True),
     "files.replayed": Body("files:replayed", 60, 2, True),
     "recipes.shared": Body("recipes:shared", 60, 2, True),
+    "recipes.restarts": Body("replicas:restarts", 100, 2, True),
+    "recipes.replicas": Body("replicas:faults", 100, 2, True),
     "links": Body("links:links", 100, 2, True),
     "mounts.freezes": Body("freezes:shared", 60, 2, True),
     "mounts.images": Body("mount_glimpses:images", 60, 2, True),

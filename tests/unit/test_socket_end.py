@@ -193,7 +193,7 @@ async def publish(channels):
 CLIENTS = {
     "control": lambda world: CorraldClient(world, "/x").open(),
     "participant": lambda world: Participant(world, "/x", "/p", print, purpose="test").open(),
-    "locks": lambda world: SocketBackend(world, "orders", 32).open("/x", memoryview(b""), world.future()),
+    "locks": lambda world: SocketBackend(world, "orders", 32).open("/x", lambda: memoryview(b""), world.future()),
     "groups": lambda world: Groups(world.service("group service")).join("g"),
     "events": lambda world: publish(Channels(world.service("event service"))),
 }

@@ -75,13 +75,12 @@ class Link:
         client = CorraldClient(self.world, self._socket, self._broken)
         try:
             await client.open()
-            attachment = Attachment(client, self._shared_page(client.identity.page))
             if client.gone.done() or self.ended:
                 raise ClusterError(self.ended or client.gone.result())
+            self._attachment = Attachment(client, self._shared_page(client.identity.page))
         except BaseException:
             client.close()
             raise
-        self._attachment = attachment
 
     def close(self) -> None:
         self.ended = self.ended or CLOSED
@@ -126,6 +125,11 @@ class Link:
         if self._attachment is None:
             raise Unreachable(self._cause)
         return self._attachment
+
+    def page(self) -> memoryview:
+        """Returns the shared page of the present attachment. Keep it in no variable across an `await`, because the
+        traceback of an error would keep its mapping and its descriptor."""
+        return self.attachment().page
 
     async def connect(self, service: str, handler: ConnectionHandler) -> Connection:
         """Connects to the "group" or the "event" service, with one attempt. A node that has started again is alone at

@@ -71,10 +71,15 @@ class SocketBackend:
         return SocketBackend(self._world, self.name, self.value_size, self._handles.successor())
 
     async def open(
-        self, socket: str, page: memoryview, corrald_gone: "asyncio.Future[str]", *, exclusive: bool = False
+        self,
+        socket: str,
+        page: Callable[[], memoryview],
+        corrald_gone: "asyncio.Future[str]",
+        *,
+        exclusive: bool = False,
     ) -> None:
-        """Makes one attempt. `page` belongs to the corrald whose end `corrald_gone` reports. Raises Unreachable when
-        the lock service does not answer or ends, and ClusterError when it refuses."""
+        """Makes one attempt. `page` returns the page of the corrald whose end `corrald_gone` reports. Raises
+        Unreachable when the lock service does not answer or ends, and ClusterError when it refuses."""
         self._end = end = SocketEnd("the lock service", FROM_LOCK_SERVICE, TO_LOCK_SERVICE, self._handle, self._ended)
         self._opened = opened = self._world.future()
         self.suspended = False
@@ -88,7 +93,7 @@ class SocketBackend:
                 raise Unreachable(end.reason)
             if corrald_gone.done():  # the service may belong to the next run of corrald, which has another page
                 raise Unreachable(corrald_gone.result())
-            self.lease_until = _reader(page, answer).lease_until
+            self.lease_until = _reader(page(), answer).lease_until
         except BaseException:
             end.close("the lockspace was not opened")
             raise

@@ -37,10 +37,10 @@ async def open_space(link: Link, name: str, value_size: int, *, exclusive: bool)
 
 
 async def _open(link: Link, backend: SocketBackend, exclusive: bool) -> None:
-    client, page = link.attachment()
+    client = link.attachment().client
     if not client.identity.lock_socket:
         raise ClusterError("this node is a witness, which only votes and has no locks; connect on another node")
-    await backend.open(client.identity.lock_socket, page, client.gone, exclusive=exclusive)
+    await backend.open(client.identity.lock_socket, link.page, client.gone, exclusive=exclusive)
 
 
 @final

@@ -1,4 +1,4 @@
-"""Common building blocks for programs, made from locks: docs/guide/recipes.md.
+"""Common building blocks for programs, made from locks or groups: docs/guide/recipes.md.
 
     waiting.py      deadlines, and waiting for the first of several locks        (no recipe of its own)
     register.py     Register       a small value that lives as long as one member does, changed atomically
@@ -10,29 +10,39 @@
     barrier.py      DoubleBarrier  all enter together, all leave together          (on Register)
     ratelimit.py    RateLimit      n uses in a period, for all nodes together      (on Register)
     queue.py        Queue          bounded, first in first out, taken exactly once (on Register)
+    ledger.py       the shared state of a recipe on a group, as pure code        (no recipe of its own)
+    replica.py      one process's copy of it, which outlives its corrald         (no recipe of its own)
+    shareddict.py   SharedDict     a dictionary that every member has              (on a replica)
+    jobs.py         Jobs           a job queue for up to 32 MiB                    (on a replica)
     blocking.py     the same for `corral.sync`
 
-All of them use `api.dlm` only. Every wait takes a timeout in seconds (None: for ever) and raises TimedOut, whose
-message names what it waited for. Cancelling a task that waits leaves nothing behind. When the lockspace is lost, they
-raise LockLost. A recipe on a Register then raises it until it is opened again, and the others work again at once.
+Every wait takes a timeout in seconds and raises TimedOut, whose message names what it waited for. The recipes on locks
+use `api.dlm` only. Their waits have no limit without a timeout, and cancelling one leaves nothing behind. When the
+lockspace is lost, they raise LockLost.
 """
 
 from corral.recipes import blocking
 from corral.recipes.barrier import DoubleBarrier
 from corral.recipes.counter import Counter
 from corral.recipes.election import Election, Leadership
+from corral.recipes.jobs import Job, Jobs
 from corral.recipes.mutex import Mutex
 from corral.recipes.queue import Element, Queue
 from corral.recipes.ratelimit import RateLimit
 from corral.recipes.register import Register, ValueLost
+from corral.recipes.replica import ChangesLost
 from corral.recipes.rwlock import ReadWriteLock
 from corral.recipes.semaphore import Permit, Semaphore
+from corral.recipes.shareddict import SharedDict
 
 __all__ = [
+    "ChangesLost",
     "Counter",
     "DoubleBarrier",
     "Election",
     "Element",
+    "Job",
+    "Jobs",
     "Leadership",
     "Mutex",
     "Permit",
@@ -41,6 +51,7 @@ __all__ = [
     "ReadWriteLock",
     "Register",
     "Semaphore",
+    "SharedDict",
     "ValueLost",
     "blocking",
 ]

@@ -13,18 +13,20 @@ when its own thread requests it again: that thread waits for itself.
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Generic, Protocol, Self, TypeVar, final
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, final
 
 from corral.api.dlm import EX, PR
 from corral.base.ids import NAME_MAX
 from corral.base.time import Seconds
-from corral.recipes import barrier, counter, election, queue, ratelimit, register, semaphore
+from corral.recipes import barrier, counter, election, jobs, queue, ratelimit, register, semaphore, shareddict
 from corral.recipes.election import Leader
+from corral.recipes.replica import MAX_AGE, PATIENCE, Joining
 from corral.recipes.waiting import named
 
 if TYPE_CHECKING:
     from corral.api.dlm import Lockspace
-    from corral.sync import Held, Space
+    from corral.sync import Cluster, Held, Space
+    from corral.sync.loop import LoopThread
 
 
 def _asynchronous(space: "Space") -> "Lockspace":
@@ -40,6 +42,7 @@ class Opened(Protocol):
 
 
 R = TypeVar("R", bound=Opened)
+T = TypeVar("T")
 
 
 @final
@@ -287,3 +290,141 @@ class Queue(_Member[queue.Queue]):
 async def _give_back(element: queue.Element | None) -> None:
     if element is not None:
         await element.give_back()
+
+
+def _connected(cluster: "Cluster") -> Joining:
+    if not hasattr(cluster, "_loop"):
+        raise TypeError("cluster is what `corral.sync.connect()` returns; corral.recipes is for asyncio")
+    return cluster._cluster
+
+
+@final
+class SharedDict:
+    """Create it with `open`. Each call, also `get`, passes to the thread of the connection."""
+
+    def __init__(self, loop: "LoopThread", shared: shareddict.SharedDict) -> None:
+        self._loop = loop
+        self._shared = shared
+
+    @classmethod
+    def open(
+        cls,
+        cluster: "Cluster",
+        name: str,
+        *,
+        timeout: Seconds | None = None,
+        patience: Seconds = PATIENCE,
+        max_age: Seconds = MAX_AGE,
+    ) -> Self:
+        opening = shareddict.SharedDict.open(
+            _connected(cluster), name, timeout=timeout, patience=patience, max_age=max_age
+        )
+        loop = cluster._loop
+        return cls(loop, loop.call(opening, lambda shared: loop.begin(shared.close())))
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self._loop.call(_at_once(lambda: self._shared.get(key, default)))
+
+    def copy(self) -> dict[str, Any]:
+        return self._loop.call(_at_once(self._shared.copy))
+
+    def read(self, key: str, default: Any = None, *, timeout: Seconds | None = None) -> Any:
+        return self._loop.call(self._shared.read(key, default, timeout=timeout))
+
+    def set(self, key: str, value: Any, *, timeout: Seconds | None = None) -> None:
+        self._loop.call(self._shared.set(key, value, timeout=timeout))
+
+    def add(self, key: str, value: Any, *, timeout: Seconds | None = None) -> bool:
+        return self._loop.call(self._shared.add(key, value, timeout=timeout))
+
+    def replace(self, key: str, old: Any, new: Any, *, timeout: Seconds | None = None) -> bool:
+        return self._loop.call(self._shared.replace(key, old, new, timeout=timeout))
+
+    def delete(self, key: str, *, timeout: Seconds | None = None) -> bool:
+        return self._loop.call(self._shared.delete(key, timeout=timeout))
+
+    def close(self) -> None:
+        self._loop.close_part(self._shared.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+async def _at_once(function: Callable[[], T]) -> T:
+    return function()
+
+
+@final
+class Job:
+    def __init__(self, loop: "LoopThread", job: jobs.Job) -> None:
+        self.data: Final = job.data
+        self.attempts: Final = job.attempts
+        self.token: Final = job.token
+        self._loop = loop
+        self._job = job
+
+    def done(self, *, timeout: Seconds | None = None) -> None:
+        self._loop.complete(self._job.done(timeout=timeout))
+
+    def give_back(self, *, timeout: Seconds | None = None) -> None:
+        self._loop.release(self._job.give_back(timeout=timeout))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        loop = self._loop
+        if not loop.forked:
+            (loop.complete if error is None else loop.close_part)(self._job.__aexit__(kind, error, trace))
+
+
+@final
+class Jobs:
+    """Create it with `open`."""
+
+    def __init__(self, loop: "LoopThread", queue: jobs.Jobs) -> None:
+        self._loop = loop
+        self._jobs = queue
+
+    @classmethod
+    def open(
+        cls, cluster: "Cluster", name: str, *, timeout: Seconds | None = None, patience: Seconds = PATIENCE
+    ) -> Self:
+        opening = jobs.Jobs.open(_connected(cluster), name, timeout=timeout, patience=patience)
+        loop = cluster._loop
+        return cls(loop, loop.call(opening, lambda queue: loop.begin(queue.close())))
+
+    def put(self, job: Any, *, timeout: Seconds | None = None) -> None:
+        self._loop.call(self._jobs.put(job, timeout=timeout))
+
+    def take(self, *, timeout: Seconds | None = None) -> Job:
+        return Job(self._loop, self._loop.call(self._jobs.take(timeout=timeout), self._undo))
+
+    def try_take(self, *, timeout: Seconds | None = None) -> Job | None:
+        job = self._loop.call(self._jobs.try_take(timeout=timeout), self._undo)
+        return None if job is None else Job(self._loop, job)
+
+    def _undo(self, job: jobs.Job | None) -> None:
+        if job is not None:
+            self._loop.begin(job.give_back())
+
+    def length(self, *, timeout: Seconds | None = None) -> int:
+        return self._loop.call(self._jobs.length(timeout=timeout))
+
+    def close(self) -> None:
+        self._loop.close_part(self._jobs.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

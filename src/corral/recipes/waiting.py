@@ -102,6 +102,16 @@ def named(space: Lockspace, name: str, most: int = NAME_MAX - SUFFIX_MAX) -> str
     return name
 
 
+def named_in(cluster: object, name: str) -> str:
+    """Checks the name of a recipe that is built on a group of `cluster`, as `named` does."""
+    if hasattr(cluster, "_loop"):
+        raise TypeError("cluster is one of corral.sync: the recipes for it are in corral.recipes.blocking")
+    if not hasattr(cluster, "group"):
+        raise TypeError(f"cluster is what `await corral.connect()` returns, not {type(cluster).__name__}")
+    check_name(name, "the name of a recipe", NAME_MAX - SUFFIX_MAX)
+    return name
+
+
 async def first_of(
     space: Lockspace,
     names: Iterable[str],

@@ -1,0 +1,323 @@
+"""The replicated dictionary and the job queue over the group services of several nodes in one event loop."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import corral
+from corral.base.errors import Busy, LockLost, NotMember, OutcomeUnknown, TimedOut
+from corral.base.ids import NodeId
+from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict
+from corral.testing.suite import eventually
+from tests.unit.group.services import Nodes
+
+
+class Program:
+    """A connection to one node, which the test can break as a restart of corrald does."""
+
+    _ended = ""
+
+    def __init__(self, nodes: Nodes, node: NodeId) -> None:
+        self._groups = nodes.program(node)
+        self._up = asyncio.Event()
+        self._up.set()
+
+    async def group(self, name: str, **options: Any) -> Any:
+        await self._up.wait()
+        return await self._groups.join(name, **options)
+
+    def _spawn(self, work: Any, name: str) -> asyncio.Task[None]:
+        return asyncio.create_task(work, name=name)
+
+    def stop(self) -> None:
+        self._up.clear()
+        assert self._groups._connection is not None
+        self._groups._connection.end.close()
+
+    def start(self) -> None:
+        self._up.set()
+
+
+def run(story: Callable[..., Awaitable[None]]) -> None:
+    async def main() -> None:
+        nodes = Nodes(3)
+        await story(nodes, *(Program(nodes, node) for node in nodes.nodes))
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def members(recipe: Any) -> int:
+    return len(recipe._replica._ledger.books.members)
+
+
+# --- the dictionary --------------------------------------------------------------------------------------------------
+
+
+def test_the_calls_of_a_dictionary() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        async with await SharedDict.open(one, "d") as first:
+            await first.set("colour", {"rgb": [0, 255, 0], "raw": b"\0"})
+            second = await SharedDict.open(two, "d")
+            assert second.get("colour") == {"rgb": [0, 255, 0], "raw": b"\0"}
+            assert [await second.add("size", None), await first.add("size", 2)] == [True, False]
+            assert [await first.replace("size", 1, 3), await first.replace("size", None, 4)] == [False, True]
+            assert [await second.delete("colour"), await second.delete("colour")] == [True, False]
+            assert (await first.read("colour", "none"), first.copy()) == ("none", {"size": 4})
+            await second.close()
+        with pytest.raises(NotMember, match="it is closed"):
+            first.get("size")
+        assert (await SharedDict.open(two, "d")).copy() == {}
+
+    run(story)
+
+
+def test_arguments_and_sizes_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shareddict, "BYTES_MAX", 300)
+
+    async def story(_nodes: Nodes, one: Any, *_: Program) -> None:
+        shared: Any = await SharedDict.open(one, "d")
+        for kind, arguments in (
+            (TypeError, (1, 1)),
+            (ValueError, ("k" * 1025, 1)),
+            (TypeError, ("k", object())),
+            (TypeError, ("k", 1 << 64)),
+            (ValueError, ("k", bytes(replica.VALUE_MAX))),
+            (Busy, ("k", bytes(300))),
+        ):
+            with pytest.raises(kind):
+                await shared.set(*arguments)
+        for _ in range(5):
+            await shared.set("k", bytes(150))
+        with pytest.raises(ValueError, match="patience"):
+            await SharedDict.open(one, "d", patience=0)
+        with pytest.raises(TypeError, match="cluster is"):
+            await SharedDict.open(None, "d")  # type: ignore[arg-type]
+
+    run(story)
+
+
+def test_messages_of_other_programs_are_dropped() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        shared = await SharedDict.open(one, "d")
+        await shared.set("k", 1)
+        stranger = await two.group("dict:d", receive=False)
+        for message in (b"\xff", ledger.Call(9, b""), ledger.Adopt(0, True, []), ledger.Part(0, b"x")):
+            await stranger.send(message if isinstance(message, bytes) else ledger.encode(message))
+        assert await shared.read("k") == 1
+
+    run(story)
+
+
+def test_a_node_that_is_cut_off_returns_no_value_and_names_the_cause() -> None:
+    async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        first, third = await SharedDict.open(one, "d"), await SharedDict.open(three, "d")
+        await third.set("price", "old")
+        nodes.cut_off(3)
+        await first.set("price", "new")
+        await eventually(lambda: "quorum (" in third._replica._obstacle(), "it has joined again")
+        with pytest.raises(NotMember, match="may be old, because it waits for a quorum"):
+            third.get("price")
+        with pytest.raises(TimedOut, match="for a quorum") as caught:
+            await third.set("price", "cut off", timeout=0.01)
+        assert not isinstance(caught.value, OutcomeUnknown)
+        nodes.heal()
+        assert await third.read("price") == "new"
+
+    run(story)
+
+
+def test_a_copy_without_answers_is_too_old() -> None:
+    async def story(nodes: Nodes, _one: Program, two: Program, _three: Program) -> None:
+        shared = await SharedDict.open(two, "d", max_age=0.05)
+        nodes.hold(frozenset((1, 2)))
+        with pytest.raises(OutcomeUnknown, match="for an answer of the group"):
+            await shared.set("k", 1, timeout=0.1)
+        with pytest.raises(NotMember, match="may be old"):
+            shared.get("k")
+        nodes.pass_on(frozenset((1, 2)))
+        assert await shared.read("k") == 1
+
+    run(story)
+
+
+def test_the_newest_copy_continues_although_an_older_one_is_back_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica, "PART_SIZE", 16)
+
+    async def story(_nodes: Nodes, one: Program, two: Program, three: Program) -> None:
+        first, second = await SharedDict.open(one, "d"), await SharedDict.open(two, "d")
+        two.stop()
+        await first.set("price", "new")
+        one.stop()
+        two.start()
+        await eventually(lambda: "members on node 1" in second._replica._obstacle(), "it waits for the other one")
+        opening = asyncio.create_task(SharedDict.open(three, "d"))
+        with pytest.raises(TimedOut, match="members on node 1"):
+            await second.read("price", timeout=0.05)
+        one.start()
+        assert [await each.read("price") for each in (first, second, await opening)] == ["new"] * 3
+
+    run(story)
+
+
+def test_an_older_copy_continues_with_a_report_if_the_newest_stays_away() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        first, second = await SharedDict.open(one, "d"), await SharedDict.open(two, "d", patience=0.05)
+        await second.set("price", "old")
+        two.stop()
+        await first.set("price", "new")
+        one.stop()
+        two.start()
+        for program, shared, had in ((two, second, "old"), (one, first, "new")):
+            program.start()
+            await eventually(lambda shared=shared: shared._replica._loss is not None, "the loss is known")
+            shared._replica._patience = 20
+            with pytest.raises(ChangesLost) as caught:
+                await shared.set("price", "not made")
+            assert caught.value.copy == {"price": had}
+            assert await shared.read("price") == "old"
+
+    run(story)
+
+
+def test_a_call_whose_session_was_forgotten_is_not_applied_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger, "SESSIONS_MAX", 1)
+    book = ledger.Ledger(jobs.Lists)
+    first, other, again, put = (1, 1, 1), (2, 1, 1), (1, 2, 1), ledger.Call(1, ledger.encode(jobs.Put(b"\x01")))
+    for sender, message in (
+        (first, ledger.Hello(first, 0, 0, [first], [])),
+        (first, ledger.Adopt(0, False, [first])),
+        (first, put),
+        (first, put),
+        (first, ledger.Sweep([first])),
+        (other, ledger.Hello(other, 0, 0, [other], [])),
+        (other, ledger.Sweep([other])),
+        (again, ledger.Hello(first, 1, 5, [first, again], [])),
+        (again, put),
+    ):
+        book.apply(sender, message, 1)
+    assert (book.content.plain(), book.books.sessions) == ([1], {first: (1, ledger.UNKNOWN)})
+
+
+# --- the job queue ---------------------------------------------------------------------------------------------------
+
+
+def test_jobs_come_in_order_and_return_to_their_place() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        first, second = await Jobs.open(one, "j"), await Jobs.open(two, "j")
+        for name in "abc":
+            await first.put(name)
+        a, b = await first.take(), await second.take()
+        await b.give_back()
+        with pytest.raises(KeyError):
+            async with a:
+                raise KeyError
+        await eventually(lambda: not second._replica.content.taken, "both jobs are free")
+        for name, attempts in (("a", 2), ("b", 2), ("c", 1)):
+            async with await second.take() as job:
+                assert (job.data, job.attempts, job.token > b.token) == (name, attempts, True)
+        assert (await first.try_take(), await first.length()) == (None, 0)
+        with pytest.raises(TimedOut, match="waited for a job"):
+            await first.take(timeout=0.01)
+
+    run(story)
+
+
+def test_a_put_waits_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "BYTES_MAX", jobs.JOB_COST + 10)
+
+    async def story(_nodes: Nodes, one: Program, *_: Program) -> None:
+        queue = await Jobs.open(one, "j")
+        await queue.put("a")
+        with pytest.raises(TimedOut):
+            await queue.put("b", timeout=0.05)
+        putting = asyncio.create_task(queue.put("c"))
+        await (await queue.take()).done()
+        await putting
+        assert (await queue.take()).data == "c"
+
+    run(story)
+
+
+def test_a_lost_worker_can_end_its_job_unless_another_one_has_taken_it() -> None:
+    async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        first, third = await Jobs.open(one, "j"), await Jobs.open(three, "j")
+        await first.put("a")
+        await first.put("b")
+        a, b = await third.take(), await third.take()
+        nodes.cut_off(3)
+        again = await first.take()
+        assert (again.data, again.attempts) == ("a", 2)
+        nodes.heal()
+        with pytest.raises(LockLost, match="went to another worker"):
+            await a.done()
+        await b.done()
+        await again.done()
+        assert await third.length() == 0
+
+    run(story)
+
+
+def test_the_only_member_keeps_its_jobs_and_its_waiting_take_through_a_restart() -> None:
+    async def story(_nodes: Nodes, one: Program, *_: Program) -> None:
+        queue = await Jobs.open(one, "j")
+        await queue.put("a")
+        job, taking = await queue.take(), asyncio.create_task(queue.take())
+        one.stop()
+        putting = asyncio.create_task(queue.put("b"))
+        one.start()
+        await putting
+        assert (await taking).data == "b"
+        await job.done()
+
+    run(story)
+
+
+def test_a_take_that_is_cancelled_at_any_moment_loses_no_job() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        first, second = await Jobs.open(one, "j"), await Jobs.open(two, "j")
+        for step in range(40):
+            await first.put(step)
+            taking = asyncio.create_task(second.take())
+            for _ in range(step):
+                await asyncio.sleep(0)
+            taking.cancel()
+            await asyncio.wait({taking})
+            async with await first.take() if taking.cancelled() else taking.result() as job:
+                assert job.data == step
+
+    run(story)
+
+
+@pytest.mark.parametrize("turns", range(0, 24, 4))
+def test_a_job_that_is_put_while_the_connection_breaks_is_there_once(turns: int) -> None:
+    async def story(_nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        first, third = await Jobs.open(one, "j"), await Jobs.open(three, "j")
+        putting = asyncio.create_task(third.put("a"))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        three.stop()
+        await eventually(lambda: members(first) == 1, "the member is removed")
+        three.start()
+        await putting
+        assert await first.length() == 1
+
+    run(story)
+
+
+def test_threads_have_the_same_calls() -> None:
+    with corral.sync.local() as cluster:
+        with blocking.SharedDict.open(cluster, "d") as shared, blocking.Jobs.open(cluster, "j") as queue:
+            shared.set("a", 1)
+            assert [shared.add("b", 2), shared.replace("b", 2, 3), shared.delete("a")] == [True] * 3
+            assert (shared.get("a", 0), shared.read("b"), shared.copy()) == (0, 3, {"b": 3})
+            queue.put("a")
+            queue.take().give_back()
+            with queue.take() as job:
+                assert (job.data, job.attempts, queue.length()) == ("a", 2, 1)
+            assert queue.try_take() is None
+        with pytest.raises(TypeError, match=r"corral\.recipes\.blocking"):
+            asyncio.run(SharedDict.open(cluster, "d"))  # type: ignore[arg-type]
+        left_open = blocking.Jobs.open(cluster, "j")
+    left_open.close()
