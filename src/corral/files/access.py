@@ -2,16 +2,27 @@
 
 from collections.abc import Awaitable, Callable
 from errno import EIO
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, Protocol, final
 
 from corral.api.gfs import Caller, Filesystem
 from corral.base.errors import ClusterError
 from corral.files.gate import Gate
 
-if TYPE_CHECKING:
-    from corral.files.handle import Handle
-
 ATTEMPTS_MAX: Final = 3  # of a call that changes nothing, if each is ended by a restart of corrald
+
+
+class OpenFile(Protocol):
+    """The part of `handle.Handle` that concerns the end of an access."""
+
+    @property
+    def can_resume(self) -> bool: ...
+
+    @property
+    def has_flock(self) -> bool: ...
+
+    def detach(self, reason: str) -> None: ...
+
+    def refuse(self) -> None: ...
 
 
 @final
@@ -26,7 +37,7 @@ class Access:
         self.caller: Final = caller
         self.gate: Final = gate
         self.changed: Final = changed
-        self.handles: Final[dict[Handle, None]] = {}
+        self.handles: Final[dict[OpenFile, None]] = {}
         self.detached = ""  # the reason why this access has ended, if another one may follow
 
     def detach(self, reason: str) -> None:
