@@ -56,6 +56,7 @@ from tests.support.plants import (
     node_plants,
     presence_plants,
     recovery_plants,
+    restart_plants,
 )
 
 SEEDS: Final = range(50)
@@ -199,11 +200,11 @@ def of_gfs() -> Iterator[Planted]:
 
 
 def of_nodes() -> Iterator[Planted]:
-    for entry in (*node_plants.PLANTS, *disk_plants.PLANTS):
+    for entry in (*node_plants.PLANTS, *disk_plants.PLANTS, *restart_plants.PLANTS):
 
         def verdict(seed: int, body: Body = entry.body) -> str:
             said = words_of(run_body, seed, body, errors=Failed)
-            named = re.search(r"\b(?:CMAN|DISK|SIM|GFS|RECOVERY)-\d", said)  # before it stands where and when
+            named = re.search(r"\b(?:CLIENT|CMAN|DISK|FUSE|SIM|GFS|RECOVERY)-\d", said)  # before it stands where and when
             return said[named.start() :] if named else said
 
         yield Planted(f"nodes: {entry.plant.__name__}", entry.caught_by, entry.plant, verdict, first(entry.seed))

@@ -194,6 +194,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.names": Body("mount_names:names", 60, 2, True),
     "mounts.polls": Body("mounts:polls", 60, 2, True),
     "mounts.records": Body("mounts:records", 60, 2, True),
+    "mounts.restarts": Body("restarts:faults", 300, 2, True),
     "mounts.shared": Body("mounts:shared", 500, 2, True),
     "mounts.stripes": Body("mount_views:stripes", 60, 2, True),
     "mounts.holes": Body("mount_views:holes", 60, 2, True),

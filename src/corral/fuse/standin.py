@@ -21,7 +21,7 @@ from corral.fuse.device import FuseDevice
 from corral.fuse.interrupts import Signalled
 from corral.fuse.ledger import Ledger
 from corral.fuse.negotiation import FuseLimits
-from corral.fuse.victims import find_victims, mark_losses
+from corral.fuse.victims import Losses, find_victims, mark_losses
 
 HELD_MAX: Final = 1 << 16  # While so many requests wait here, further ones wait in the kernel.
 TURN_REQUESTS: Final = 256
@@ -51,7 +51,7 @@ class StandIn:
             self.barred.bar(thread, since)
             ledger.writers.remove(thread)
         # The search comes before the first error, because a program that gets one may close its files and go on.
-        for pid in await asyncio.to_thread(find_victims, self._connection, losses):
+        for pid in await self._find_victims(losses):
             self.barred.bar(pid, since)
         if has_crashed:
             self.fail_unanswered()
@@ -95,17 +95,25 @@ class StandIn:
         else:
             self._loop.remove_reader(self._device.fd)
 
-    async def _invalidate(self, offset: int, *lists: Iterable[int]) -> None:
-        def drop(nodes: Iterable[int]) -> None:
+    async def _find_victims(self, losses: Losses) -> set[int]:
+        return await asyncio.to_thread(find_victims, self._connection, losses)
+
+    def _drop(self, offset: int, nodes: Iterable[int]) -> Callable[[], bool]:
+        """Begins to invalidate these nodes. The returned function shows whether that is still under way."""
+
+        def drop() -> None:
             for node in nodes:
                 with suppress(OSError):
                     os.write(self._device.fd, replies.inval_inode(node, offset, 0))
 
-        threads = [threading.Thread(target=drop, args=(nodes,), daemon=True) for nodes in lists]
-        for thread in threads:
-            thread.start()
+        thread = threading.Thread(target=drop, daemon=True)
+        thread.start()
+        return thread.is_alive
+
+    async def _invalidate(self, offset: int, *lists: Iterable[int]) -> None:
+        drops = [self._drop(offset, nodes) for nodes in lists]
         stalled = self._loop.time() + STALLED_S
-        while any(thread.is_alive() for thread in threads):
+        while any(is_under_way() for is_under_way in drops):
             await asyncio.sleep(0.002)
             if offset >= 0 and self._loop.time() > stalled:
                 stalled = self._loop.time() + STALLED_S / 10

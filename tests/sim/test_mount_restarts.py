@@ -1,0 +1,14 @@
+"""Mounts restart and fail under programs whose kernel outlives its server."""
+
+import pytest
+
+from corral.sim import harness
+from tests.support.nodes import restarts
+
+
+@pytest.mark.slow
+def test_programs_keep_their_locks_and_waiting_requests_through_restarts() -> None:
+    counts = harness.run(1, restarts.calm, knobs=harness.nasty(1)).result["counts"]
+    assert counts["restarts"] >= 3
+    assert counts["locks passed"] > 0
+    assert counts["requests passed"] > 0

@@ -1,0 +1,82 @@
+"""Bugs planted into the restart of a mount, each with the invariants that must name it (tests/plants.py runs them)."""
+
+import errno
+from typing import Any
+
+import pytest
+
+from corral.fuse import replies
+from corral.fuse.backlog import head_of
+from corral.fuse.session import Session
+from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.ops.references import References
+from corral.gfs.restart import pausing
+from corral.gfs.restart.graces import Graces
+from corral.gfs.restart.resuming import Resuming
+from corral.participant.gracekeeper import GraceKeeper
+from tests.support.nodes import restarts
+from tests.support.plants.node_plants import Plant
+
+
+def graces_keep_no_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Graces, "blocker", lambda *_, **__: None)
+
+
+def graces_keep_no_files(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Graces, "keeps_files", property(lambda self: self.awaits_kernel))
+
+
+def the_pause_leaves_the_caches(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(pausing, "_is_cached", lambda _inode: False)
+
+
+def successors_need_no_proof(patch: pytest.MonkeyPatch) -> None:
+    """The other mounts drop a grace as soon as its owner has left, and the successor does not look for it."""
+    right = GraceKeeper._begin_time
+
+    def begin_time(self: GraceKeeper, grace: Any) -> None:
+        if grace.owner != self._me and grace.owner not in self._others:
+            self._remove(grace.id)
+        else:
+            right(self, grace)
+
+    patch.setattr(GraceKeeper, "_begin_time", begin_time)
+    patch.setattr(GraceKeeper, "check", lambda *_: None)
+
+
+def node_ids_are_never_retired(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelCaches, "retire", lambda *_: None)
+
+
+def the_backlog_is_refused(patch: pytest.MonkeyPatch) -> None:
+    right = Session.resume
+
+    def resume(self: Session, backlog: list[bytes]) -> None:
+        for request in backlog:
+            self.device.send(replies.error(head_of(request)[2], errno.EIO))
+        right(self, [])
+
+    patch.setattr(Session, "resume", resume)
+
+
+def kept_files_stay(patch: pytest.MonkeyPatch) -> None:
+    """No mount frees the files that it has kept during a grace, and none searches for them."""
+    right = References.begin_reclaims
+
+    def begin_reclaims(self: References) -> None:
+        self._kept.clear()
+        right(self)
+
+    patch.setattr(References, "begin_reclaims", begin_reclaims)
+    patch.setattr(Resuming, "look_for_unlinked", lambda _self: None)
+
+
+PLANTS = (
+    Plant(graces_keep_no_locks, ("GFS-55",), restarts.calm),
+    Plant(graces_keep_no_files, ("GFS-55",), restarts.calm),
+    Plant(the_pause_leaves_the_caches, ("GFS-56",), restarts.calm),
+    Plant(successors_need_no_proof, ("GFS-57",), restarts.calm),
+    Plant(node_ids_are_never_retired, ("FUSE-14",), restarts.faults),
+    Plant(the_backlog_is_refused, ("SIM-21",), restarts.calm),
+    Plant(kept_files_stay, ("SIM-22",), restarts.calm, 1),
+)
