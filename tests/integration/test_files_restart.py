@@ -104,6 +104,8 @@ def test_programs_live_through_a_stop_of_corrald(tmp_path: Path, start: Start) -
             node(layout, "stop", number)
             node(layout, "start", number)
             busy("progress()")
+        node(layout, "restart", 2)
+        busy("progress()")
         assert busy("ends.set(), writer.join(), errors, done == list(range(len(done)))") == "(None, None, [], True)"
         assert "the lock is lost" in holder("files.mkdir('after the lock')")
         assert holder("reader.close(), files.read('log'), files.close()") == r"(None, b'one\n', None)"

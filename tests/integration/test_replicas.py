@@ -69,10 +69,11 @@ async def story(directory: Path, sockets: list[Path]) -> None:
         async with asyncio.TaskGroup() as tasks:
             users = [*(tasks.create_task(add(each)) for each in dicts), tasks.create_task(produce(queues[0]))]
             workers = [tasks.create_task(work(each)) for each in queues]
-            for what, *numbers in (("stop", 1), ("stop", 2), ("stop", 3), ("kill", 1), ("stop", 1, 2, 3)):
+            for what, *numbers in (("stop", 1), ("restart", 2), ("stop", 3), ("kill", 1), ("stop", 1, 2, 3)):
                 await progress()
                 await node(what, *numbers)
-                await node("start", *numbers)
+                if what != "restart":
+                    await node("start", *numbers)
             await progress()
             ends.set()
             await asyncio.wait(users)

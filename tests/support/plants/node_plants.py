@@ -50,7 +50,6 @@ from corral.node.supervisor import Supervisor
 from corral.participant.backend import NativeBackend
 from corral.participant.participant import Participant
 from corral.recipes import Counter, RateLimit
-from corral.recipes.jobs import Lists
 from corral.recipes.ledger import Ledger
 from corral.recipes.replica import Replica
 from corral.sim.harness import Body
@@ -350,17 +349,6 @@ def counts_in_two_steps(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Counter, "add", add)
 
 
-def calls_are_applied_again(patch: pytest.MonkeyPatch) -> None:
-    """A member that comes back begins a new session, so its call under way is applied a second time."""
-    enter = Ledger._enter
-
-    def _enter(self: Ledger[Any], seat: Any, hello: Any) -> None:
-        self.books.sessions[hello.client] = (0, 0)
-        enter(self, seat, hello)
-
-    patch.setattr(Ledger, "_enter", _enter)
-
-
 def the_first_copy_continues(patch: pytest.MonkeyPatch) -> None:
     """A member that comes back waits for no other member."""
     patch.setattr(Ledger, "missing", lambda _self, _peers: set())
@@ -380,11 +368,6 @@ def members_do_not_return(patch: pytest.MonkeyPatch) -> None:
     """A program joins its group only once."""
     leave = Replica._leave
     patch.setattr(Replica, "_leave", lambda self, *arguments: (leave(self, *arguments), self._end("planted")))
-
-
-def every_taker_ends_a_job(patch: pytest.MonkeyPatch) -> None:
-    """`done` of a worker that was lost removes a job that another one has taken since, or succeeds without a job."""
-    patch.setattr(Lists, "_end", lambda self, client, order, end=Lists._end: end(self, client, order) or 1)
 
 
 def votes_are_free(patch: pytest.MonkeyPatch) -> None:
@@ -512,12 +495,10 @@ PLANTS = (
     Plant(only_opens_keep_a_file, ("GFS-27",), mount_views.calm_trees),
     Plant(opens_only_read, ("SIM-4",), mounts.calm, 2),
     Plant(counts_in_two_steps, ("SIM-12",), recipes.shared),
-    Plant(calls_are_applied_again, ("REPLICA-1", "REPLICA-5"), replicas.restarts),
     Plant(the_first_copy_continues, ("REPLICA-1", "REPLICA-3", "REPLICA-5"), replicas.restarts),
     Plant(losses_are_not_reported, ("REPLICA-2",), replicas.faults),
     Plant(copies_never_age, ("REPLICA-3",), replicas.restarts),
     Plant(members_do_not_return, ("REPLICA-4",), replicas.restarts),
-    Plant(every_taker_ends_a_job, ("REPLICA-5",), replicas.restarts),
     Plant(limits_count_time_twice, ("SIM-15",), recipes.shared),
     Plant(leavers_must_answer, ("SIM-14",), nodes.visits, 1),
     Plant(returns_are_not_reported, ("SIM-14",), nodes.stalls, 2),

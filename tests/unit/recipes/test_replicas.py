@@ -11,6 +11,7 @@ from corral.base.errors import Busy, LockLost, NotMember, OutcomeUnknown, TimedO
 from corral.base.ids import NodeId
 from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict
 from corral.testing.suite import eventually
+from tests.support.plants.beside import caught_by
 from tests.unit.group.services import Nodes
 
 
@@ -259,6 +260,12 @@ def test_a_lost_worker_can_end_its_job_unless_another_one_has_taken_it() -> None
     run(story)
 
 
+@caught_by("REPLICA-5", test_a_lost_worker_can_end_its_job_unless_another_one_has_taken_it)
+def test_plant_every_taker_ends_a_job(patch: pytest.MonkeyPatch) -> None:
+    end = jobs.Lists._end
+    patch.setattr(jobs.Lists, "_end", lambda self, client, order: end(self, client, order) or jobs.ACCEPTED)
+
+
 def test_the_only_member_keeps_its_jobs_and_its_waiting_take_through_a_restart() -> None:
     async def story(_nodes: Nodes, one: Program, *_: Program) -> None:
         queue = await Jobs.open(one, "j")
@@ -290,20 +297,31 @@ def test_a_take_that_is_cancelled_at_any_moment_loses_no_job() -> None:
     run(story)
 
 
-@pytest.mark.parametrize("turns", range(0, 24, 4))
-def test_a_job_that_is_put_while_the_connection_breaks_is_there_once(turns: int) -> None:
+def test_a_job_that_is_put_while_the_connection_breaks_is_there_once() -> None:
     async def story(_nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
         first, third = await Jobs.open(one, "j"), await Jobs.open(three, "j")
-        putting = asyncio.create_task(third.put("a"))
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        three.stop()
-        await eventually(lambda: members(first) == 1, "the member is removed")
-        three.start()
-        await putting
-        assert await first.length() == 1
+        for jobs_before, turns in enumerate(range(0, 24, 4)):
+            putting = asyncio.create_task(third.put("a"))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            three.stop()
+            await eventually(lambda: members(first) == 1, "the member is removed")
+            three.start()
+            await putting
+            assert [await first.length(), await third.length()] == [jobs_before + 1] * 2, "REPLICA-1"
 
     run(story)
+
+
+@caught_by("REPLICA-1", test_a_job_that_is_put_while_the_connection_breaks_is_there_once)
+def test_plant_calls_are_applied_again(patch: pytest.MonkeyPatch) -> None:
+    enter = ledger.Ledger._enter
+
+    def _enter(self: ledger.Ledger[Any], seat: ledger.Seat, hello: ledger.Hello) -> None:
+        self.books.sessions[hello.client] = (0, 0)
+        enter(self, seat, hello)
+
+    patch.setattr(ledger.Ledger, "_enter", _enter)
 
 
 def test_threads_have_the_same_calls() -> None:
