@@ -19,6 +19,7 @@ from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.version import VERSION
 from corral.base.world import ProcessId
 from corral.ipc.answers import RESTART_NODE, RestartBegun
+from corral.ipc.condition import Removal
 from corral.ipc.log import Note
 from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, RESTART
 from corral.node.local import Local
@@ -178,6 +179,7 @@ class Restart:
                 await self._supervisor.end_others(self._ask_to_end, [each for each in self._mounts() if each != local])
                 return False
             await self._world.sleep_until(self._world.now() + ASK_AGAIN_NS)
+        local.removal = local.removal or Removal.NODE  # The next corrald mounts it again if its guardian is killed.
         return True
 
     async def _leave(self, kept: list[Local]) -> None:

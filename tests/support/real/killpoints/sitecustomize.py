@@ -1,0 +1,65 @@
+"""Kills a process at a chosen step of a mount. Python runs this file at its start if PYTHONPATH names its directory.
+
+A test arms a step with a file such as `before Pausing.pause` in the directory KILL_POINTS. The first process that
+reaches the step removes the file, and kills the pid that it contains, or itself if that is 0."""
+
+import functools
+import inspect
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+
+def reach(step):
+    armed = Path(os.environ["KILL_POINTS"], step)
+    try:
+        pid = int(armed.read_text())
+        armed.unlink()
+    except FileNotFoundError:
+        return
+    os.kill(pid or os.getpid(), signal.SIGKILL)
+    time.sleep(0.05)  # The other process is dead before the step goes on.
+
+
+def watch(owner, name):
+    real, step = getattr(owner, name), f"{owner.__name__.rpartition('.')[2]}.{name}"
+
+    @functools.wraps(real)
+    def plain(*arguments, **more):
+        reach(f"before {step}")
+        result = real(*arguments, **more)
+        reach(f"after {step}")
+        return result
+
+    @functools.wraps(real)
+    async def waiting(*arguments, **more):
+        reach(f"before {step}")
+        result = await real(*arguments, **more)
+        reach(f"after {step}")
+        return result
+
+    setattr(owner, name, waiting if inspect.iscoroutinefunction(real) else plain)
+
+
+if "corral.mount.guardian" not in sys.orig_argv:
+    from corral.fuse.session import Session
+    from corral.gfs.restart.pausing import Pausing
+    from corral.gfs.restart.resuming import Resuming
+    from corral.mount import succession
+    from corral.mount.guard import Guard
+    from corral.participant.gracekeeper import GraceKeeper
+    from corral.participant.restarting import Restarting
+
+    for owner, names in {
+        GraceKeeper: ["keep", "release"],
+        Pausing: ["pause", "kernel_state"],
+        Guard: ["hand_over", "__init__"],
+        Restarting: ["take_locks", "resume"],
+        succession: ["void_state"],
+        Session: ["resume"],
+        Resuming: ["look_for_unlinked"],
+    }.items():
+        for name in names:
+            watch(owner, name)
