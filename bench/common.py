@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from corral.localcluster.layout import Layout
+from corral.localcluster.mounts import Mounts
 from corral.mount import processes
 
 RESULTS = Path(__file__).parent / "results"
@@ -79,7 +80,7 @@ def participants(layout: Layout, *nodes: int) -> list[int]:
 
 
 def mount_process(layout: Layout, node: int) -> int:
-    process = processes.read_pid_file(layout.node(node).mount_pid)
+    process = Mounts(layout).server(node)
     assert process is not None, "mounted before"
     return process.pid
 

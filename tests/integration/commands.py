@@ -12,6 +12,7 @@ import pytest
 
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
+from corral.localcluster.mounts import Mounts
 from corral.mount import processes
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
@@ -46,6 +47,10 @@ class Local:
                 return status
             assert time.monotonic() < end, f"node {node} is still in {status}"
             time.sleep(0.05)
+
+    def kill_mount(self, node: int) -> None:
+        """Kills the process of a mount and its guardian, so that the mount stays dead."""
+        Mounts(self.layout).kill(node)
 
     def start(self, *nodes: int) -> None:
         cluster = LocalCluster(self.layout, self.layout.load(), lambda _: None)

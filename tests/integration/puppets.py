@@ -62,11 +62,10 @@ class Puppet:
 
 
 class Staying(Mounted):
-    """Three nodes whose mounts have the options of `self.options`."""
+    """Three nodes whose mounts outlive their processes, as those of `corral up` do."""
 
     def __init__(self, root, **more):
-        super().__init__(root, **more)
-        self.options = ""
+        super().__init__(root, options="", **more)
         self.puppets = []
 
     def puppet(self, node, *prefix):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.mounts import Mounts
 from tests.integration.commands import Local, command
 from tests.integration.lock_programs import Programs, line
 from tests.support.real.stories import until
@@ -80,7 +81,9 @@ def stopped(pid: int) -> Iterator[None]:
 
 
 def pid_of_mount(local: Local, node: int) -> int:
-    return int((local.directory / f"node{node}" / "mount.pid").read_text().split()[0])
+    server = Mounts(local.layout).server(node)
+    assert server is not None
+    return server.pid
 
 
 def causes(steps: list[dict[str, Any]]) -> set[tuple[str, int, int]]:

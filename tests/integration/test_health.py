@@ -31,7 +31,7 @@ def test_node_1_reports_the_killed_mount_of_node_2_and_its_next_step_repairs_it(
     try:
         command("up", "--nodes=3", "--mount", "--size=128M", "--detect=3", local.dir)
         wait_checks(local, 0)
-        command("node", "kill", "2", "--only=mount", local.dir)
+        local.kill_mount(2)
         (check,) = wait_checks(local, 2, ("MOUNT_DEAD", 2))
         assert check["fields"]["mount"]["mountpoint"] == str(local.layout.node(2).mount)
         command(*shlex.split(check["command"])[1:])

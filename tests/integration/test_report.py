@@ -71,7 +71,7 @@ def test_the_metrics_and_a_report_of_one_node_show_the_faults_of_the_others(loca
     mount = local.layout.node(2).mount
     (mount / "busy").write_text("data")
     until(lambda: scraped('busy",filesystem=', 'node="node3"} 1.0', "corral_cluster_mount_free_bytes"), "a busy file")
-    command("node", "kill", "2", "--only=mount", local.dir)
+    local.kill_mount(2)
     dead = f'corral_cluster_mount_up{{mountpoint="{mount}",node="node2"}} 0.0'
     until(lambda: scraped(dead, "corral_health_status 2.0", "corral node start 2"), "the dead mount")
     command("node", "pause", "3", local.dir)

@@ -236,7 +236,7 @@ def test_a_dead_mount_elsewhere_shows_whatever_the_interval(local: Local, sessio
                 ("node1", True), ("node2", True), ("node3", True),
             ]  # fmt: skip
             session.until(b"HEALTH_OK")
-            os.kill(int(local.layout.node(2).mount_pid.read_text().split()[0]), signal.SIGKILL)
+            local.kill_mount(2)
             session.until(b"MOUNT_DEAD")
             session.until(b"what to do: mount it again")
             shown = next(each for each in documents if each["mounts"][0]["state"] == "dead")

@@ -1,7 +1,5 @@
 """The page of `corral web` in Chromium: it shows a killed node and a dead mount elsewhere, and names as plain text."""
 
-import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -77,7 +75,7 @@ def test_a_dead_mount_elsewhere_shows_with_its_next_step(local: Local, page: Bro
     with (second.mount / MARKUP).open("wb", buffering=0) as file:
         until(lambda: file.write(b"x") and MARKUP in page.text("#files"), "the busy file of node 2")
     assert page.run("return document.images.length") == 0
-    os.kill(int(second.mount_pid.read_text().split()[0]), signal.SIGKILL)
+    local.kill_mount(2)
     shown = until(lambda: "MOUNT_DEAD" in (text := page.text("main")) and text, "the dead mount")
     assert f"corral node start 2 --dir {local.directory} --mount" in shown
     assert f"{second.mount} home\n✕ dead" in shown

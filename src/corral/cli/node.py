@@ -63,7 +63,9 @@ only_option = click.option("--only", type=click.Choice(["corrald", "mount"]), he
 @dir_option
 @only_option
 def kill(node: str, directory: Path, only: str | None) -> None:
-    """Crash the node. Sends SIGKILL to its corrald and its participants."""
+    """Crash the node, as a power failure does. Sends SIGKILL to all its processes.
+
+    With --only, the mount point stays, and works again when the node is back."""
     cluster, number = _chosen(directory, node)
     _report_if_none(cluster.kill(number, only), number, only)
 

@@ -160,11 +160,18 @@ class LocalCluster:
         self._sweep(node)
 
     def kill(self, node: NodeId, only: str | None = None) -> bool:
-        """Sends SIGKILL to corrald and its participants at the same moment, or only to one kind. Returns False if there
-        was none."""
-        found = self._signal(node, only, signal.SIGKILL)
-        processes.wait_gone(self._chosen(node, only), processes.END_SECONDS)
-        return found
+        """Sends SIGKILL to all processes of the node at the same moment, as a power failure would, or only to one kind.
+        Returns False if there was none."""
+        chosen = self._chosen(node, only)
+        for process in chosen:
+            processes.send(process, signal.SIGKILL)
+        if only is None:
+            self.mounts.kill(node)
+        processes.wait_gone([*chosen, *self._chosen(node, only)], processes.END_SECONDS)
+        if only is None:  # After a boot, corrald would not bring the earlier mounts back either.
+            with contextlib.suppress(OSError):
+                self.files(node).notes.unlink()
+        return bool(chosen)
 
     def pause(self, node: NodeId, only: str | None = None) -> bool:
         return self._signal(node, only or "corrald", signal.SIGSTOP)
@@ -186,7 +193,7 @@ class LocalCluster:
         corrald = self.corrald(node)
         chosen = [corrald] if corrald is not None and only in (None, "corrald") else []
         if only is None:
-            chosen += self.participants(node)
+            chosen = [*self.mounts.processes(node), *chosen, *self.participants(node)]
         elif only == "mount":
             mount = self.mounts.server(node)
             chosen += [mount] if mount is not None else []
@@ -328,10 +335,7 @@ class LocalCluster:
         for node in self._every_node:
             self.pause(node)
         for node in self._every_node:
-            mount = self.mounts.server(node)
             self.kill(node)
-            if mount is not None:
-                processes.kill([mount])
             self._sweep(node)
         if self._underlay is not None:
             self._underlay.stop()

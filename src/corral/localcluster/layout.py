@@ -81,6 +81,10 @@ class NodeFiles(NamedTuple):
         return self.root / "mnt"
 
     @property
+    def notes(self) -> Path:
+        return self.state / "notes.json"
+
+    @property
     def mount_pid(self) -> Path:
         return self.root / "mount.pid"
 

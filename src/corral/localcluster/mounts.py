@@ -1,25 +1,31 @@
 """The mounts of a local cluster: one for each node, in the node's directory."""
 
 import os
-from typing import final
+import signal
+from typing import Final, final
 
-from corral.base.hostmounts import NO_RETURN
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at
 from corral.fuse.users import named, users_of
+from corral.fuse.waiting import waiting_of
+from corral.ipc.restart import WaitKind
 from corral.localcluster.layout import Layout
-from corral.mount import processes, servers
+from corral.mount import processes, servers, succession
 from corral.mount.control import (
     COMMIT_SECONDS,
     Progress,
+    await_waiting,
     cluster_waits_for,
     end_left_behind,
     end_mounts,
+    refuse_waiting,
     silent,
     start_mount,
 )
+
+KILLS_MAX: Final = 3  # A process may start another one just before it is killed.
 
 
 @final
@@ -28,23 +34,48 @@ class Mounts:
         self._layout = layout
         self._enter = enter
         self._progress = progress
+        self.options = ""  # New mounts get these mount options.
         self.lost: list[str] = []  # a sentence for each ended mount that could not write everything
 
     def is_mounted(self, node: NodeId) -> bool:
         return mounted_at(str(self._layout.node(node).mount)) is not None
 
     def is_served(self, node: NodeId) -> bool:
-        """Returns whether the process of its mount is alive. Without that process, the mount only returns errors."""
-        return self.server(node) is not None or (
-            self.is_mounted(node) and not is_dead(str(self._layout.node(node).mount))
-        )
+        """Returns whether a process serves its mount, or is about to after a planned restart."""
+        keeper = self._keeper(node)
+        if keeper is None:
+            return self.is_mounted(node) and not is_dead(str(self._layout.node(node).mount))
+        waiting = waiting_of(keeper.pid)
+        return waiting is None or waiting.kind is WaitKind.RESTART
 
     def server(self, node: NodeId) -> ProcessId | None:
-        """The process of its mount, or of a mount that is starting."""
+        """Returns the process that serves its mount now, or that of a mount that is starting."""
+        keeper = self._keeper(node)
+        return None if keeper is None or waiting_of(keeper.pid) is not None else keeper
+
+    def _keeper(self, node: NodeId) -> ProcessId | None:
+        """Returns the server, or the guardian of a mount that waits. The pid file has only the first process."""
         files = self._layout.node(node)
         mounted = mounted_at(str(files.mount))
         found = None if mounted is None else servers.server_of(mounted)
         return found or processes.read_pid_file(files.mount_pid)
+
+    def processes(self, node: NodeId) -> list[ProcessId]:
+        """Returns all processes of its mount: the guardians and successors, and then the server."""
+        mounted, keeper = mounted_at(str(self._layout.node(node).mount)), self._keeper(node)
+        found = [] if mounted is None else succession.started_for(mounted)
+        return found if keeper is None or keeper in found else [*found, keeper]
+
+    def kill(self, node: NodeId) -> None:
+        """Kills all processes of its mount, as a power failure does. The mount stays, and only returns errors."""
+        for _ in range(KILLS_MAX):
+            if not (chosen := self.processes(node)):
+                return
+            for process in chosen:
+                processes.send(process, signal.SIGKILL)
+            if (mounted := mounted_at(str(self._layout.node(node).mount))) is not None:
+                abort_connection(mounted)  # Otherwise a thread may wait in the kernel for its own process.
+            processes.wait_gone(chosen, processes.END_SECONDS)
 
     def were_there(self, node: NodeId) -> bool:
         """Returns whether this node has had a mount since the cluster was created."""
@@ -53,9 +84,12 @@ class Mounts:
         return self.is_mounted(node) or self._layout.node(node).mount.is_dir()
 
     def mount(self, node: NodeId) -> None:
-        """Returns when it is mounted. Raises ClusterError with the last message of the mount's process."""
+        """Returns when it is mounted. It waits for a mount that comes back by itself. Raises ClusterError with the last
+        message of the mount's process."""
         files = self._layout.node(node)
         with processes.alone(files.mount_log):
+            await_waiting(str(files.socket), self._layout.disk, files.mount, self.options, self._progress)
+            refuse_waiting(files.mount)
             if self.is_mounted(node) and self.is_served(node):
                 return
             self.release_dead(node)
@@ -65,7 +99,7 @@ class Mounts:
             start_mount(
                 str(files.socket), self._layout.disk, files.mount,
                 log=files.mount_log, pid_file=files.mount_pid, enter=self._enter(node), progress=self._progress,
-                options=NO_RETURN,  # only `corral node start --mount` mounts it again
+                options=self.options,
             )  # fmt: skip
 
     def unmount(self, node: NodeId) -> None:
@@ -73,7 +107,7 @@ class Mounts:
         files = self._layout.node(node)
         disk = self._layout.disk
         earlier = servers.left_behind(str(files.socket), files.participants, disk) if disk.exists() else []
-        server = self.server(node)
+        server = self._keeper(node)
         waits_for = cluster_waits_for(str(files.socket), suspended=True)[0] if server or earlier else ""
         mounted = mounted_at(str(files.mount))
         users = users_of(mounted.path) if server is not None and mounted is not None else {}
@@ -89,7 +123,9 @@ class Mounts:
         self.clear_dead(node)
 
     def clear_dead(self, node: NodeId) -> None:
-        """Detaches a mount whose process is gone. Requests that still wait in it return an error."""
+        """Detaches a mount that no process serves, and ends its guardian. Requests that wait in it return an error."""
+        if self.server(node) is None and self.processes(node):
+            self.kill(node)
         mounted = self._dead(node)
         if mounted is not None:
             abort_and_detach(mounted)
@@ -102,4 +138,5 @@ class Mounts:
             abort_connection(mounted)
 
     def _dead(self, node: NodeId) -> MountEntry | None:
-        return None if self.is_served(node) else mounted_at(str(self._layout.node(node).mount))
+        path = str(self._layout.node(node).mount)
+        return mounted_at(path) if not self.processes(node) and is_dead(path) else None

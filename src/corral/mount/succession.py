@@ -9,12 +9,17 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, final
 
 import msgspec
 
 from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
+from corral.base.world import ProcessId
+from corral.fuse.mounttable import MountEntry
+from corral.real.process import boot_id, start_time
 
 STATE_MAGIC: Final = b"corralRS"
 STATE_VERSION: Final = 1
@@ -134,6 +139,21 @@ def start(module: str, orders: Orders) -> "tuple[subprocess.Popen[bytes], Channe
             stdin=subprocess.DEVNULL, pass_fds=[fd for fd in fds if fd >= 0], cwd="/", start_new_session=True,
         )  # fmt: skip
         return process, Channel(ours.detach())
+
+
+def started_for(mounted: MountEntry) -> list[ProcessId]:
+    """Returns the living processes that `start` has started for this mount, also before they have taken a name."""
+    found = []
+    for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
+        with suppress(OSError, msgspec.DecodeError):
+            if not Path(f"/proc/{pid}/comm").read_bytes().startswith((b"corral", b"python")):
+                continue  # The command line of another program may be unreadable for as long as its disk hangs.
+            begun, words = start_time(pid), Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            if begun is not None and len(words) == 7 and words[3].startswith(b"corral.mount."):
+                mount = msgspec.json.decode(words[5], type=Orders).mount
+                if (mount.connection, mount.mountpoint) == (mounted.device, os.fsencode(mounted.path)):
+                    found.append(ProcessId(pid, begun, boot_id()))
+    return found
 
 
 def read_orders() -> Orders:

@@ -36,7 +36,8 @@ def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> 
 
 class Mounted:
     """Three nodes, each with the filesystem mounted. The environment variable OVER names the source of their
-    membership, for example corosync."""
+    membership, for example corosync. With the default `options`, a failed mount stays dead until the story mounts it
+    again."""
 
     def __init__(
         self,
@@ -46,11 +47,13 @@ class Mounted:
         detect: float = DETECT,
         change: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
         enter: processes.Enter = processes.here,
+        options: str = "noautoremount",
     ) -> None:
         self.layout = Layout(root)
         self.config = change(make(self.layout, 3, detect=detect, over=os.environ.get("OVER", "native")))
         write(self.config, self.layout.config)
         self.cluster = LocalCluster(self.layout, self.config, lambda _: None, enter=enter)
+        self.cluster.mounts.options = options
         self.size = size
         self._stories = 0
 
@@ -86,7 +89,7 @@ class Mounted:
         return self.layout.node(node).mount
 
     def mount_process(self, node: int) -> processes.ProcessId | None:
-        return processes.read_pid_file(self.layout.node(node).mount_pid)
+        return self.cluster.mounts.server(node)
 
     # -- whole again
 
