@@ -3,10 +3,9 @@
 import asyncio
 import time
 from collections.abc import Collection
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from corral.asking import connected, is_served
+from corral.asking import connected
 from corral.base.errors import ClusterError
 from corral.ipc.answers import RESTART_NODE, NodeState, RestartBegun
 from corral.ipc.condition import MountState
@@ -68,14 +67,14 @@ def wait_healthy(socket: str, before: Snapshot, mountpoints: Collection[str], se
         except ClusterError:
             cause = "corrald does not answer; its log shows why"
         else:
-            if not (cause := _lacks(socket, before, now, mountpoints)):
+            if not (cause := _lacks(before, now, mountpoints)):
                 return now.here
         if time.monotonic() > deadline:
             raise ClusterError(f"the node is not healthy {seconds:g} s after its restart: {cause}")
         time.sleep(LOOK_SECONDS)
 
 
-def _lacks(socket: str, before: Snapshot, now: Snapshot, mountpoints: Collection[str]) -> str:
+def _lacks(before: Snapshot, now: Snapshot, mountpoints: Collection[str]) -> str:
     """Returns a sentence with the first thing that is not as it was before the restart, or ""."""
     view = now.membership
     if view.incarnation <= before.membership.incarnation:
@@ -88,8 +87,8 @@ def _lacks(socket: str, before: Snapshot, now: Snapshot, mountpoints: Collection
     mounts = mounts_in(now.here) or ()
     if missing := set(mountpoints) - {each.mountpoint for each in mounts if each.state in SERVED}:
         return f"no process serves {min(missing)}; `corral health` shows why"
-    if not asyncio.run(_has_locks(socket, before)):
-        return "its lock service does not answer"
+    if _has_locks(before) and not _has_locks(now):
+        return "its lock service has not started"
     return ""
 
 
@@ -101,7 +100,5 @@ def _errors(snapshot: Snapshot) -> dict[CheckCode, str]:
     }
 
 
-async def _has_locks(socket: str, before: Snapshot) -> bool:
-    if all(each.purpose != LOCK_SERVICE for each in before.here.participants):
-        return True
-    return await is_served(str(Path(socket).with_name("lock.sock")))
+def _has_locks(snapshot: Snapshot) -> bool:
+    return any(each.purpose == LOCK_SERVICE for each in snapshot.here.participants)

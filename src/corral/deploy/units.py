@@ -15,6 +15,7 @@ UNIT: Final = "etc/systemd/system/corrald.service"
 METRICS: Final = "etc/systemd/system/corral-metrics.service"
 WEB: Final = "etc/systemd/system/corral-web.service"
 DROP_IN: Final = "etc/systemd/system/corrald.service.d/node.conf"
+RELOAD_DROP_IN: Final = "etc/systemd/system/corrald.service.d/reload.conf"  # A unit of an earlier version gets it.
 GROUP: Final = "etc/sysusers.d/corral.conf"
 
 RECOVER_NS: Final = 10 * SECOND  # of a cluster with the default `detect`
@@ -35,6 +36,8 @@ Before=pacemaker.service
 [Service]
 Type=notify
 {service}ExecStart={command}
+# A reload and a restart both run the installed version and keep the mounts. A reload is refused if one cannot be kept.
+{reload}
 RuntimeDirectory=corral
 # If this start fails because a corrald that was started by hand uses the directory, the directory must stay.
 RuntimeDirectoryPreserve=yes
@@ -63,6 +66,8 @@ CPUWeight=1000
 [Install]
 WantedBy=multi-user.target
 """
+
+RELOAD: Final = "ExecReload={prefix}/bin/corral node restart"
 
 PREPARE: Final = """\
 # A cluster also runs without these two.
@@ -150,9 +155,10 @@ def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[st
     part_of = PART_OF.format(unit=PROVIDER_UNITS[provider]) if provider in PROVIDER_UNITS else ""
     if Path(prefix) == Path(PACKAGE):
         return {DROP_IN: DROP_IN_TEXT.format(node=node, **times) + part_of}
-    prepare = PREPARE.format(prefix=prefix)
+    prepare, reload = PREPARE.format(prefix=prefix), RELOAD.format(prefix=prefix)
     return {
-        UNIT: UNIT_TEXT.format(unit="", service=prepare, command=command(prefix, node), **times) + part_of,
+        UNIT: UNIT_TEXT.format(unit="", service=prepare, command=command(prefix, node), reload=reload, **times)
+        + part_of,
         METRICS: metrics(prefix),
         WEB: web(prefix),
         GROUP: GROUP_TEXT,
@@ -162,7 +168,8 @@ def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[st
 def packaged() -> str:
     """The unit of the Debian package. It starts nothing before there is a configuration."""
     times = timeouts(RECOVER_NS)._asdict()
-    return UNIT_TEXT.format(unit=CONFIGURED, service=NODE, command=command(PACKAGE, "${NODE}"), **times)
+    reload = RELOAD.format(prefix=PACKAGE)
+    return UNIT_TEXT.format(unit=CONFIGURED, service=NODE, command=command(PACKAGE, "${NODE}"), reload=reload, **times)
 
 
 def metrics(prefix: str = PACKAGE) -> str:

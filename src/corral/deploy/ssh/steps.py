@@ -17,8 +17,9 @@ from corral.deploy.ssh.checks import Facts, Login
 from corral.deploy.ssh.disk import MARK_AT
 from corral.gfs.disk.format import BLOCK
 
+# With x-systemd.requires, a restart or a crash of corrald would unmount. At a stop, corrald stops the mount unit.
 FSTAB_OPTIONS: Final = (
-    "_netdev,nofail,x-systemd.requires=corrald.service,x-systemd.wanted-by=corrald.service,"
+    "_netdev,nofail,x-systemd.after=corrald.service,x-systemd.wanted-by=corrald.service,"
     "x-systemd.device-timeout=infinity,x-systemd.mount-timeout=infinity"
 )
 
