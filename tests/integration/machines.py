@@ -11,9 +11,11 @@ import os
 import shlex
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+
+import pytest
 
 from tests.support.real import netns
 
@@ -85,6 +87,20 @@ def missing() -> str:
 def have_systemd(system: str = "/") -> bool:
     """Whether systemd can run on the machines: it needs the control groups that older hosts have for it."""
     return (Path(system) / SYSTEMD).exists() and (GROUPS / "cgroup.procs").exists()
+
+
+@contextlib.contextmanager
+def loop_device(image: Path) -> Iterator[str]:
+    """Makes an image, and returns a block device with it. Skips the test if there is none."""
+    with image.open("wb") as file:
+        file.truncate(128 << 20)
+    made = subprocess.run(["losetup", "--find", "--show", image], capture_output=True, text=True, check=False)
+    if made.returncode != 0:
+        pytest.skip("no loop device to be had")
+    try:
+        yield made.stdout.strip()
+    finally:
+        subprocess.run(["losetup", "--detach", made.stdout.strip()], check=True)
 
 
 class Machines:

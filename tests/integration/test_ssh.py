@@ -54,20 +54,12 @@ class Cluster:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("machines")
-    image = directory / "disk.img"
-    with image.open("wb") as file:
-        file.truncate(128 << 20)
-    made = subprocess.run(["losetup", "--find", "--show", image], capture_output=True, text=True, check=False)
-    if made.returncode != 0:
-        pytest.skip("no loop device to be had")
-    try:
-        made_cluster = Cluster(directory, made.stdout.strip())
+    with machines.loop_device(directory / "disk.img") as device:
+        made = Cluster(directory, device)
         try:
-            yield made_cluster
+            yield made
         finally:
-            made_cluster.machines.close()
-    finally:
-        subprocess.run(["losetup", "--detach", made.stdout.strip()], check=True)
+            made.machines.close()
 
 
 def test_troubles_of_all_machines_are_found_before_a_change(cluster: Cluster) -> None:

@@ -45,6 +45,7 @@ COMMANDS: Final = {
     "status": "corral.cli.local",
     "top": "corral.cli.top",
     "up": "corral.cli.local",
+    "upgrade": "corral.cli.upgrade",
     "watch": "corral.cli.event",
     "web": "corral.cli.web",
 }

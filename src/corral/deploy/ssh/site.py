@@ -151,6 +151,10 @@ class InstalledSite:
     def _shell(self, entry: NodeConfig) -> LoggedIn:
         return self.log_in(entry.name or f"node {entry.id}", self._destination(entry))
 
+    def log_in_everywhere(self) -> list[LoggedIn]:
+        """Logs in on the machine of each node that the directory knows."""
+        return [self._shell(entry) for entry in (() if self._config is None else self._config.nodes)]
+
     def log_in(self, name: str, destination: str) -> LoggedIn:
         """Logs in once for each destination. Raises ClusterError."""
         if destination not in self._logins:
