@@ -176,6 +176,54 @@ def test_a_mount_whose_process_was_killed_is_noticed_and_replaced(run: Run) -> N
     """)
 
 
+# The successors of a mount that is started after this wait while the file "stall" exists.
+STALLING = """
+    echo "import os, sys, time" > sitecustomize.py
+    echo "while 'corral.mount.successor' in sys.orig_argv and os.path.exists('$PWD/stall'):" >> sitecustomize.py
+    echo "    open('$PWD/stalled', 'w'); time.sleep(0.1)" >> sitecustomize.py
+    export PYTHONPATH=$PWD
+    touch stall
+    restart() { "$PYTHON" -m corral.cli.main --socket "$SOCKET" node restart "$@"; }
+    wait_stalled() { until [ -e stalled ]; do sleep 0.1; done; }
+"""
+
+
+def test_the_agent_reports_a_mount_as_running_during_a_restart_of_corrald(run: Run) -> None:
+    run(f"""{STALLING}
+        "$agent" start
+        exec 3> mnt/open
+        restart 3>&- & restarting=$!
+        wait_stalled
+        "$agent" monitor 3>&-
+        rm stall
+        wait $restarting
+        "$agent" monitor
+        echo kept >&3
+        exec 3>&-
+        [ "$(cat mnt/open)" = kept ]
+        "$agent" stop
+        returns 7 "$agent" monitor
+    """)
+
+
+@pytest.mark.parametrize("user", ["", "(cd mnt; touch $OLDPWD/inside; exec sleep 600) & user=$!"], ids=["idle", "busy"])
+def test_the_agent_stops_a_mount_that_waits_for_its_next_process(run: Run, user: str) -> None:
+    """The stop must not need the end of the grace time."""
+    run(f"""{STALLING}
+        OCF_RESKEY_options=$OCF_RESKEY_options,grace=600 "$agent" start
+        user=; {user}
+        while [ -n "$user" ] && [ ! -e inside ]; do sleep 0.1; done
+        restart --timeout=5 & restarting=$!
+        wait_stalled
+        returns 1 wait $restarting
+        successor=$(pgrep --full "corral.mount.successor $PWD/mnt") guardian=$(pgrep --full "mount.guardian $PWD/mnt")
+        "$agent" stop
+        returns 7 "$agent" monitor
+        until has_ended "$successor" && has_ended "$guardian"; do sleep 0.1; done
+        [ -z "$user" ] || kill "$user" || true
+    """)
+
+
 def test_a_start_that_is_killed_never_mounts(run: Run, without_quorum: None) -> None:
     """Pacemaker kills the process group of the agent; other callers kill only the program that they have started."""
     run("""

@@ -21,7 +21,8 @@ is_mounted() { findmnt --noheadings --types fuse.corral --mountpoint "$directory
 monitor() {
     is_mounted || return 7
     # The kernel answers a plain stat from its cache, also when the process of the mount has ended; statfs reaches it.
-    # Without a reply in time (124), the mount waits as all others do, for example for a fence. A restart cannot help.
+    # Without a reply in time (124), the mount waits: for a fence, or for its next process while corrald restarts.
+    # A recovery by Pacemaker cannot help, and would end the programs.
     # A signal may not end a stat that waits in the mount, so the timeout is for a shell that waits for it.
     timeout 10 sh -c 'stat --file-system "$1" & wait $!' sh "$directory" > /dev/null 2>&1
     case $? in 0 | 124) return 0 ;; esac
@@ -43,7 +44,9 @@ stop() {
         is_mounted || return 0
         umount "$directory" && return 0
         is_mounted || return 0  # it also fails after the unmount, if data could not be written
-        fuser --kill "-$signal" --ismountpoint --mount "$directory"
+        # fuser waits too while the mount waits. The programs of such a mount get errors instead of a signal.
+        timeout 20 sh -c 'fuser --kill "-$1" --ismountpoint --mount "$2" & wait $!' sh "$signal" "$directory"
+        [ $? != 124 ] || umount -f "$directory"
         sleep 3
     done
     umount "$directory" || ! is_mounted
