@@ -17,7 +17,7 @@ import re
 import resource
 import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from corral.base.world import ProcessId
 from corral.corrald import restarting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
+from corral.corrald.guardians import unmount_waiting
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.joining import Invitations
 from corral.corrald.presence import follow, provider_of
@@ -214,6 +215,23 @@ async def serve(
         await world.sleep_until(world.now() + config.detect_ns)
 
 
+async def _unmount_after_stop(world: RealWorld, socket: str, serving: Awaitable[NodeExit]) -> NodeExit:
+    """Ends the mounts that still wait after a stop. They stay after a failure of corrald, and for its restart."""
+
+    async def unmount() -> None:
+        if not world.has_failed and not await restarting.is_restart_job():
+            await unmount_waiting(socket, ask_to_end)
+
+    try:
+        ended = await serving
+    except asyncio.CancelledError:  # The signal has come before an incarnation ran.
+        await unmount()
+        raise
+    if ended.stopped:
+        await unmount()
+    return ended
+
+
 def ask_to_end(process: ProcessId) -> None:
     """Sends SIGTERM, after which a mount unmounts."""
     with contextlib.suppress(OSError):
@@ -253,9 +271,9 @@ async def _run_incarnation(
         reporting = node.world.spawn(report(node, lock_socket if lock_service else None), "report to systemd")
     try:
         ended = await asyncio.shield(node.ended)
-        return ended._replace(again=ended.again or node.restarts)
+        return ended._replace(again=ended.again or node.restarts, stopped=node.is_leaving and not node.restarts)
     except asyncio.CancelledError:
-        return (await _stop(node, restart))._replace(again=False)
+        return (await _stop(node, restart))._replace(again=False, stopped=True)
     finally:
         loop.add_signal_handler(signal.SIGHUP, log.warning, "corrald does not restart: it is ending or starting")
         if reporting is not None:
@@ -375,18 +393,10 @@ def main(argv: list[str] | None = None) -> None:
             "--participants", paths.participants, "--state", str(arguments.state),
             "--certificates", str(certificates), "--node", str(number),
         ]  # fmt: skip
+    serving = partial(serve, guests=guests, certificate=certificate, config_path=arguments.config)
     try:
         ended = run(
-            lambda world: serve(
-                world,
-                config,
-                number,
-                paths,
-                lock_service,
-                guests=guests,
-                certificate=certificate,
-                config_path=arguments.config,
-            ),
+            lambda world: _unmount_after_stop(world, paths.socket, serving(world, config, number, paths, lock_service)),
             state_directory=str(arguments.state),
             certificate=certificate,
             signals=(signal.SIGINT, signal.SIGTERM),

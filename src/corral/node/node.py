@@ -117,11 +117,12 @@ EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 class NodeExit(NamedTuple):
-    """The reason why a node has ended. `again`: start another incarnation."""
+    """The reason why a node has ended. `again`: start another incarnation. `stopped`: an operator has stopped it."""
 
     reason: str
     again: bool
     clean: bool = False
+    stopped: bool = False
 
 
 @final
@@ -213,7 +214,7 @@ class Node:
         self._closing = False
         self._listeners: list[Listener] = []
         self._recovery_driver: Driver[RecoveryEvent]
-        self._leaving = False
+        self.is_leaving = False
         self.restarts = False  # It leaves for a planned restart (restart.py).
         self._returns_quiet = False
 
@@ -497,9 +498,9 @@ class Node:
 
     async def leave(self, *, restarts: bool = False) -> None:
         """Leaves the cluster cleanly. `ended` resolves when that is over, whether it was clean or not."""
-        if self._leaving:
+        if self.is_leaving:
             return
-        self._leaving, self.restarts = True, restarts
+        self.is_leaving, self.restarts = True, restarts
         # A quiet node joins at once if two others are a quorum, so a restart need not wait for the end of its echoes.
         others = 0 if self.view is None else len(self.view.members) - 1
         self._returns_quiet = restarts and others > 1 and self.agreement.membership.can_spare(self.me)
