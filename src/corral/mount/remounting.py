@@ -15,7 +15,8 @@ from corral.mount import servers
 from corral.mount.options import SWITCHES, MountOptions, parse
 
 NAME: Final = "corral-options:"
-FIXED: Final = frozenset({"local", "recovery", "keep_names", "returns", "discard"})  # fields of MountOptions
+# These are fields of MountOptions.
+FIXED: Final = frozenset({"local", "recovery", "keep_names", "returns", "discard", "kills", "grace"})
 
 
 def show_options(options: MountOptions) -> None:
@@ -40,11 +41,12 @@ def unchanged(mountpoint: str, texts: Sequence[str], *, sloppy: bool) -> Iterato
     """Yields a warning for each named option that a remount does not apply. Options that the mount has already pass,
     because mount(8) repeats those of /etc/fstab. A change of `discard` raises ClusterError unless `sloppy` is set; for
     the other options, existing scripts rely on exit status 0."""
-    words = [word for text in texts for word in text.split(",") if word in SWITCHES]
-    named = {SWITCHES[word][0]: word for word in words if SWITCHES[word][0] in FIXED}
+    words = [word for text in texts for word in text.split(",") if word in SWITCHES or word.startswith("grace=")]
+    fields = {word: SWITCHES[word][0] if word in SWITCHES else "grace" for word in words}
+    named = {fields[word]: word for word in words if fields[word] in FIXED}
     present = _shown_options(mountpoint) if named else None
     for field, word in named.items():
-        if present is None or getattr(present, field) != SWITCHES[word][1]:
+        if present is None or getattr(present, field) != getattr(parse([word]), field):
             sentence = (
                 f"a remount cannot apply `{word}`; to change that option, unmount {mountpoint} and mount it again"
             )
