@@ -6,6 +6,7 @@ from typing import Any, Final, final
 
 from corral.api.dlm import EUNLOCK, QUERY_ALL, QUEUE_CONVERT, QUEUE_GRANT, Completion, Lockspace, Request
 from corral.api.locknames import name_glock
+from corral.base.errors import LockLost
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Timer, World
@@ -220,7 +221,10 @@ class Glocks:
 
     def _submit(self, requests: Sequence[tuple[Glock, Any]]) -> None:
         assert self._lockspace is not None
-        handles = self._lockspace.submit([request for _, request in requests], self._completed, self._blocking)
+        try:
+            handles = self._lockspace.submit([request for _, request in requests], self._completed, self._blocking)
+        except LockLost:
+            return  # The mount learns of the loss in the next turn of the loop. It withdraws, which ends all waits.
         for (glock, request), handle in zip(requests, handles, strict=True):
             if request.op == "lock":
                 glock.handle = handle
