@@ -134,7 +134,6 @@ def many_files(directory: Path, known: int, opened: int) -> Iterator[None]:
             os.write(file, b"%d" % number)
             kept.append(file)
         else:
-            # A descriptor without an open file keeps the kernel from forgetting the file, as a full cache would.
             os.close(file)
     while True:
         for number, file in enumerate(kept):

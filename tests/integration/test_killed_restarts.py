@@ -15,14 +15,15 @@ pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
 KILL_POINTS = Path(__file__).parents[1] / "support" / "real" / "killpoints"
 
-# These are the steps in their order, and whether programs go on if the process or its guardian is killed there.
+# These are the steps in their order, and whether programs go on if the process or its guardian is killed there. With
+# None they go on if the guardian has started the successor by then.
 STEPS = {
     "after GraceKeeper.keep": (False, True),
     "after Pausing.pause": (False, True),
     "after Pausing.kernel_state": (False, True),
     "after GraceKeeper.release": (False, True),
     "before Guard.hand_over": (False, True),
-    "after Guard.hand_over": (True, False),
+    "after Guard.hand_over": (True, None),
     "before Restarting.take_locks": (True, True),
     "after succession.void_state": (False, True),
     "after Restarting.resume": (False, True),
@@ -81,13 +82,14 @@ def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
     cluster.server(1, other_than=old)
     stop.touch()
 
-    if STEPS[step][victim == "guardian"]:
-        assert holder.result() is None
+    error = holder.result()
+    assert STEPS[step][victim == "guardian"] in (None, error is None)
+    if error is None:
         assert not standby.has_result(0)
         written = holder("os.close(f) or written")
         assert standby.result() == b"synced".ljust(written, b"w")
     else:
-        assert holder.result() in ("EIO", "ENOTCONN", "ECONNABORTED")
+        assert error in ("EIO", "ENOTCONN", "ECONNABORTED")
         seen = standby.result()
         assert seen.startswith(b"synced")
         assert holder("os.write(f, b'late')") in ("EIO", "ENOTCONN")

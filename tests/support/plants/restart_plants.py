@@ -44,8 +44,17 @@ def successors_need_no_proof(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(GraceKeeper, "check", lambda *_: None)
 
 
-def node_ids_are_never_retired(patch: pytest.MonkeyPatch) -> None:
+def new_files_get_known_node_ids(patch: pytest.MonkeyPatch) -> None:
+    """A successor retires only the ids that its guardian has named."""
+    retire, inherit = KernelCaches.retire, KernelCaches.inherit_ids
+
+    def inherit_ids(self: KernelCaches, *ids: Any) -> None:
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr(KernelCaches, "retire", retire)
+            inherit(self, *ids)
+
     patch.setattr(KernelCaches, "retire", lambda *_: None)
+    patch.setattr(KernelCaches, "inherit_ids", inherit_ids)
 
 
 def the_backlog_is_refused(patch: pytest.MonkeyPatch) -> None:
@@ -76,7 +85,7 @@ PLANTS = (
     Plant(graces_keep_no_files, ("GFS-55",), restarts.calm),
     Plant(the_pause_leaves_the_caches, ("GFS-56",), restarts.calm),
     Plant(successors_need_no_proof, ("GFS-57",), restarts.calm),
-    Plant(node_ids_are_never_retired, ("FUSE-14",), restarts.faults),
+    Plant(new_files_get_known_node_ids, ("FUSE-14",), restarts.faults, 1),
     Plant(the_backlog_is_refused, ("SIM-21",), restarts.calm),
     Plant(kept_files_stay, ("SIM-22",), restarts.calm, 1),
 )

@@ -478,7 +478,7 @@ def test_a_command_that_unmounts_does_not_warn_about_itself(made, monkeypatch):
     monkeypatch.setattr(localmounts, "mounted_at", lambda path: SimpleNamespace(path=path, device=0))
     monkeypatch.setattr(localmounts, "end_mounts", lambda *_, **__: [])
     monkeypatch.setattr(localmounts, "cluster_waits_for", lambda _socket, **_: ("", None))
-    monkeypatch.setattr(Mounts, "server", lambda *_: ProcessId(1, 1, ""))
+    monkeypatch.setattr(localmounts.servers, "server_of", lambda _mounted: ProcessId(1, 1, ""))
     assert said_when_used_by(os.getpid()) == ""
     assert "is in use by program (7): these programs get I/O errors" in said_when_used_by(os.getpid(), 7)
 
