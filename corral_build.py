@@ -73,6 +73,7 @@ COMPILED = (
     "corral/fuse/requests.py",
     "corral/fuse/session.py",
     "corral/fuse/window.py",
+    "corral/fuse/writers.py",
     "corral/gfs/allocation.py",
     "corral/gfs/changes.py",
     "corral/gfs/commits.py",

@@ -147,3 +147,13 @@ def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
     cluster.crash(1)
     until(lambda: is_dead(str(cluster.mount(1))), "a dead mount")
     until(lambda: processes.has_died(guardian), "the end of the guardian")
+
+
+def test_a_program_cannot_sync_a_directory_whose_rename_may_be_lost(cluster):
+    renamer, syncer = cluster.puppet(1), cluster.puppet(1)
+    sync = "os.fsync(os.open('.', os.O_RDONLY))"
+    syncer(f"os.mkdir('before'); {sync}")
+    renamer("import threading; t = threading.Thread(target=os.rename, args=('before', 'after')); t.start(); t.join()")
+    cluster.server(1, other_than=cluster.crash(1))
+    assert syncer(sync) is None
+    assert renamer(sync) == "EIO" or "after" in syncer("os.listdir()")

@@ -30,13 +30,18 @@ class Process(NamedTuple):
     start: int
 
 
+def pid_of(thread: int) -> int:
+    """Returns 0 if the thread has ended."""
+    with suppress(OSError, ValueError), open(f"/proc/{thread}/status", "rb") as status:
+        return next((int(line.split()[1]) for line in status if line.startswith(b"Tgid:")), 0)
+    return 0
+
+
 def process_of(thread: int) -> Process | None:
     """Returns None if the thread has ended."""
-    with suppress(OSError, ValueError), open(f"/proc/{thread}/status", "rb") as status:
-        pid = next((int(line.split()[1]) for line in status if line.startswith(b"Tgid:")), 0)
-        if fields := fields_of(pid):
-            return Process(pid, int(fields[1]), int(fields[19]))
-    return None
+    pid = pid_of(thread)
+    fields = fields_of(pid) if pid else None
+    return Process(pid, int(fields[1]), int(fields[19])) if fields else None
 
 
 def ticks_now() -> int:

@@ -6,3 +6,7 @@ from corral.base.errors import ClusterError
 
 class Withdrawn(ClusterError):
     """The mount was given up because this node can no longer guarantee that its replies are right."""
+
+
+class LedgerError(ClusterError):
+    """A ledger cannot be read."""

@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterator
 from typing import Final, final
 
-from corral.base.errors import ClusterError
+from corral.fuse.errors import LedgerError
 
 MAGIC: Final = int.from_bytes(b"corralLG", "little")
 VERSION: Final = 1
@@ -39,10 +39,6 @@ DEAD: Final = 1 << 35  # Its data or its locks may be lost, so all its requests 
 FLAGS: Final = DIRECTORY - 1
 
 RETIRED: Final = 0  # A node id with this generation names no file any more.
-
-
-class LedgerError(ClusterError):
-    """A ledger cannot be read."""
 
 
 @final
@@ -118,7 +114,7 @@ class Ledger:
     """The ledger in the file `fd`, or a new one. Its tables are empty until `load`. Raises LedgerError.
 
     requests    the number of a request that waits
-    writers     a thread, and the transaction with the changes of a file that it has closed
+    writers     a process, and the transaction with its last change
     barred      a process, its start time, and the time of the failure, both in ticks since the boot
     handles     an open file, its node id, and its flags with the marks
     nodes       a node id, its generation, and the kernel's lookups

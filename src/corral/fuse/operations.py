@@ -12,7 +12,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from fcntl import F_RDLCK, F_UNLCK, F_WRLCK
-from typing import Any, Final, Protocol, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
 from corral.api.gfs import (
     FALLOC_KEEP_SIZE,
@@ -31,6 +31,7 @@ from corral.fuse import freezing, growing, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
+from corral.fuse.writers import Writers
 
 Payload: TypeAlias = bytes | Sequence[Buffer]
 Body: TypeAlias = tuple[Any, ...]
@@ -39,16 +40,6 @@ Handler: TypeAlias = Callable[[int, p.Head, Body], Any]
 _ATIME: Final = p.FATTR_ATIME | p.FATTR_ATIME_NOW  # with NOW set, the time in the request has no meaning
 _MTIME: Final = p.FATTR_MTIME | p.FATTR_MTIME_NOW
 _ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE})
-
-
-class Durability(Protocol):
-    """Shows which changes a crash of this process would lose."""
-
-    def unsynced(self, handle: int) -> int:
-        """Returns the transaction with the last change of an open file, or 0 if it is safe."""
-
-    def durable(self) -> int:
-        """Returns the newest durable transaction."""
 
 
 def _caller(head: p.Head, umask: int = 0) -> Caller:
@@ -62,7 +53,7 @@ class FuseOperations:
 
     def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies, ledger: Ledger) -> None:
         self.filesystem = filesystem
-        self.durability: Durability | None = None
+        self.writers: Final = Writers(ledger)
         self._ledger: Final = ledger
         self._setattrs = setattrs
         self.freezes: freezing.Freezes | None = None
@@ -94,26 +85,20 @@ class FuseOperations:
             self._count(entry)
         return replies.entry_out(entry)
 
+    def _made(self, head: p.Head, entry: Entry) -> bytes:
+        self.writers.has_changed(head[6])
+        return self._entry(entry)
+
     def _count(self, entry: Entry) -> None:
         lookups = self.known[entry.ino] = self.known.get(entry.ino, 0) + 1
         self._ledger.nodes.put(entry.ino, entry.generation, lookups)
 
     def inherit(self) -> None:
         """Takes over the references in the ledger, which an earlier process has given to the kernel."""
-        for thread in list(self._ledger.writers.at):  # Their changes are durable, or they are barred.
-            self._ledger.writers.remove(thread)
+        self.writers.clear()  # Their changes are durable, or they are barred.
         self.known.update({node: lookups for node, _, lookups in self._ledger.nodes.rows()})
         for handle, node, flags in self._ledger.handles.rows():
             self._note_open(handle, node, flags & FLAGS, direct=is_direct(flags & FLAGS) and not flags & DIRECTORY)
-
-    def forget_durable(self) -> None:
-        """Removes the writers from the ledger whose changes have become durable."""
-        writers = self._ledger.writers
-        if writers.at and self.durability is not None:
-            durable = self.durability.durable()
-            for thread, transaction, _ in writers.rows():
-                if transaction <= durable:
-                    writers.remove(thread)
 
     def forget(self, node: int, lookups: int) -> None:
         """The kernel dropped lookups. It cannot drop more than it has, so a surplus is counted and ignored."""
@@ -163,29 +148,31 @@ class FuseOperations:
 
     async def mknod(self, node: int, head: p.Head, body: Body) -> Payload:
         mode, rdev, umask, _, name = body
-        return self._entry(await self.filesystem.mknod(node, name, mode, rdev, _caller(head, umask)))
+        return self._made(head, await self.filesystem.mknod(node, name, mode, rdev, _caller(head, umask)))
 
     async def mkdir(self, node: int, head: p.Head, body: Body) -> Payload:
         mode, umask, name = body
-        return self._entry(await self.filesystem.mkdir(node, name, mode, _caller(head, umask)))
+        return self._made(head, await self.filesystem.mkdir(node, name, mode, _caller(head, umask)))
 
     async def symlink(self, node: int, head: p.Head, body: Body) -> Payload:
         name, target = body
-        return self._entry(await self.filesystem.symlink(node, name, target, _caller(head)))
+        return self._made(head, await self.filesystem.symlink(node, name, target, _caller(head)))
 
     async def link(self, node: int, head: p.Head, body: Body) -> Payload:
         old_node, name = body
         self._setattrs.named(head[6], old_node)
         entry = await self.filesystem.link(old_node, node, name, _caller(head))
         self._setattrs.made(old_node)
-        return self._entry(entry)
+        return self._made(head, entry)
 
     async def unlink(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.unlink(node, body[0], _caller(head))
+        self.writers.has_changed(head[6])
         return b""
 
     async def rmdir(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.rmdir(node, body[0], _caller(head))
+        self.writers.has_changed(head[6])
         return b""
 
     async def rename(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -193,6 +180,7 @@ class FuseOperations:
         flags = body[1] if head[1] == p.RENAME2 else 0
         self._setattrs.renaming(head[6], (node, body[-2]), (body[0], body[-1]))
         await self.filesystem.rename(node, body[-2], body[0], body[-1], flags, _caller(head))
+        self.writers.has_changed(head[6])
         return b""
 
     async def readlink(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -208,6 +196,7 @@ class FuseOperations:
     async def setattr(self, node: int, head: p.Head, body: Body) -> Payload:
         handle = body[2] if body[0] & p.FATTR_FH else None
         attributes, valid_ns = await self.filesystem.setattr(node, _changes(body), handle, _caller(head))
+        self.writers.has_changed(head[6])
         if stat.S_ISREG(attributes.mode):
             self._setattrs.made(node)
         # Older kernels use this reply even if a notification has dropped the attributes in the meantime.
@@ -254,7 +243,7 @@ class FuseOperations:
             # Another node has created the file first. ESTALE makes the kernel look up again and open that file, with
             # its permissions.
             raise OSError(errno.ESTALE, "another node has created the file in the meantime") from None
-        return self._entry(entry) + self._open_out(entry.ino, opened, flags)
+        return self._made(head, entry) + self._open_out(entry.ino, opened, flags)
 
     async def read(self, node: int, head: p.Head, body: Body) -> Payload:
         if body[0] in self._direct and not body[3] & p.READ_LOCK_OWNER:
@@ -285,9 +274,7 @@ class FuseOperations:
         return replies.write_out(written)
 
     async def flush(self, node: int, head: p.Head, body: Body) -> Payload:
-        if self.durability is not None and head[6] and (transaction := self.durability.unsynced(body[0])):
-            known = self._ledger.writers.get(head[6])
-            self._ledger.writers.put(head[6], transaction if known is None else max(transaction, known[0]), 0)
+        self.writers.closes(head[6], body[0])
         await self.filesystem.flush(node, body[0], body[3])
         return b""
 
@@ -298,7 +285,7 @@ class FuseOperations:
 
     async def fsync(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.fsync(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
-        self.forget_durable()
+        self.writers.forget_durable()
         return b""
 
     async def fallocate(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -367,6 +354,7 @@ class FuseOperations:
 
     async def fsyncdir(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.fsyncdir(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
+        self.writers.forget_durable()
         return b""
 
     # --- locks ---------------------------------------------------------------------------------------------------

@@ -55,9 +55,10 @@ from corral.fuse.interrupts import READ_ONLY, Signalled
 from corral.fuse.ledger import MINOR, Ledger
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
-from corral.fuse.operations import Durability, FuseOperations, Payload
+from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.requests import FuseStatistics, Waiting, most_used
 from corral.fuse.window import STALLED_NS, TransferWindow
+from corral.fuse.writers import Durability
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # the session's share of the 5 ms that one turn of the loop may take
@@ -189,9 +190,11 @@ class Session:
         return backlog
 
     def watch_durability(self, durability: Durability) -> None:
-        """Keeps the threads in the ledger whose closed files have changes that are not durable."""
-        self._operations.durability = durability
-        self._operations.forget_durable()
+        """Keeps the processes in the ledger whose changes are not durable."""
+        writers = self._operations.writers
+        writers.durability = durability
+        writers.forget_durable()
+        writers.forget_threads()
         if self.barred is not None and not self.barred.is_needed:
             self.barred = None
         if self._serving:
@@ -695,7 +698,8 @@ class Session:
                 self.unmounted.set_result(None)
             self._end(None)
         else:
-            self._stop_reading()  # No guardian can keep this connection.
+            self.leaves = lambda _reason: False  # No guardian can keep this connection.
+            self._stop_reading()
             self._end(Withdrawn(f"the kernel's connection was aborted ({error.strerror})"))
         self._stop_reading()
 
@@ -709,7 +713,7 @@ class Session:
             return
         self._serving = False
         self._failure = failure
-        if failure is not None and self._reading and self.leaves(str(failure) or repr(failure)):
+        if failure is not None and self.leaves(str(failure) or repr(failure)):
             self.has_left = True
             self._stop_reading()
         else:

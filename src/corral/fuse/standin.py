@@ -47,9 +47,9 @@ class StandIn:
         """Returns when the kernel has dropped its caches. `passed` has the requests of a restart that has failed."""
         ledger, since = self._ledger, ticks_now()
         losses = mark_losses(ledger)
-        for thread in list(ledger.writers.at):
-            self.barred.bar(thread, since)
-            ledger.writers.remove(thread)
+        for pid in list(ledger.writers.at):
+            self.barred.bar(pid, since)
+            ledger.writers.remove(pid)
         # The search comes before the first error, because a program that gets one may close its files and go on.
         for pid in await self._find_victims(losses):
             self.barred.bar(pid, since)

@@ -185,6 +185,10 @@ class GfsFilesystem:
         has_data = inode.data is not None and not inode.data.is_clean
         return inode.transaction if has_data or inode.metadata_transaction > self.durable() else 0
 
+    def newest(self) -> int:
+        """Returns the newest transaction that has a change."""
+        return self.volume.journal.newest
+
     def durable(self) -> int:
         """Returns the newest durable transaction."""
         return self.volume.journal.durable

@@ -16,7 +16,8 @@ from corral.fuse import ledger as ledgers
 from corral.fuse import protocol as p
 from corral.fuse.backlog import head_of, read_backlog, write_backlog
 from corral.fuse.barred import Barred, ticks_now
-from corral.fuse.ledger import DEAD, FLOCKED, RETIRED, Ledger, LedgerError
+from corral.fuse.errors import LedgerError
+from corral.fuse.ledger import DEAD, FLOCKED, RETIRED, Ledger
 from corral.fuse.victims import mark_losses
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
 from tests.support.plants.beside import caught_by

@@ -243,6 +243,11 @@ class Journal:
         return len(running.metas) + running.reserved >= self.limit or len(running.when_durable) >= RELEASES_MAX
 
     @property
+    def newest(self) -> int:
+        """The number of the newest transaction that has a change."""
+        return self.running.number if self.running else self.running.number - 1
+
+    @property
     def all_durable(self) -> bool:
         """True if every change up to now is durable, file data included."""
         return self.durable >= self.running.number - 1 and not self.running
@@ -310,8 +315,7 @@ class Journal:
     async def _request(self, kind: int, glock: Glock | None) -> None:
         if self.broken is not None:
             raise self._error()
-        number = self.running.number if self.running else self.running.number - 1
-        job = Job(kind, number, glock, self.world.future())
+        job = Job(kind, self.newest, glock, self.world.future())
         self._jobs.append(job)
         if not self._serving:
             self._serving = True

@@ -1,0 +1,65 @@
+"""Keeps the processes in the ledger whose changes a crash of the mount would lose, so that it bars them (FUSE-15).
+
+An open file shows that by itself. These are the other changes: those of a closed file, of names and of attributes.
+"""
+
+from typing import Final, Protocol, final
+
+from corral.fuse.barred import pid_of
+from corral.fuse.ledger import Ledger
+
+
+class Durability(Protocol):
+    """Shows which changes a crash of this process would lose."""
+
+    def unsynced(self, handle: int) -> int:
+        """Returns the transaction with the last change of an open file, or 0 if it is safe."""
+
+    def newest(self) -> int:
+        """Returns the newest transaction that has a change."""
+
+    def durable(self) -> int:
+        """Returns the newest durable transaction."""
+
+
+@final
+class Writers:
+    """It notes nothing until `durability` is set."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.durability: Durability | None = None
+        self._table: Final = ledger.writers
+        self._pids: Final[dict[int, int]] = {}  # These are by thread, because a thread can end before its process.
+
+    def closes(self, thread: int, handle: int) -> None:
+        if self.durability is not None:
+            self._note(thread, self.durability.unsynced(handle))
+
+    def has_changed(self, thread: int) -> None:
+        if self.durability is not None and (transaction := self.durability.newest()) > self.durability.durable():
+            self._note(thread, transaction)
+
+    def _note(self, thread: int, transaction: int) -> None:
+        if not thread or not transaction:
+            return
+        pid = self._pids.get(thread)
+        if pid is None:
+            pid = self._pids[thread] = pid_of(thread) or thread
+        known = self._table.get(pid)
+        if known is None or known[0] < transaction:
+            self._table.put(pid, transaction, 0)
+
+    def forget_durable(self) -> None:
+        if self._table.at and self.durability is not None:
+            durable = self.durability.durable()
+            for pid, transaction, _ in self._table.rows():
+                if transaction <= durable:
+                    self._table.remove(pid)
+
+    def forget_threads(self) -> None:
+        """It must be called from time to time, because the number of a thread can be used again."""
+        self._pids.clear()
+
+    def clear(self) -> None:
+        for pid in list(self._table.at):
+            self._table.remove(pid)
