@@ -93,7 +93,7 @@ class Image:
     def check_unchanged(self, blocks: list[bytes]) -> None:
         """Waits until the node has no write left and works again, and reads the image through both nodes."""
         idle = "! grep -q '[1-9]' /sys/block/{sd,dm-}*/inflight"
-        self.stage.corral.mount_again(HOST)
+        self.stage.corral.wait_served(HOST)
         wait_for("the end of all writes", lambda: self.rig.attempt(HOST, idle).status == 0)
         for node in (OTHER, HOST):
             assert self.read(node) == blocks, "a write of the killed mount has arrived after the recovery"

@@ -26,7 +26,7 @@ GROWTH_MIB: Final = 64
 class Circumstances(NamedTuple):
     stage: Stage
     cut: frozenset[int] = frozenset()  # the nodes that have no cluster network
-    unmounted: frozenset[int] = frozenset()  # the nodes whose mount was killed
+    unmounted: frozenset[int] = frozenset()  # the nodes whose mount was killed, and may not be back yet
 
     def others_go_on(self, lun: int = 1) -> None:
         """The nodes that have their disk do not wait for STRUCK. If another node is cut off, they need its vote."""
@@ -216,7 +216,7 @@ def during_a_replay(stage: Stage, fault: Fault) -> None:
     stage.array.mend(1, after=SLOW_SECONDS)
     fault(Circumstances(stage, unmounted=frozenset({VICTIM})))
     stage.writers.wait_working([WITNESS])
-    stage.corral.mount_again(VICTIM)
+    stage.corral.wait_served(VICTIM)
 
 
 def during_a_grow(stage: Stage, fault: Fault) -> None:

@@ -65,7 +65,10 @@ def kill_mount(stage: Stage, node: int) -> str:
         array.release_writes(LUN)
     wait_for("the replay", lambda: replays(stage) - before, pause=3)  # Each look reads the whole LUN.
     replayed = time.monotonic()
-    assert not unfinished_writes(stage, node), "the killed mount has writes under way after the replay"
+    # The successor may write by now. The threads of the killed process last as long as their writes.
+    threads = rig.attempt(node, f"ps -L -o stat= -p {pid}").output.split()
+    assert all(state.startswith("Z") for state in threads), "the killed mount still has threads after the replay"
+    wait_for("the end of all writes of the node", lambda: not unfinished_writes(stage, node))
     return (
         f"the array held {held} writes of the killed mount for {released - killed:.0f} s without a replay; "
         f"the replay was on the LUN {replayed - released:.0f} s after their release"

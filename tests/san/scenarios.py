@@ -71,6 +71,7 @@ STORIES: Final = {
     "direct-killed-slow": direct.killed_on_a_slow_disk,
     "direct-killed-no-paths": direct.killed_without_paths,
     "direct-paths-lost": direct.paths_lost,
+    "node-restarted": stories.node_restarted,
     "node-added": stories.node_added,
     "demo": vm.demo,
 }
@@ -79,7 +80,7 @@ STORIES: Final = {
 PLAN: Final = {
     THREE: (
         "coherence check-device snapshot thaws power-lost cut-off node-frozen network-down "
-        "keys-lost-then-fence later-path",
+        "keys-lost-then-fence later-path node-restarted",
         "",
         "no-fault paths-lost one-path-lost frozen-30 frozen-90 restart keys-lost thin-full late-write foreign-key "
         "former-keys all-power-lost frozen-600",

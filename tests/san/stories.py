@@ -8,6 +8,7 @@ from typing import Final
 
 from tests.san import faults
 from tests.san.faults import GROWTH_MIB, STRUCK, VICTIM, WITNESS, size_of
+from tests.san.holders import Holder, mount_point_stays
 from tests.san.stage import Stage
 from tests.support.san import records
 from tests.support.san import shape as names
@@ -89,6 +90,27 @@ def path_appears_later(stage: Stage) -> None:
     assert not [each for each in stage.writers.attempts(1, [VICTIM], since) if each.error]
 
 
+# -- a planned restart
+
+
+def node_restarted(stage: Stage) -> None:
+    """A program keeps its open file and its flock, and a standby on another node gets the lock only after its end."""
+    host, other = max(stage.nodes), min(stage.nodes)
+    with mount_point_stays(stage), Holder(stage, host) as holder:
+        holder.wait_working()
+        with Holder(stage, other, holder.path) as standby:
+            standby.wait_waiting()
+            before = stage.corral.mount_pid(host)
+            stage.corral.node("restart", names.host_name(host))
+            assert stage.corral.mount_pid(host) != before
+            holder.wait_working()
+            assert standby.lines() == [], "the standby has got the lock or an error"
+            holder.stop()
+            standby.wait_working()
+            holder.check_kept(other)
+            assert min(standby.acknowledged()) > max(holder.acknowledged())
+
+
 # -- the nodes change
 
 
@@ -116,15 +138,25 @@ def node_added(stage: Stage) -> None:
 
 
 def cuts(stage: Stage) -> None:
-    """Exactly one node goes on after each cut, and the other one comes back."""
+    """Exactly one node goes on after each cut, and the other one comes back on the same mount point. A program with an
+    open file and a lock only pauses on the first node, and gets nothing but EIO on the second."""
     stage.may_fail(*stage.nodes)
     chance, winners = random.Random(1), []
     for _ in range(stage.options.cuts):
-        time.sleep(chance.uniform(0, 2))
-        stage.cut(chance.choice((1, 2)))
-        winners.append(survivor(stage))
-        stage.heal()
-        stage.writers.wait_working()
+        with mount_point_stays(stage), Holder(stage, 1) as first, Holder(stage, 2) as second:
+            first.wait_working()
+            second.wait_working()
+            time.sleep(chance.uniform(0, 2))
+            stage.cut(chance.choice((1, 2)))
+            winners.append(survivor(stage))
+            winner, loser = (first, second) if winners[-1] == 1 else (second, first)
+            last = loser.acknowledged()
+            stage.heal()
+            stage.writers.wait_working()
+            loser.expect_barred()
+            assert loser.acknowledged() == last, "a write has succeeded after the fence"
+            winner.wait_working()
+            loser.check_kept(loser.node)
         wait_for("the keys", lambda: stage.corral.is_guarded(1))
     stage.notes.append(f"{len(winners)} cuts: n1 won {winners.count(1)}, n2 won {winners.count(2)}")
 

@@ -128,13 +128,17 @@ class Corral:
         return whole and array.is_reserved(lun)
 
     def mount_pid(self, node: int) -> int:
-        return int(self.rig.run(node, f"pgrep --full 'gfs [m]ount .* {mountpoint(1)} '"))
+        """Waits until a process serves the mount. It has the name of the connection, as a guardian that waits has."""
+        script = f"""
+            connection=$(awk '$5 == "{mountpoint(1)}" {{ print substr($3, 3) }}' /proc/self/mountinfo)
+            pid=$(pgrep --newest --exact corral:$connection) && ! grep -q mount.guardian /proc/$pid/cmdline && echo $pid
+        """
+        return int(wait_for(f"the process of the mount on node {node}", lambda: self.rig.attempt(node, script).output))
 
-    def mount_again(self, node: int, lun: int = 1) -> None:
-        """Replaces a mount that has ended, as an operator does."""
-        place = mountpoint(lun)
-        served = f"test -e {place}/common"
-        wait_for(f"a mount on node {node}", lambda: self.rig.attempt(node, f"{served} || mount {place}").status == 0)
+    def wait_served(self, node: int, lun: int = 1) -> None:
+        """Waits until a mount that has failed works again. Nothing mounts it anew."""
+        served = f"timeout --signal KILL 20 cat {mountpoint(lun)}/common > /dev/null"
+        wait_for(f"the mount on node {node}", lambda: self.rig.attempt(node, served).status == 0)
 
     def fsck(self, image: Path) -> None:
         done = subprocess.run([CORRAL, "gfs", "fsck", image], capture_output=True, text=True, timeout=PATIENCE)

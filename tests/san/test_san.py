@@ -15,6 +15,7 @@ from tests.support.san.rig import ROOT, missing, wait_for
 CHOSEN = (
     "three/coherence",
     "three/snapshot",
+    "three/node-restarted",
     "three/paths-lost/alone",
     "three/keys-lost/fence",
     "two/grow",

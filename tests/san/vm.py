@@ -68,7 +68,7 @@ class RigHosts:
 
     def finish(self) -> str:
         self.rig.run(1, f"rm {self.image(1)}")
-        self.stage.corral.mount_again(2)
+        self.stage.corral.wait_served(2)
         self.stage.writers.resume()
         return ""
 

@@ -1,8 +1,11 @@
 """A program that writes to a shared filesystem and reports each result: writer.py DIRECTORY NODE REPORT
 
-One thread writes files of this node. Another appends to a log of all nodes, under flock. A line of the report is
+One process writes files of this node. Another appends to a log of all nodes, under flock. A line of the report is
 `own|common NAME BEGAN ENDED RESULT`, where RESULT is the offset that fsync has acknowledged, or the name of an error.
 Nothing stays open between two records, and no directory is made, so without a mount every attempt fails.
+
+A process ends at its first error, because a failed mount may have barred it. Its parent, which never uses the
+filesystem, starts the next one.
 """
 
 import contextlib
@@ -12,7 +15,6 @@ import itertools
 import os
 import socket
 import sys
-import threading
 import time
 
 CLOCK = ("10.77.3.1", 37)
@@ -74,9 +76,27 @@ def run(kind, directory, node, report):
             result = errno.errorcode[error.errno]
         os.write(report, f"{kind} {name} {began:.3f} {now():.3f} {result}\n".encode())
         time.sleep(PAUSE)
+        if isinstance(result, str):
+            return
+
+
+def main(directory, node, report):
+    descriptor = os.open(report, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+
+    def start(kind):
+        if pid := os.fork():
+            return pid
+        run(kind, directory, node, descriptor)
+        sys.exit()
+
+    kinds = {start(kind): kind for kind in SIZES}
+    while True:
+        pid, status = os.wait()
+        if status:
+            sys.exit(f"a writer has ended with the status {status}")
+        kind = kinds.pop(pid)
+        kinds[start(kind)] = kind
 
 
 if __name__ == "__main__":
-    descriptor = os.open(sys.argv[3], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-    for each in SIZES:
-        threading.Thread(target=run, args=(each, sys.argv[1], sys.argv[2], descriptor)).start()
+    main(*sys.argv[1:])
