@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-peers bench-vm bench-lockpeers bench-growth bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -168,6 +168,9 @@ bench-lockpeers: $(STAMP)  ## locks of threads beside Redis and etcd, an idle no
 
 bench-growth: $(STAMP)  ## what each item costs when there are 10 and 100 times as many: files, locks, programs, nodes (an hour)
 	$(BIN)/python -m bench.wheel growth
+
+bench-restarts: $(STAMP)  ## the pause of 200 restarts under SQLite and fio, which check their data (root; half an hour; OPTIONS)
+	$(BIN)/python -m bench.wheel restarts $(OPTIONS)
 
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks
 	$(BIN)/python -m bench.dlm
