@@ -146,8 +146,7 @@ class Attachment:
         return "the other mounts to admit this program (`corral status` shows the cause)"
 
     def _changed(self) -> None:
-        running = self._filesystem.volume.journal.running
-        self._confirmed = running.number if running else running.number - 1
+        self._confirmed = self._filesystem.newest()
 
     # -- the end
 
