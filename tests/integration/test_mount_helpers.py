@@ -191,15 +191,17 @@ STALLING = """
 def test_the_agent_reports_a_mount_as_running_during_a_restart_of_corrald(run: Run) -> None:
     run(f"""{STALLING}
         "$agent" start
-        exec 3> mnt/open
-        restart 3>&- & restarting=$!
+        mkfifo words
+        cat words > mnt/open & user=$!  # This shell keeps no file there, because each child would wait to close it.
+        until [ -e mnt/open ]; do sleep 0.1; done
+        restart & restarting=$!
         wait_stalled
-        "$agent" monitor 3>&-
+        timeout 20 "$agent" monitor
         rm stall
         wait $restarting
         "$agent" monitor
-        echo kept >&3
-        exec 3>&-
+        echo kept > words
+        wait $user
         [ "$(cat mnt/open)" = kept ]
         "$agent" stop
         returns 7 "$agent" monitor
@@ -217,7 +219,7 @@ def test_the_agent_stops_a_mount_that_waits_for_its_next_process(run: Run, user:
         wait_stalled
         returns 1 wait $restarting
         successor=$(pgrep --full "corral.mount.successor $PWD/mnt") guardian=$(pgrep --full "mount.guardian $PWD/mnt")
-        "$agent" stop
+        timeout 100 "$agent" stop
         returns 7 "$agent" monitor
         until has_ended "$successor" && has_ended "$guardian"; do sleep 0.1; done
         [ -z "$user" ] || kill "$user" || true

@@ -18,6 +18,9 @@ device=$OCF_RESKEY_device directory=$OCF_RESKEY_directory options=$OCF_RESKEY_op
 
 is_mounted() { findmnt --noheadings --types fuse.corral --mountpoint "$directory" > /dev/null; }
 
+# Without -c, umount(8) examines the directory first, and would wait with a mount that waits for its next process.
+unmount() { umount -c "$@" "$(realpath --canonicalize-missing "$directory")"; }
+
 monitor() {
     is_mounted || return 7
     # The kernel answers a plain stat from its cache, also when the process of the mount has ended; statfs reaches it.
@@ -42,14 +45,14 @@ start() {
 stop() {
     for signal in TERM KILL; do
         is_mounted || return 0
-        umount "$directory" && return 0
+        unmount && return 0
         is_mounted || return 0  # it also fails after the unmount, if data could not be written
         # fuser waits too while the mount waits. The programs of such a mount get errors instead of a signal.
         timeout 20 sh -c 'fuser --kill "-$1" --ismountpoint --mount "$2" & wait $!' sh "$signal" "$directory"
-        [ $? != 124 ] || umount -f "$directory"
+        [ $? != 124 ] || unmount -f
         sleep 3
     done
-    umount "$directory" || ! is_mounted
+    unmount || ! is_mounted
 }
 
 validate() {
