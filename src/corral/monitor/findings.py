@@ -207,7 +207,8 @@ class PortOutside(HealthFinding, frozen=True):
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        text = "keep that port open until you have unmounted the filesystems and restarted corrald"
+        unmounted = "" if node in site.keep_mounts else "unmounted the filesystems and "
+        text = f"keep that port open until you have {unmounted}restarted corrald"
         return site.with_restart(node, site.step(node, text, ""))
 
 

@@ -73,7 +73,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     installations = {node: _condition(state).installation for node, state in snapshot.known.items()}
     local = installations[snapshot.asked].local_cluster
     mountpoints = {node: _mountpoints(state) for node, state in snapshot.known.items()}
-    site = Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot))
+    keep = [node for node, state in snapshot.known.items() if state.restarts]
+    site = Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot), keep_mounts=keep)
     return replace(_verdict(failed, site), maintenance=tuple(_maintenance(snapshot, site)))
 
 

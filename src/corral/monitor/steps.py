@@ -1,7 +1,7 @@
 """The commands that an operator runs on one cluster. They differ between a local cluster and a cluster of machines."""
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from corral.base.ids import NodeId
@@ -23,7 +23,7 @@ class Site(NamedTuple):
     """The facts about a cluster that causes and next steps are worded from. `asked` is the node on which the operator
     works, and 0 if that is not known. `local` is the directory of a local cluster, and empty for a cluster of
     machines. `needed` has the nodes without which the quorum would be lost, each with the absent nodes. `answers`
-    is False if no corrald has answered."""
+    is False if no corrald has answered. `keep_mounts` has the nodes whose version keeps its mounts in a restart."""
 
     names: NodeNames
     asked: NodeId
@@ -33,6 +33,7 @@ class Site(NamedTuple):
     needed: Mapping[NodeId, Sequence[NodeId]] = {}
     local_filesystem: bool = False
     answers: bool = True
+    keep_mounts: Collection[NodeId] = ()
 
     def node(self, node: NodeId) -> str:
         return f"node {self.names.label(node)}" if node else "this node"
@@ -76,8 +77,10 @@ class Site(NamedTuple):
         return NextStep(step.text, " && ".join(filter(None, (step.command, self._restart(node)))))
 
     def _restart(self, node: NodeId) -> str:
-        """The unmount comes first, because it fails while a program uses the mount. A restart would end the mount
-        under that program, which would then write into the directory below it."""
+        """With an earlier version the unmount comes first, because it fails while a program uses the mount. A restart
+        would end the mount under that program, which would then write into the directory below it."""
+        if node in self.keep_mounts:
+            return self._local("restart", node) if self.local else self.corral(node, "node", "restart")
         if self.local:
             return f"{self._local('stop', node)} && {self.start(node)}"
         mounted = self.mountpoints.get(node)

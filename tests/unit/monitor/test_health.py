@@ -335,6 +335,13 @@ def test_no_step_restarts_a_node_that_the_quorum_needs(local, members):
         assert check.next_step.endswith("would cost the quorum now, so first bring back node 3 (gamma)")
 
 
+def test_a_node_that_keeps_its_mounts_restarts_without_an_unmount():
+    state = on_2(view=OUTSIDE).known[2]
+    (check,) = verdict_of(snapshot_of({2: replace(state, restarts=True)})).checks
+    assert check.command == "corral node restart"
+    assert "unmount" not in check.next_step
+
+
 @pytest.mark.parametrize(("two_node", "command"), [(True, RESTART), (False, "")])
 def test_one_of_two_nodes_restarts_only_if_the_other_continues_alone(two_node, command):
     pair = {"nodes": state_of(1).membership.nodes[:2]} | OUTSIDE
