@@ -25,8 +25,12 @@ PORT = 2222
 GROUPS = Path("/sys/fs/cgroup/systemd")
 BY_ID = "/dev/disk/by-id"
 
-# Files of this machine that a new one does not have: corral, settings of pip, and services that start by themselves.
-HIDDEN = "etc/corral var/lib/corral opt/corral etc/pip.conf etc/xdg/pip etc/systemd/system/*.wants var/log/corrald.log"
+# Files of this machine that a new one does not have: corral, settings of pip, services that start by themselves, and
+# the programs that each login starts.
+HIDDEN = (
+    "etc/corral var/lib/corral opt/corral etc/pip.conf etc/xdg/pip etc/systemd/system/*.wants var/log/corrald.log "
+    "root/.bashrc"
+)
 
 BOOT = f"""
 set -e
@@ -115,6 +119,7 @@ class Machines:
         key, known = directory / "key", directory / "known_hosts"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         config = [f"IdentityFile {key}", f"UserKnownHostsFile {known}", f"Port {PORT}", "User root"]
+        config.append("KexAlgorithms curve25519-sha256")  # The default takes several times as long.
         with ExitStack() as stack:
             self.network = netns.Network(len(names) + 1)
             stack.callback(self.network.close)

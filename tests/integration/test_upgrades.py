@@ -84,6 +84,10 @@ class Cluster:
     def incarnation(self, name: str) -> int:
         return json.loads(self.run(name, "corral cman status --json || true") or "{}").get("incarnation", 0)
 
+    def installed(self, name: str) -> str:
+        """Returns the version that corrald would announce after a restart."""
+        return self.run(name, "/opt/corral/bin/python -c 'from corral.base.version import *; print(VERSION)'").strip()
+
     def wait_healthy(self) -> None:
         until(lambda: self.run("alpha", "corral health || true").startswith("HEALTH_OK"), "a healthy cluster")
 
@@ -172,11 +176,16 @@ def test_a_stop_also_unmounts_under_an_open_file(cluster: Cluster) -> None:
 
 
 def test_the_mount_point_outlives_a_crash_of_corrald(cluster: Cluster) -> None:
+    """These machines cannot notify systemd of an empty control group. So after the end of the main process, it would
+    wait for the whole time of a stop."""
+    short = "/run/systemd/system/corrald.service.d"
+    cluster.run("beta", f"mkdir {short}; printf '[Service]\\nTimeoutStopSec=2\\n' > {short}/short.conf")
+    cluster.run("beta", "systemctl daemon-reload")
     cluster.start_writer("beta")
     mount = cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}")
     cluster.run("beta", "systemctl kill --kill-whom=main --signal=KILL corrald")
     until(lambda: cluster.state("beta", "writer") == "failed", "an error of the writer")
-    cluster.run("beta", f"timeout 200 touch {PLACE}/back")
+    cluster.run("beta", f"timeout 200 touch {PLACE}/back && rm -r {short} && systemctl daemon-reload")
     assert cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}") == mount
     assert cluster.groups("beta") == {"srv-data.mount"}
     assert cluster.below("beta") == ""
@@ -201,7 +210,7 @@ def test_an_upgrade_does_not_restart_a_node_whose_new_version_would_not_start(cl
     assert "the installed version would not start: planted" in done.stderr
     assert "not complete on alpha, beta, gamma" in done.stderr
     assert [cluster.incarnation(name) for name in NAMES] == before
-    assert [NEXT in cluster.run(name, "corral --version") for name in NAMES] == [True, False, False]
+    assert [cluster.installed(name) == NEXT for name in NAMES] == [True, False, False]
     cluster.goes_on(*NAMES)
 
 
@@ -241,7 +250,7 @@ def test_an_upgrade_changes_nothing_while_a_node_is_down(cluster: Cluster) -> No
     done = cluster.corral("upgrade")
     assert done.returncode == 1
     assert "gamma: its corrald does not answer" in done.stderr
-    assert NEXT in cluster.run("alpha", "corral --version")
+    assert cluster.installed("alpha") == NEXT
 
 
 def test_without_a_file_the_machines_get_the_version_of_the_command(cluster: Cluster) -> None:

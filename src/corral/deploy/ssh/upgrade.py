@@ -252,9 +252,10 @@ def _way_back(target: Target) -> str:
         else f"{target.prefix}/bin/pip install --no-deps --force-reinstall FILE.whl"
     )
     restart = "then `systemctl restart corrald`. Mounts that wait go on by themselves"
+    version = f"version {target.version}"
     if not target.keeps_mounts:
-        restart = "unmount, and run `systemctl restart corrald`"
-    return f"To go back, install version {target.version} on {target.shell.name} with `{install}`, {restart}"
+        version, restart = "the earlier version", "unmount, and run `systemctl restart corrald`"
+    return f"To go back, install {version} on {target.shell.name} with `{install}`, {restart}"
 
 
 def _left(targets: Sequence[Target]) -> str:
