@@ -25,7 +25,7 @@ def up(count):
     )
 
 
-@pytest.mark.parametrize("page", ["add-node.md", "replace-node.md", "maintenance.md"])
+@pytest.mark.parametrize("page", ["add-node.md", "replace-node.md", "maintenance.md", "start-and-stop.md"])
 def test_the_page_of_the_guide(page, tmp_path):
     try:
         run_page(page, tmp_path)
