@@ -101,7 +101,7 @@ def node_restarted(stage: Stage) -> None:
         with Holder(stage, other, holder.path) as standby:
             standby.wait_waiting()
             before = stage.corral.mount_pid(host)
-            stage.corral.node("restart", names.host_name(host))
+            stage.rig.run(host, "corral node restart")
             assert stage.corral.mount_pid(host) != before
             holder.wait_working()
             assert standby.lines() == [], "the standby has got the lock or an error"
