@@ -74,6 +74,8 @@ def test_the_option_shrinks_the_image_and_wrong_places_are_refused(tmp_path: Pat
             "gfs", "mount", "-oremount,ro,discard,nokeepnames", str(image), str(where)
         ).stderr.splitlines()
         assert "cannot apply `nokeepnames`" in warning
+        warnings = command("gfs", "mount", "-oremount,ro,grace=5,lost=kill", str(image), str(where)).stderr
+        assert ("cannot apply `grace=5`" in warnings, "cannot apply `lost=kill`" in warnings) == (True, True)
         assert "read-only" in command("gfs", "trim", str(where), check=False).stderr
     assert "no filesystem of corral" in command("gfs", "trim", str(where), check=False).stderr
     assert json.loads(command("gfs", "fsck", str(image), "--json").stdout)["findings"] == []
