@@ -108,6 +108,8 @@ def test_a_call_that_waits_for_the_node_can_be_killed_and_the_mount_unmounted(cl
     waiter, killed = cluster.puppet(1), cluster.puppet(1)
     processes.kill([processes.read_pid_file(cluster.layout.node(1).pid)])
     until(lambda: (found := cluster.waiting(1)) and "corrald" in found.error, "the guardian to wait for corrald")
+    entry = cluster.cluster.status()["nodes"]["1"]
+    assert (entry["mounted"], entry["waiting_mount"]) == (False, True)
     for puppet in (waiter, killed):
         puppet.begin("os.listdir() is not None")
     assert not waiter.has_result(0.5)

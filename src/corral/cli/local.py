@@ -188,7 +188,7 @@ def _print_status(found: LocalStatus) -> None:
     remarks = {} if snapshot is None else {node.id: node.remarks() for node in snapshot.membership.nodes}
     rows = []
     for number, entry in document["nodes"].items():
-        mounted = "dead" if entry["dead_mount"] else yes(entry["mounted"])
+        mounted = "waiting" if entry["waiting_mount"] else "dead" if entry["dead_mount"] else yes(entry["mounted"])
         if (state := known.get(int(number))) is not None:
             view = state.membership
             cells = f"{view.epoch}.{view.coordinator}", ",".join(map(str, view.members)) or "-", yes(view.quorate)

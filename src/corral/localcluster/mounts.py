@@ -48,6 +48,10 @@ class Mounts:
         waiting = waiting_of(keeper.pid)
         return waiting is None or waiting.kind is WaitKind.RESTART
 
+    def is_waiting(self, node: NodeId) -> bool:
+        """Returns whether a guardian keeps its mount point for the next process."""
+        return self._keeper(node) is not None and self.server(node) is None
+
     def server(self, node: NodeId) -> ProcessId | None:
         """Returns the process that serves its mount now, or that of a mount that is starting."""
         keeper = self._keeper(node)

@@ -59,6 +59,7 @@ def _entry(
 ) -> dict[str, Any]:
     mounted, served = mounts.is_mounted(node), mounts.is_served(node)
     entry: dict[str, Any] = {"running": running, "mounted": mounted and served, "dead_mount": mounted and not served}
+    entry["waiting_mount"] = entry["dead_mount"] and mounts.is_waiting(node)
     remedy = ""
     if isinstance(state, NodeState):
         entry |= {**plain(state.membership), **describe_waits(state), "mounts": plain(mounts_in(state))}
@@ -68,6 +69,6 @@ def _entry(
     start = f"corral node start {node} --dir {shell_word(str(layout.root))}"
     if not running:
         remedy = f"start it with: {start}"
-    elif entry["dead_mount"]:
+    elif entry["dead_mount"] and not entry["waiting_mount"]:
         remedy = f"mount it again with: {start}"
     return entry | {"remedy": remedy}
