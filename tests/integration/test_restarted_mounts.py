@@ -4,6 +4,7 @@ import os
 import signal
 import struct
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -195,3 +196,38 @@ def test_a_successor_that_cannot_take_over(cluster, fault):
         until(lambda: other(FLOCK) is None, "the lock of the barred program")
     else:
         assert other(FLOCK) == "EAGAIN"
+
+
+@slow
+def test_the_command_fails_if_a_program_has_lost_its_lock(cluster):
+    cluster.remount(1, "grace=1")
+    holder, standby = cluster.puppet(1), cluster.puppet(2)
+    holder(f"{OPEN.format('late')}; {FLOCK}")
+    standby(OPEN.format("late"))
+    guardian = cluster.guardian(1)
+    os.kill(guardian, signal.SIGSTOP)
+    argv = [sys.executable, "-m", "corral.cli.main", "node", "restart", "1", f"--dir={cluster.layout.root}"]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as command:
+        try:
+            until(lambda: standby(FLOCK) is None, "the end of the grace")
+        finally:
+            os.kill(guardian, signal.SIGCONT)
+        assert "has not kept its programs: its restart has failed: its grace time" in command.communicate()[1]
+    assert command.returncode == 1
+
+
+@slow
+def test_the_only_mount_refuses_while_it_is_read_only_and_has_locks(cluster):
+    cluster.puppet(2)("open('read', 'w').close()")
+    for node in (2, 3):
+        cluster.cluster.mounts.unmount(node)
+    cluster.remount(1, "ro")
+    reader = cluster.puppet(1)
+    reader("f = os.open('read', os.O_RDONLY); fcntl.flock(f, fcntl.LOCK_SH)")
+    with pytest.raises(ClusterError, match="no other mount could keep its locks"):
+        cluster.begin_restart(1)
+    reader("fcntl.flock(f, fcntl.LOCK_UN)")
+    cluster.restart(1)
+    assert reader("os.read(f, 1)") == b""
+    cluster.end_puppets()
+    cluster.remount(1, "")

@@ -41,11 +41,19 @@ class Restarted(NamedTuple):
 
 def restart(socket: str, before: Snapshot, *, force: bool, seconds: float) -> Restarted:
     """Returns when the node is healthy, and the mounts that it has kept are served. `seconds` limits the wait for that.
-    Raises ClusterError with the refusal, or with the cause for which the node still waits."""
+    Raises ClusterError with the refusal, with the cause for which the node still waits, or with that for which programs
+    have lost data or a lock."""
     if not before.here.restarts:
         raise ClusterError(EARLIER_VERSION)
     begun = asyncio.run(_end(socket, force))
-    return Restarted(begun, wait_healthy(socket, before, begun.kept, seconds).version)
+    state = wait_healthy(socket, before, begun.kept, seconds)
+    for mount in mounts_in(state) or ():
+        if mount.losses and mount.mountpoint in begun.kept:
+            raise ClusterError(
+                f"corrald runs again, but the mount {mount.mountpoint} has not kept its programs: {mount.losses}. "
+                "Start those again that wrote or had a lock there; `corral health` names the ones that still run"
+            )
+    return Restarted(begun, state.version)
 
 
 async def _end(socket: str, force: bool) -> RestartBegun:

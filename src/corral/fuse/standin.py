@@ -42,11 +42,13 @@ class StandIn:
         self._signalled: Final = Signalled(self._loop, self._killed)
         self._signalled.is_frozen = lambda _unique: True  # No request has begun.
         self.is_serving = False
+        self.has_losses = False  # A program may have lost data or a lock.
 
     async def begin(self, passed: list[bytes], *, has_crashed: bool) -> None:
         """Returns when the kernel has dropped its caches. `passed` has the requests of a restart that has failed."""
         ledger, since = self._ledger, ticks_now()
         losses = mark_losses(ledger)
+        self.has_losses = any(losses) or bool(ledger.writers.at)
         for pid in list(ledger.writers.at):
             self.barred.bar(pid, since)
             ledger.writers.remove(pid)

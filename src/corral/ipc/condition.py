@@ -95,6 +95,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     guardian: int = 0
     barred: tuple[int, ...] = ()  # These processes get errors until they end.
     kept_for: tuple[NodeId, ...] = ()  # The mount keeps the locks of these nodes during their restart.
+    losses: str = ""  # Programs have lost data or a lock in this failure, after which the process has taken over.
 
     @property
     def shown_state(self) -> str:
@@ -122,6 +123,7 @@ class MountReport(msgspec.Struct, frozen=True):
     discard_error: str = ""
     barred: tuple[int, ...] = ()
     kept_for: tuple[NodeId, ...] = ()
+    losses: str = ""
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -225,6 +225,7 @@ class Guardian:
             return write_backlog(await standin.pause())
 
         first, longest = FAILURE_PAUSE_S
+        losses = succession.failed(reason).reason if standin.has_losses else ""
         while True:
             self._show(barred=len(standin.barred.pids()))
             if self._mount.failures:
@@ -232,7 +233,7 @@ class Guardian:
             await self._wait_for_corrald()
             self._mount = replace(self._mount, failures=self._mount.failures + 1, incarnation=0)
             orders = Orders(self._mount, self._orders.fuse, self._ledger.fd, -1, abandoned=self._abandoned)
-            if await self._attempt(orders, go):
+            if await self._attempt(replace(orders, losses=losses), go):
                 return
             standin.resume()
 

@@ -66,6 +66,9 @@ class Succession(Protocol):
     @property
     def mount(self) -> MountPoint: ...
 
+    @property
+    def losses(self) -> str: ...
+
     async def take_over(
         self, world: RealWorld, native: NativeMount, notifier: KernelNotifier, may_reply: Callable[[], bool]
     ) -> Mount:
@@ -204,7 +207,7 @@ async def _serve(
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
             session.watch_durability(native.filesystem)
-            _report(mounted, mountpoint, world, native, cluster.participant, direct)
+            _report(mounted, mountpoint, world, native, cluster, direct)
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
             )
@@ -305,11 +308,11 @@ def _report(
     mountpoint: str,
     world: RealWorld,
     native: NativeMount,
-    participant: Participant,
+    cluster: InCluster,
     direct: DirectLoop | None,
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
-    session, answers = mounted.session, native.answers
+    session, answers, participant = mounted.session, native.answers, cluster.participant
     answers.file_uses, answers.requests = session.file_uses, session.waiting
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
@@ -321,6 +324,7 @@ def _report(
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
     reporter.barred = lambda: () if session.barred is None else session.barred.pids()
     reporter.kept_for = native.keeper.kept_for
+    reporter.losses = "" if cluster.succession is None else cluster.succession.losses
     if direct is not None:
         reporter.direct_off = lambda: direct.off_because
     participant.figures["loop"] = world.loop_figures

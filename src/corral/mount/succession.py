@@ -46,7 +46,8 @@ class MountPoint(msgspec.Struct, frozen=True):
 class Orders(msgspec.Struct, frozen=True):
     """The argument of a guardian or a successor. A descriptor is inherited, or is -1. A guardian gets `server`,
     which is a pidfd. A successor gets `state` and `backlog` after a restart, and neither after a failure. `abandoned`
-    is the grace of a restart that has failed."""
+    is the grace of a restart that has failed. `losses` is the cause of a failure in which programs have lost data or a
+    lock."""
 
     mount: MountPoint
     fuse: int
@@ -58,6 +59,7 @@ class Orders(msgspec.Struct, frozen=True):
     backlog: int = -1
     deadline: int = 0
     abandoned: int = 0
+    losses: str = ""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):

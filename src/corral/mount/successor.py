@@ -66,6 +66,7 @@ class Successor:
 
     def __init__(self, orders: Orders, channel: Channel) -> None:
         self.mount: Final = orders.mount
+        self.losses: Final = orders.losses
         self._orders: Final = orders
         self._channel: Final = channel
         self._options: Final = parse([orders.mount.options], sloppy=True)

@@ -68,8 +68,11 @@ class Restarting:
             raise ClusterError("its filesystem is frozen; wait for the thaw, or run `corral gfs thaw`")
         if nodes := self._keeper.kept_for():
             raise ClusterError(f"the mount on {name_nodes(nodes)} is restarting; wait until it is served again")
-        if len(self._filesystem.file_locks.held()) > RANGES_MAX:
+        locks = len(self._filesystem.file_locks.held())
+        if locks > RANGES_MAX:
             raise ClusterError(f"programs hold more than {RANGES_MAX} locks on it; end some of them")
+        if locks and self._keeper.is_alone and self._volume.options.read_only:
+            raise ClusterError("it is read-only, and no other mount could keep its locks; mount it on a second node")
 
     async def hand_over(self, stop_serving: StopServing[T], grace_ns: Nanoseconds) -> tuple[RestartState, T]:
         """Returns when everything is durable and this process has left its groups. After ClusterError, OSError or a
