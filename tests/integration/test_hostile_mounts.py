@@ -44,13 +44,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 class Served:
     """One `corral gfs mount --foreground`."""
 
-    def __init__(self, cluster: LocalCluster, image: Path, mountpoint: Path) -> None:
+    def __init__(self, cluster: LocalCluster, image: Path, mountpoint: Path, *more: str) -> None:
         mountpoint.mkdir(exist_ok=True)
         self.path = mountpoint
         self.log = mountpoint.with_name(f"{mountpoint.name}.log")
         argv = [*CORRAL, f"--socket={cluster.files(1).socket}", "gfs", "mount", image, mountpoint, "--foreground"]
         with self.log.open("wb") as log:
-            self.process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stderr=log, stdout=log)
+            self.process = subprocess.Popen([*argv, *more], stdin=subprocess.DEVNULL, stderr=log, stdout=log)
 
     def mounted(self) -> "Served":
         end = time.monotonic() + TIMEOUT
@@ -105,8 +105,8 @@ class Serve:
         self.corrald = cluster.corrald(1)
         self.all: list[Served] = []
 
-    def __call__(self, image: Path) -> Served:
-        served = Served(self.cluster, image, self.root / f"m{len(self.all)}")
+    def __call__(self, image: Path, *more: str) -> Served:
+        served = Served(self.cluster, image, self.root / f"m{len(self.all)}", *more)
         self.all.append(served)
         return served
 
@@ -260,7 +260,7 @@ def test_a_second_mount_at_the_same_place_is_refused(serve: Serve, cluster: Loca
 
 def test_a_slot_of_a_killed_mount_is_waited_for(serve: Serve, tmp_path: Path) -> None:
     image = make_image(tmp_path / "image", "slots", 2)
-    first, second = serve(image).mounted(), serve(image).mounted()
+    first, second = serve(image).mounted(), serve(image, "-onoautoremount").mounted()
     (second.path / "file").write_bytes(b"kept")
     with (second.path / "file").open("rb") as file:
         os.fsync(file.fileno())
