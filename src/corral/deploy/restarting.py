@@ -48,9 +48,10 @@ def restart(socket: str, before: Snapshot, *, force: bool, seconds: float) -> Re
     begun = asyncio.run(_end(socket, force))
     state = wait_healthy(socket, before, begun.kept, seconds)
     for mount in mounts_in(state) or ():
-        if mount.losses and mount.mountpoint in begun.kept:
+        losses = mount.losses if mount.is_successor else "its mount point has ended, and it was mounted again"
+        if losses and mount.state is MountState.MOUNTED and mount.mountpoint in begun.kept:
             raise ClusterError(
-                f"corrald runs again, but the mount {mount.mountpoint} has not kept its programs: {mount.losses}. "
+                f"corrald runs again, but the mount {mount.mountpoint} has not kept its programs: {losses}. "
                 "Start those again that wrote or had a lock there; `corral health` names the ones that still run"
             )
     return Restarted(begun, state.version)

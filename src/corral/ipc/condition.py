@@ -95,6 +95,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     guardian: int = 0
     barred: tuple[int, ...] = ()  # These processes get errors until they end.
     kept_for: tuple[NodeId, ...] = ()  # The mount keeps the locks of these nodes during their restart.
+    is_successor: bool = False  # Its process has taken the mount point over from an earlier one.
     losses: str = ""  # Programs have lost data or a lock in this failure, after which the process has taken over.
 
     @property
@@ -123,6 +124,7 @@ class MountReport(msgspec.Struct, frozen=True):
     discard_error: str = ""
     barred: tuple[int, ...] = ()
     kept_for: tuple[NodeId, ...] = ()
+    is_successor: bool = False
     losses: str = ""
 
 

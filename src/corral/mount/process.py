@@ -324,7 +324,8 @@ def _report(
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
     reporter.barred = lambda: () if session.barred is None else session.barred.pids()
     reporter.kept_for = native.keeper.kept_for
-    reporter.losses = "" if cluster.succession is None else cluster.succession.losses
+    if cluster.succession is not None:
+        reporter.is_successor, reporter.losses = True, cluster.succession.losses
     if direct is not None:
         reporter.direct_off = lambda: direct.off_because
     participant.figures["loop"] = world.loop_figures

@@ -41,7 +41,7 @@ class MountReporter:
         self.discard_error: Callable[[], str] = str
         self.barred: Callable[[], Iterable[int]] = tuple
         self.kept_for: Callable[[], Iterable[int]] = tuple
-        self.losses = ""
+        self.is_successor, self.losses = False, ""
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -65,7 +65,7 @@ class MountReporter:
         report = msgspec.structs.replace(
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
             barred=tuple(sorted(self.barred())[:BARRED_MAX]), kept_for=tuple(sorted(set(self.kept_for()))),
-            losses=self.losses,
+            is_successor=self.is_successor, losses=self.losses,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 
