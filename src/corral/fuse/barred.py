@@ -66,7 +66,9 @@ class Barred:
         """Returns the barred processes, and forgets those that have ended."""
         table = self._ledger.barred
         for pid, start, _ in table.rows():
-            if not (fields := fields_of(pid)) or int(fields[19]) != start:
+            fields = fields_of(pid)
+            # A process has ended when its only thread is a zombie.
+            if not fields or int(fields[19]) != start or (fields[0], fields[17]) == (b"Z", b"1"):
                 table.remove(pid)
         return sorted(table.at)
 

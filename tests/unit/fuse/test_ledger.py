@@ -162,3 +162,13 @@ def test_a_barred_process_passes_its_errors_to_its_new_children_only(ledger):
 @caught_by("FUSE-15", test_a_barred_process_passes_its_errors_to_its_new_children_only)
 def test_children_are_not_barred(patch):
     patch.setattr(barred, "ANCESTORS_MAX", 1)
+
+
+def test_a_barred_process_that_has_ended_is_forgotten_before_its_parent_waits(ledger):
+    table = Barred(ledger, kills=False)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        table.bar(process.pid, ticks_now())
+        assert table.pids() == [process.pid]
+        process.stdin.close()
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert table.pids() == []
