@@ -35,9 +35,14 @@ Body = Callable[["MountsByHand"], Awaitable[None]]
 
 
 def without_admission(member: Any) -> None:
-    """The mount neither proves its disk nor looks at the owner record, and its journal does not name it."""
+    """The mount neither proves its disk nor looks at the owner record, and its journal does not name it. It
+    waits for no graces, because the other mounts send none to an earlier version."""
+
+    async def no_graces(_round: object) -> None:
+        pass
 
     async def admit() -> None:
+        member.keeper.start = no_graces
         await hold_identity(member._world, member._backend.submit, member.superblock)
         member._ownership = Ownership(member._world, member._disk, member.superblock.uuid, UNNAMED, member._lease)
         member._ownership._judge = lambda _record: None
