@@ -88,7 +88,8 @@ class SocketBackend:
             end.send(OpenSpace(1, self.name, self.value_size, exclusive))
             answer: Opened | None = await opened
             if answer is not None and answer.error:
-                raise (Unreachable if answer.error == SERVICE_ENDS else ClusterError)(answer.error)
+                has_ended = answer.error == SERVICE_ENDS or corrald_gone.done()
+                raise (Unreachable if has_ended else ClusterError)(answer.error)
             if answer is None or end.reason:
                 raise Unreachable(end.reason)
             if corrald_gone.done():  # the service may belong to the next run of corrald, which has another page
@@ -193,6 +194,7 @@ class SocketBackend:
             assert isinstance(message, SpaceGone)
             assert self._end is not None
             self.final |= self._is_open and message.reason == SPACE_RELEASED.format(self.name)
+            self._open_answer(Opened(message.space, message.reason))  # Before the answer, this is a refusal.
             self._end.close(message.reason)
 
     def _open_answer(self, answer: Opened | None) -> None:
