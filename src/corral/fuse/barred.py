@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, final
 from corral.fuse import protocol as p
 from corral.fuse.ledger import DEAD, Ledger
 from corral.real.procstat import fields_of
+from corral.real.procstates import pid_of
 
 REMEMBERED_S: Final = 1.0  # A thread is examined again after this time, because its number can be used again.
 ANCESTORS_MAX: Final = 64
@@ -28,13 +29,6 @@ class Process(NamedTuple):
     pid: int
     parent: int
     start: int
-
-
-def pid_of(thread: int) -> int:
-    """Returns 0 if the thread has ended."""
-    with suppress(OSError, ValueError), open(f"/proc/{thread}/status", "rb") as status:
-        return next((int(line.split()[1]) for line in status if line.startswith(b"Tgid:")), 0)
-    return 0
 
 
 def process_of(thread: int) -> Process | None:

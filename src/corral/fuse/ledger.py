@@ -94,6 +94,10 @@ class Table:
             self.words[at] = 0
             self._free.append(at)
 
+    def clear(self) -> None:
+        for key in list(self.at):
+            self.remove(key)
+
     def rows(self) -> list[tuple[int, int, int]]:
         words = self.words
         return [(key, words[at + 1], words[at + 2]) for key, at in self.at.items()]

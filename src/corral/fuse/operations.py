@@ -86,7 +86,7 @@ class FuseOperations:
         return replies.entry_out(entry)
 
     def _made(self, head: p.Head, entry: Entry) -> bytes:
-        self.writers.has_changed(head[6])
+        self.writers.note_change(head[6])
         return self._entry(entry)
 
     def _count(self, entry: Entry) -> None:
@@ -95,7 +95,7 @@ class FuseOperations:
 
     def inherit(self) -> None:
         """Takes over the references in the ledger, which an earlier process has given to the kernel."""
-        self.writers.clear()  # Their changes are durable, or they are barred.
+        self._ledger.writers.clear()  # Their changes are durable, or they are barred.
         self.known.update({node: lookups for node, _, lookups in self._ledger.nodes.rows()})
         for handle, node, flags in self._ledger.handles.rows():
             self._note_open(handle, node, flags & FLAGS, direct=is_direct(flags & FLAGS) and not flags & DIRECTORY)
@@ -167,12 +167,12 @@ class FuseOperations:
 
     async def unlink(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.unlink(node, body[0], _caller(head))
-        self.writers.has_changed(head[6])
+        self.writers.note_change(head[6])
         return b""
 
     async def rmdir(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.rmdir(node, body[0], _caller(head))
-        self.writers.has_changed(head[6])
+        self.writers.note_change(head[6])
         return b""
 
     async def rename(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -180,7 +180,7 @@ class FuseOperations:
         flags = body[1] if head[1] == p.RENAME2 else 0
         self._setattrs.renaming(head[6], (node, body[-2]), (body[0], body[-1]))
         await self.filesystem.rename(node, body[-2], body[0], body[-1], flags, _caller(head))
-        self.writers.has_changed(head[6])
+        self.writers.note_change(head[6])
         return b""
 
     async def readlink(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -196,7 +196,7 @@ class FuseOperations:
     async def setattr(self, node: int, head: p.Head, body: Body) -> Payload:
         handle = body[2] if body[0] & p.FATTR_FH else None
         attributes, valid_ns = await self.filesystem.setattr(node, _changes(body), handle, _caller(head))
-        self.writers.has_changed(head[6])
+        self.writers.note_change(head[6])
         if stat.S_ISREG(attributes.mode):
             self._setattrs.made(node)
         # Older kernels use this reply even if a notification has dropped the attributes in the meantime.
@@ -274,7 +274,7 @@ class FuseOperations:
         return replies.write_out(written)
 
     async def flush(self, node: int, head: p.Head, body: Body) -> Payload:
-        self.writers.closes(head[6], body[0])
+        self.writers.note_close(head[6], body[0])
         await self.filesystem.flush(node, body[0], body[3])
         return b""
 

@@ -49,16 +49,15 @@ class StandIn:
         ledger, since = self._ledger, ticks_now()
         losses = mark_losses(ledger)
         self.has_losses = any(losses) or bool(ledger.writers.at)
-        for pid in list(ledger.writers.at):
+        for pid in ledger.writers.at:
             self.barred.bar(pid, since)
-            ledger.writers.remove(pid)
+        ledger.writers.clear()
         # The search comes before the first error, because a program that gets one may close its files and go on.
         for pid in await self._find_victims(losses):
             self.barred.bar(pid, since)
         if has_crashed:
             self.fail_unanswered()
-        for unique in list(ledger.requests.at):
-            ledger.requests.remove(unique)
+        ledger.requests.clear()
         for request in passed:
             self._device.take(memoryview(request))
             self._serve(len(request))

@@ -5,8 +5,8 @@ An open file shows that by itself. These are the other changes: those of a close
 
 from typing import Final, Protocol, final
 
-from corral.fuse.barred import pid_of
 from corral.fuse.ledger import Ledger
+from corral.real.procstates import pid_of
 
 
 class Durability(Protocol):
@@ -31,11 +31,11 @@ class Writers:
         self._table: Final = ledger.writers
         self._pids: Final[dict[int, int]] = {}  # These are by thread, because a thread can end before its process.
 
-    def closes(self, thread: int, handle: int) -> None:
+    def note_close(self, thread: int, handle: int) -> None:
         if self.durability is not None:
             self._note(thread, self.durability.unsynced(handle))
 
-    def has_changed(self, thread: int) -> None:
+    def note_change(self, thread: int) -> None:
         if self.durability is not None and (transaction := self.durability.newest()) > self.durability.durable():
             self._note(thread, transaction)
 
@@ -59,7 +59,3 @@ class Writers:
     def forget_threads(self) -> None:
         """It must be called from time to time, because the number of a thread can be used again."""
         self._pids.clear()
-
-    def clear(self) -> None:
-        for pid in list(self._table.at):
-            self._table.remove(pid)

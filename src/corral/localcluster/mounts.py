@@ -50,7 +50,8 @@ class Mounts:
 
     def is_waiting(self, node: NodeId) -> bool:
         """Returns whether a guardian keeps its mount point for the next process."""
-        return self._keeper(node) is not None and self.server(node) is None
+        keeper = self._keeper(node)
+        return keeper is not None and waiting_of(keeper.pid) is not None
 
     def server(self, node: NodeId) -> ProcessId | None:
         """Returns the process that serves its mount now, or that of a mount that is starting."""

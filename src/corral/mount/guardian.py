@@ -232,8 +232,10 @@ class Guardian:
                 await asyncio.sleep(min(first * 2 ** min(self._mount.failures - 1, 16), longest))
             await self._wait_for_corrald()
             self._mount = replace(self._mount, failures=self._mount.failures + 1, incarnation=0)
-            orders = Orders(self._mount, self._orders.fuse, self._ledger.fd, -1, abandoned=self._abandoned)
-            if await self._attempt(replace(orders, losses=losses), go):
+            orders = Orders(
+                self._mount, self._orders.fuse, self._ledger.fd, -1, abandoned=self._abandoned, losses=losses
+            )
+            if await self._attempt(orders, go):
                 return
             standin.resume()
 

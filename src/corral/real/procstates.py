@@ -1,4 +1,4 @@
-"""Reads what processes do now, for `corral explain`.
+"""Reads what processes do now, for `corral explain`, and to which process a thread belongs.
 
 It reads `status` and not `stat`, because the kernel blocks readers of `stat` while the process waits within exec().
 """
@@ -17,13 +17,19 @@ ORDER: Final = "TtDRS"  # a process has the first of these states that one of it
 FUSE_WAITS: Final = ("request_wait_answer", "fuse_", "__fuse_")  # beginnings of functions of the kernel
 
 
+def pid_of(thread: int) -> int:
+    """Returns the pid of the process to which a thread belongs, or 0 if the thread has ended."""
+    with suppress(OSError, ValueError), open(f"/proc/{thread}/status", "rb") as status:
+        return next((int(line.split()[1]) for line in status if line.startswith(b"Tgid:")), 0)
+    return 0
+
+
 def states_of(ids: Sequence[int]) -> dict[int, ProcessState]:
     """Implements `Processes.states_of`. It blocks, so call it in a thread."""
     found = {}
     for asked in ids:
         with suppress(OSError):  # the process has ended
-            state = _state_of(int(_status(Path(f"/proc/{asked}"))["Tgid"]))
-            if state.state:
+            if (pid := pid_of(asked)) and (state := _state_of(pid)).state:
                 found[asked] = state
     return found
 
