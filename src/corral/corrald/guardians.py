@@ -16,7 +16,8 @@ log = logging.getLogger("corral")
 
 
 async def unmount_waiting(socket: str, ask_to_end: Callable[[ProcessId], None]) -> None:
-    """Returns when no mount waits for the corrald with this socket, or after END_SECONDS."""
+    """Asks the guardian of each mount that waits for the corrald at `socket` to end, which unmounts it. Returns when
+    all have ended, or after END_SECONDS."""
     asked: set[ProcessId] = set()
     deadline = asyncio.get_running_loop().time() + END_SECONDS
     while left := _guardians(socket):
@@ -32,7 +33,7 @@ async def unmount_waiting(socket: str, ask_to_end: Callable[[ProcessId], None]) 
 
 
 def _guardians(socket: str) -> dict[ProcessId, str]:
-    """Returns the mountpoint of each guardian."""
+    """Returns the guardians that wait for the corrald at `socket`, each with its mount point."""
     return {
         ProcessId(pid, start, boot_id()): waiting.mountpoint
         for pid, waiting in waiting_mounts().items()

@@ -216,7 +216,8 @@ async def serve(
 
 
 async def _unmount_after_stop(world: RealWorld, socket: str, serving: Awaitable[NodeExit]) -> NodeExit:
-    """Ends the mounts that still wait after a stop. They stay after a failure of corrald, and for its restart."""
+    """Awaits `serving`. If an operator has stopped corrald, this function then unmounts the mounts that wait for their
+    next process. Those mounts stay if corrald has failed or restarts."""
 
     async def unmount() -> None:
         if not world.has_failed and not await restarting.is_restart_job():

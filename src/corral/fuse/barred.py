@@ -32,7 +32,7 @@ class Process(NamedTuple):
 
 
 def process_of(thread: int) -> Process | None:
-    """Returns None if the thread has ended."""
+    """Returns the process to which a thread belongs, or None if the thread has ended."""
     pid = pid_of(thread)
     fields = fields_of(pid) if pid else None
     return Process(pid, int(fields[1]), int(fields[19])) if fields else None

@@ -190,7 +190,8 @@ class Session:
         return backlog
 
     def watch_durability(self, durability: Durability) -> None:
-        """Keeps the processes in the ledger whose changes are not durable."""
+        """Begins to record in the ledger which processes have changes that are not durable. This method repeats every
+        DURABLE_S, and removes the processes whose changes have become durable."""
         writers = self._operations.writers
         writers.durability = durability
         writers.forget_durable()

@@ -1,6 +1,7 @@
-"""Keeps the processes in the ledger whose changes a crash of the mount would lose, so that it bars them (FUSE-15).
+"""Records in the ledger which processes would lose changes in a crash of the mount (FUSE-15).
 
-An open file shows that by itself. These are the other changes: those of a closed file, of names and of attributes.
+The guardian bars these processes after a crash. It finds the processes with open files by itself, so this module
+records only changes of closed files, of names and of attributes.
 """
 
 from typing import Final, Protocol, final
@@ -10,21 +11,22 @@ from corral.real.procstates import pid_of
 
 
 class Durability(Protocol):
-    """Shows which changes a crash of this process would lose."""
+    """The filesystem implements this protocol. It tells which changes a crash of the mount would lose."""
 
     def unsynced(self, handle: int) -> int:
-        """Returns the transaction with the last change of an open file, or 0 if it is safe."""
+        """Returns the number of the journal transaction with the last change of an open file, or 0 if a crash of the
+        mount would not lose that change."""
 
     def newest(self) -> int:
-        """Returns the newest transaction that has a change."""
+        """Returns the number of the newest journal transaction that contains a change."""
 
     def durable(self) -> int:
-        """Returns the newest durable transaction."""
+        """Returns the number of the newest journal transaction that is safely on the disk."""
 
 
 @final
 class Writers:
-    """It notes nothing until `durability` is set."""
+    """Maintains the table `writers` of a ledger. The table stays empty until `durability` is set."""
 
     def __init__(self, ledger: Ledger) -> None:
         self.durability: Durability | None = None
@@ -57,5 +59,6 @@ class Writers:
                     self._table.remove(pid)
 
     def forget_threads(self) -> None:
-        """It must be called from time to time, because the number of a thread can be used again."""
+        """Empties the cache of each thread's process. The session calls this regularly, because the kernel can give
+        the number of a thread to another process."""
         self._pids.clear()

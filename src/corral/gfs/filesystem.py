@@ -186,11 +186,11 @@ class GfsFilesystem:
         return inode.transaction if has_data or inode.metadata_transaction > self.durable() else 0
 
     def newest(self) -> int:
-        """Returns the newest transaction that has a change."""
+        """Returns the number of the newest journal transaction that contains a change."""
         return self.volume.journal.newest
 
     def durable(self) -> int:
-        """Returns the newest durable transaction."""
+        """Returns the number of the newest journal transaction that is safely on the disk."""
         return self.volume.journal.durable
 
     # --- recovery ----------------------------------------------------------------------------------------------------

@@ -160,8 +160,8 @@ class LocalCluster:
         self._sweep(node)
 
     def kill(self, node: NodeId, only: str | None = None) -> bool:
-        """Sends SIGKILL to all processes of the node at the same moment, as a power failure would, or only to one kind.
-        Returns False if there was none."""
+        """Sends SIGKILL to all processes of the node at the same moment, as a power failure would, or with `only` to
+        its corrald or its mount. Returns False if no such process was running."""
         chosen = self._chosen(node, only)
         for process in chosen:
             processes.send(process, signal.SIGKILL)

@@ -41,7 +41,7 @@ class Mounts:
         return mounted_at(str(self._layout.node(node).mount)) is not None
 
     def is_served(self, node: NodeId) -> bool:
-        """Returns whether a process serves its mount, or is about to after a planned restart."""
+        """Returns whether a process serves the node's mount. A mount in a planned restart counts as served."""
         keeper = self._keeper(node)
         if keeper is None:
             return self.is_mounted(node) and not is_dead(str(self._layout.node(node).mount))
@@ -49,30 +49,31 @@ class Mounts:
         return waiting is None or waiting.kind is WaitKind.RESTART
 
     def is_waiting(self, node: NodeId) -> bool:
-        """Returns whether a guardian keeps its mount point for the next process."""
+        """Returns whether a guardian keeps the node's mount point for the next process."""
         keeper = self._keeper(node)
         return keeper is not None and waiting_of(keeper.pid) is not None
 
     def server(self, node: NodeId) -> ProcessId | None:
-        """Returns the process that serves its mount now, or that of a mount that is starting."""
+        """Returns the process that serves the node's mount now, or the process of a mount that is starting."""
         keeper = self._keeper(node)
         return None if keeper is None or waiting_of(keeper.pid) is not None else keeper
 
     def _keeper(self, node: NodeId) -> ProcessId | None:
-        """Returns the server, or the guardian of a mount that waits. The pid file has only the first process."""
+        """Returns the process that serves the node's mount, or the guardian while the mount waits. The pid file is only
+        a fallback, because it names no successor."""
         files = self._layout.node(node)
         mounted = mounted_at(str(files.mount))
         found = None if mounted is None else servers.server_of(mounted)
         return found or processes.read_pid_file(files.mount_pid)
 
     def processes(self, node: NodeId) -> list[ProcessId]:
-        """Returns all processes of its mount: the guardians and successors, and then the server."""
+        """Returns all processes of the node's mount: the guardians and successors, and then the server."""
         mounted, keeper = mounted_at(str(self._layout.node(node).mount)), self._keeper(node)
         found = [] if mounted is None else succession.started_for(mounted)
         return found if keeper is None or keeper in found else [*found, keeper]
 
     def kill(self, node: NodeId) -> None:
-        """Kills all processes of its mount, as a power failure does. The mount stays, and only returns errors."""
+        """Kills all processes of the node's mount, as a power failure does. The dead mount stays in the mount table."""
         for _ in range(KILLS_MAX):
             if not (chosen := self.processes(node)):
                 return
@@ -89,8 +90,8 @@ class Mounts:
         return self.is_mounted(node) or self._layout.node(node).mount.is_dir()
 
     def mount(self, node: NodeId) -> None:
-        """Returns when it is mounted. It waits for a mount that comes back by itself. Raises ClusterError with the last
-        message of the mount's process."""
+        """Mounts the filesystem on a node, or waits if a guardian is bringing the node's mount back. Raises
+        ClusterError with the last message of the mount's process."""
         files = self._layout.node(node)
         with processes.alone(files.mount_log):
             await_waiting(str(files.socket), self._layout.disk, files.mount, self.options, self._progress)
@@ -128,7 +129,8 @@ class Mounts:
         self.clear_dead(node)
 
     def clear_dead(self, node: NodeId) -> None:
-        """Detaches a mount that no process serves, and ends its guardian. Requests that wait in it return an error."""
+        """Detaches the node's mount if no process serves it, and kills the mount's guardian. Calls that wait in the
+        mount fail."""
         if self.server(node) is None and self.processes(node):
             self.kill(node)
         mounted = self._dead(node)

@@ -77,8 +77,9 @@ class Site(NamedTuple):
         return NextStep(step.text, " && ".join(filter(None, (step.command, self._restart(node)))))
 
     def _restart(self, node: NodeId) -> str:
-        """With an earlier version the unmount comes first, because it fails while a program uses the mount. A restart
-        would end the mount under that program, which would then write into the directory below it."""
+        """Returns the commands that restart a node. If its version cannot keep mounts, they begin with the unmount,
+        which fails while a program uses the mount. Otherwise the restart would end the mount under that program, which
+        would then write into the directory below it."""
         if node in self.keep_mounts:
             return self._local("restart", node) if self.local else self.corral(node, "node", "restart")
         if self.local:

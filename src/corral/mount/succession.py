@@ -144,7 +144,8 @@ def start(module: str, orders: Orders) -> "tuple[subprocess.Popen[bytes], Channe
 
 
 def started_for(mounted: MountEntry) -> list[ProcessId]:
-    """Returns the living processes that `start` has started for this mount, also before they have taken a name."""
+    """Returns the running guardians and successors of a mount. The search reads command lines, so it also finds a
+    process that has not set its process name yet."""
     found = []
     for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
         with suppress(OSError, msgspec.DecodeError):

@@ -117,7 +117,8 @@ EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 class NodeExit(NamedTuple):
-    """The reason why a node has ended. `again`: start another incarnation. `stopped`: an operator has stopped it."""
+    """Describes how a node has ended. With `again`, corrald starts another incarnation. `stopped` is True if an
+    operator has stopped the node."""
 
     reason: str
     again: bool

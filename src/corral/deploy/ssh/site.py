@@ -152,7 +152,7 @@ class InstalledSite:
         return self.log_in(entry.name or f"node {entry.id}", self._destination(entry))
 
     def log_in_everywhere(self) -> list[LoggedIn]:
-        """Logs in on the machine of each node that the directory knows."""
+        """Logs in on the machine of each node in the directory of `corral init`."""
         return [self._shell(entry) for entry in (() if self._config is None else self._config.nodes)]
 
     def log_in(self, name: str, destination: str) -> LoggedIn:

@@ -95,7 +95,7 @@ systemctl daemon-reload
 
 
 class Target(NamedTuple):
-    """A machine, the directory of its corral, and its node before the upgrade."""
+    """Describes a machine before its upgrade. `prefix` is the directory in which corral is installed there."""
 
     shell: LoggedIn
     prefix: str
@@ -131,7 +131,8 @@ class Upgrade:
         self._seconds = seconds
 
     def run(self, shells: Sequence[LoggedIn]) -> list[str]:
-        """Returns the lines of the result. Raises ClusterError, which names the machines that are left."""
+        """Upgrades the machines in their order, and returns a summary for the operator. Raises ClusterError, which
+        names the machines that are not upgraded yet."""
         targets, snapshot = self._survey(shells)
         for check in verdict_of(snapshot).checks:
             self._tell(f"warning: {check.cause}")
