@@ -81,6 +81,7 @@ nav:
           - Grow a filesystem: docs/guide/grow.md
       - Start and stop: docs/guide/start-and-stop.md
       - Upgrade: docs/guide/upgrade.md
+      - When a mount restarts or fails: docs/guide/mount-restarts.md
       - Change a setting: docs/guide/change-settings.md
       - Votes and quorum: docs/guide/votes.md
       - Nodes:
