@@ -94,9 +94,16 @@ def test_a_node_id_never_names_the_file_that_has_got_the_block_of_a_removed_one(
     try:
         old = cluster.crash(1)
         other("os.unlink('b/old')")
-        other("names = iter(range(10**6))")
-        make = "(n := f'b/{next(names)}', open(n, 'w').write('new'), os.stat(n).st_ino, os.sync())"
-        name = until(lambda: (made := other(make))[2] == number and made[0], "a new file in the same block")
+        name = "b/new"
+
+        def has_the_block():
+            # Other files are removed, because the allocator does not return to a cluster of blocks that was full.
+            found = other(f"(open({name!r}, 'w').write('new'), os.stat({name!r}).st_ino)")[1] == number
+            if not found:
+                other(f"os.unlink({name!r}); os.fsync(d := os.open('b', os.O_RDONLY)); os.close(d)")
+            return found
+
+        until(has_the_block, "a new file in the same block")
     finally:
         os.kill(guardian, signal.SIGCONT)
     cluster.server(1, other_than=old)

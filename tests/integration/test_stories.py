@@ -178,6 +178,7 @@ def test_a_node_that_was_killed_and_is_started_has_its_mount_again(mounted: Moun
     corral_command = [sys.executable, "-m", "corral.cli.main", "node", "start", "3", directory]
     subprocess.run(corral_command, check=True, capture_output=True, timeout=120)
     assert (mounted.mount(3) / "before").read_text() == "kept"
+    mounted.cluster.mounts.unmount(3)  # The command's mount would come back by itself, unlike those of the stories.
 
 
 def test_a_mount_paused_for_longer_than_recover_is_evicted_and_the_others_go_on(mounted: Mounted) -> None:
