@@ -5,7 +5,7 @@ import selectors
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final, final
 
 from corral.base.world import ProcessId
@@ -63,6 +63,14 @@ class Writers:
         while self._selector.get_map() and (left := end - time.monotonic()) > 0:
             for key, _ in self._selector.select(left):
                 self._take(key.data, key.fileobj)
+
+    def finish(self, names: Collection[str], seconds: float) -> None:
+        """Reads all acknowledgements of these writers. Raises Failed if one has not ended in that time."""
+        end = time.monotonic() + seconds
+        while running := sorted(key.data for key in self._selector.get_map().values() if key.data in names):
+            if time.monotonic() > end:
+                raise Failed(f"writers {', '.join(running)} have not ended")
+            self.read_for(0.1)
 
     def _take(self, name: str, stream: Any) -> None:
         data = stream.read()

@@ -150,12 +150,10 @@ class Demo:
         self._wait_for_writers()
         self._writers.read_for(KILL_AFTER * self._work_seconds)
         self._kill_victim()
-        self._writers.read_for(self._work_seconds + 20)
-        hanging = self._writers.still_running(EXIT_SECONDS)
-        if hanging:
-            raise Failed(f"writers {', '.join(hanging)} have not ended")
-        self._show_recovery()
         survivors = [node for node in range(1, NODES + 1) if node != VICTIM]
+        writers = [f"n{node}{job}" for node in survivors for job in "cl"]
+        self._writers.finish(writers, self._work_seconds + BEGIN_SECONDS)
+        self._show_recovery()
         self._row("ordered messages", self._talkers.check(survivors, EXIT_SECONDS + BEGIN_SECONDS))
 
     def _wait_for_writers(self) -> None:
@@ -232,6 +230,8 @@ class Demo:
         cluster.wait_ready(range(1, NODES + 1))
         self._reach.join(VICTIM)
         self._row("node 3 is a member again", f"{time.monotonic() - began:.1f} s")
+        # A writer of that node has lost nothing if it had no file open at the kill. It has waited, and goes on now.
+        self._writers.finish(self._writers.processes, BEGIN_SECONDS)
         found = self._directory / "found"
         self._run(VICTIM, "fetch", "work", str(found))
         acknowledged = self._writers.acknowledged
