@@ -5,10 +5,13 @@ The commands are those of docs/guide/upgrade.md and docs/guide/start-and-stop.md
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
+import time
 import zipfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
 
@@ -21,6 +24,8 @@ from tests.integration.machines import Machines
 from tests.support.real.stories import until
 
 CORRAL = Path(sys.executable).with_name("corral")
+CHECKING = Path(__file__).parents[2] / "bench" / "checking.py"
+POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 NAMES = ("alpha", "beta", "gamma")
 PLACE = "/srv/data"
 NEXT = "99.0.0"
@@ -65,6 +70,25 @@ class Cluster:
         self.run(name, "systemctl stop writer; systemctl reset-failed; : > /run/rounds")
         self.run(name, f"systemd-run --unit=writer{options} /usr/bin/python3 -c {shlex.quote(WRITER)}")
         self.goes_on(name)
+
+    def copy(self, file: Path, name: str) -> str:
+        """Copies a file to that machine, and returns its path there."""
+        copy = f"ssh -F {self.machines.config} {name} 'cat > /tmp/{file.name}' < {file}"
+        assert self.machines.operator("sh", "-c", copy).returncode == 0
+        return f"/tmp/{file.name}"
+
+    @contextmanager
+    def checking(self, name: str, options: str) -> Iterator[None]:
+        """Runs programs that check their data on that machine. None of them may get an error."""
+        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/work {PLACE} {options}"
+        self.run(name, f"mkdir -m 755 /tmp/work; systemd-run --unit=checking -p KillMode=mixed {command}")
+        while self.state(name, "checking") == "active" and not self.run(name, "find /tmp/work -name ready"):
+            time.sleep(1)
+        yield
+        self.run(name, "systemctl stop checking || true")
+        log = self.run(name, "journalctl --no-pager --output=cat --unit=checking")
+        print(name, log)
+        assert "the longest write" in log, log
 
     def state(self, name: str, unit: str) -> str:
         return self.run(name, f"systemctl show --value --property=ActiveState {unit}").strip()
@@ -120,7 +144,7 @@ class Cluster:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("upgrades")
-    with machines.loop_device(directory / "disk.img") as device:
+    with machines.loop_device(directory / "disk.img", 1 << 30) as device:
         here = Machines(directory, NAMES, Path(device).name, managed=True)
         try:
             made = Cluster(directory, here)
@@ -225,17 +249,22 @@ def test_an_upgrade_stops_at_a_node_whose_mount_does_not_come_back(cluster: Clus
     assert [cluster.incarnation(name) for name in NAMES[1:]] == before
     assert PLACE in cluster.run("beta", "corral health || true")
     plain = next(cluster.directory.glob("corral-*.whl"))
-    copy = f"ssh -F {cluster.machines.config} alpha 'cat > /tmp/{plain.name}' < {plain}"
-    assert cluster.machines.operator("sh", "-c", copy).returncode == 0
-    cluster.run("alpha", f"/opt/corral/bin/pip install --no-deps --force-reinstall /tmp/{plain.name}")
+    cluster.run("alpha", f"/opt/corral/bin/pip install --no-deps --force-reinstall {cluster.copy(plain, 'alpha')}")
     cluster.run("alpha", "systemctl restart corrald")
     cluster.goes_on(*NAMES)
     cluster.wait_healthy()
 
 
+@pytest.mark.skipif(not POSTGRES or not shutil.which("qemu-system-x86_64"), reason="needs PostgreSQL and QEMU")
 def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluster: Cluster) -> None:
-    done = cluster.corral("upgrade", cluster.wheel("next"), *(f"--ssh={name}" for name in reversed(NAMES)))
-    assert done.returncode == 0, done.stderr
+    """A guest runs on alpha, and a standby on gamma tries to lock its image. PostgreSQL runs on beta."""
+    with (
+        cluster.checking("beta", f"--postgres {POSTGRES}"),
+        cluster.checking("alpha", "--guest"),
+        cluster.checking("gamma", "--standby"),
+    ):
+        done = cluster.corral("upgrade", cluster.wheel("next"), *(f"--ssh={name}" for name in reversed(NAMES)))
+        assert done.returncode == 0, done.stderr
     assert done.stdout == "3 nodes upgraded\n"
     steps = re.findall(rf"(\w+): (install|corrald runs again with version {NEXT}|{PLACE} has stayed)", done.stderr)
     assert [name for name, _ in steps] == [name for name in reversed(NAMES) for _ in range(3)]
