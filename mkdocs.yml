@@ -52,6 +52,7 @@ nav:
   - Limits: docs/status.md
   - First steps: docs/guide/getting-started.md
   - The filesystem: docs/guide/filesystem.md
+  - File servers and containers: docs/guide/file-servers.md
   - Virtual machines: docs/guide/virtual-machines.md
   - Programs:
       - Locks: docs/guide/locks.md

@@ -419,6 +419,25 @@ def test_a_thread_that_waits_for_a_lock_ends_with_its_file(tmp_path: Path) -> No
     loop.close()
 
 
+def test_extended_attributes_of_a_file_and_of_a_link_to_it(tmp_path: Path) -> None:
+    async def story(files: Files) -> None:
+        await files.mkdir("d")
+        await files.symlink("d", "link")
+        await files.setxattr("link", "user.höst", bytearray(b"one"))
+        await files.setxattr("link", b"trusted.own", b"two", follow=False)
+        assert (await files.listxattr("d"), await files.getxattr("d", "user.höst")) == (["user.höst"], b"one")
+        assert await files.listxattr("link", follow=False) == ["trusted.own"]
+        with pytest.raises(FileExistsError, match="'d'"):
+            await files.setxattr("d", "user.höst", b"", os.XATTR_CREATE)
+        with pytest.raises(TypeError):
+            await files.setxattr("d", "user.höst", "text")
+        await files.removexattr("d", "user.höst")
+        with pytest.raises(OSError, match="no such extended attribute: 'd'"):
+            await files.getxattr("d", "user.höst")
+
+    alone(tmp_path, story)
+
+
 def test_trees_are_copied_and_a_difference_is_found(tmp_path: Path) -> None:
     source = tmp_path / "source"
     (source / "sub" / "empty").mkdir(parents=True)

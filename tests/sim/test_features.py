@@ -1,10 +1,11 @@
 """An operation begins only if all mounts support it, and keeps an earlier version from writing (GFS-35)."""
 
+from errno import ENAMETOOLONG, EOPNOTSUPP
 from typing import Any
 
 import pytest
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, ROOT, Caller
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, FLAG_APPEND, ROOT, Caller
 from corral.base.time import SECOND
 from corral.gfs.locking.features import FREEZE, GROW, Claim, Features, Unsupported
 from corral.gfs.ops.superblocks import REFUSAL_VALID
@@ -71,6 +72,37 @@ def test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded() -> 
         assert await cluster.on(1, enable(cluster, 1))
         await cluster.on(3, cluster.mounted[3].volume.learn_size())
         assert cluster.mounted[3].content.thin.enabled
+
+    run(body)
+
+
+def test_attributes_long_links_and_protection_wait_for_the_last_earlier_version() -> None:
+    async def errors(filesystem: Any) -> list[int]:
+        found, me = [], Caller(0, 0, 1)
+        for call in (
+            filesystem.setxattr(ROOT, b"user.a", b"", 0, me),
+            filesystem.symlink(ROOT, b"link", b"x" * 4000, me),
+            filesystem.set_flags(ROOT, FLAG_APPEND, me),
+        ):
+            try:
+                await call
+            except OSError as error:
+                found.append(error.errno)
+        return found
+
+    async def body(cluster: MountsByHand) -> None:
+        cluster.earlier.add(2)
+        await cluster.mount(1, 2, 3)
+        before = cluster.mounted[1].volume.superblock
+        assert await cluster.on(1, errors(cluster.mounted[1])) == [EOPNOTSUPP, ENAMETOOLONG, EOPNOTSUPP]
+        assert cluster.mounted[1].volume.superblock == before, "GFS-42"
+        assert await cluster.on(3, cluster.mounted[3].listxattr(ROOT)) == []
+        await cluster.unmount(2)
+        cluster.earlier.remove(2)
+        await cluster.mount(2)
+        await cluster.sleep(REFUSAL_VALID)
+        assert await cluster.on(1, errors(cluster.mounted[1])) == []
+        assert await cluster.on(3, cluster.mounted[3].listxattr(ROOT)) == [b"user.a"]
 
     run(body)
 

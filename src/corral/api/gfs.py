@@ -24,6 +24,7 @@ INO_MASK: Final = (1 << 48) - 1
 # Flags of `open`, as the platform numbers them: O_DIRECT has another value on ARM and POWER than on x86.
 O_ACCMODE: Final = 3
 O_RDONLY: Final = os.O_RDONLY
+O_WRONLY: Final = os.O_WRONLY
 O_RDWR: Final = os.O_RDWR
 O_EXCL: Final = os.O_EXCL
 O_TRUNC: Final = os.O_TRUNC
@@ -31,6 +32,16 @@ O_APPEND: Final = os.O_APPEND
 O_DSYNC: Final = os.O_DSYNC
 O_SYNC: Final = os.O_SYNC  # includes O_DSYNC
 O_DIRECT: Final = getattr(os, "O_DIRECT", 0)  # some platforms do not have it
+O_NOATIME: Final = getattr(os, "O_NOATIME", 0)
+
+XATTR_CREATE: Final = 1
+XATTR_REPLACE: Final = 2
+
+# These flags of chattr(1) have the numbers of FS_IOC_GETFLAGS.
+FLAG_IMMUTABLE: Final = 0x10
+FLAG_APPEND: Final = 0x20
+FLAG_NODUMP: Final = 0x40
+FLAG_NOATIME: Final = 0x80
 
 
 class Caller(msgspec.Struct, frozen=True, gc=False):
@@ -157,6 +168,41 @@ class Trimming(Protocol):
         EINVAL if no run can have `minimum` bytes."""
 
 
+@runtime_checkable
+class ExtendedAttributes(Protocol):
+    """A filesystem with extended attributes, among them POSIX ACLs in the format of Linux. It applies `Caller.umask`
+    itself, because a default ACL takes its place. The caller has checked the permissions."""
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes | None:
+        """Returns None if the file has no such attribute."""
+
+    async def listxattr(self, ino: int) -> list[bytes]: ...
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, *, kill_sgid: bool = False
+    ) -> None:
+        """Sets an attribute in one step. `flags`: XATTR_CREATE or XATTR_REPLACE. An access ACL also sets the permission
+        bits. With `kill_sgid` it clears the setgid bit, unless the file has the caller's group."""
+
+    async def removexattr(self, ino: int, name: bytes) -> None: ...
+
+
+@runtime_checkable
+class Flagged(Protocol):
+    """A filesystem whose files have the flags of chattr(1). It enforces them itself, with EPERM."""
+
+    async def get_flags(self, ino: int) -> int: ...
+    async def set_flags(self, ino: int, flags: int, caller: Caller) -> None:
+        """Replaces all flags. Raises EOPNOTSUPP for an unknown one, and EPERM unless the caller may change them."""
+
+
+@runtime_checkable
+class TemporaryFiles(Protocol):
+    """A filesystem with O_TMPFILE."""
+
+    async def tmpfile(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
+        """Creates and opens a file without a name. It ends as a removed file does, unless `link` names it."""
+
+
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""
 
@@ -221,6 +267,7 @@ class FileUse(msgspec.Struct, gc=False):
 
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
 
 FALLOC_KEEP_SIZE: Final = 0x01
 FALLOC_PUNCH_HOLE: Final = 0x02
@@ -301,7 +348,7 @@ class Filesystem(Protocol):
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        """Moves a name. `flags`: RENAME_NOREPLACE or RENAME_EXCHANGE; RENAME_WHITEOUT is EINVAL."""
+        """Moves a name. `flags` are those of renameat2(2)."""
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened: ...
     async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]: ...

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, final, overload
 
 from corral.api.gfs import Attributes, Changes, FilesystemUsage, Growth
 from corral.base.errors import ClusterError
+from corral.base.world import Buffer
 from corral.files.access import ATTEMPTS_MAX, Source
 from corral.files.file import File, OpeningFile
 from corral.files.handle import Handle, OpenInode, from_zero
@@ -163,6 +164,24 @@ class Files:
 
     async def _change(self, path: Path, changes: Changes, *, follow: bool = True) -> None:
         await self._changing(lambda tree: tree.change(path, changes, follow=follow))
+
+    # -- extended attributes
+
+    async def getxattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> bytes:
+        return await self._reading(lambda tree: tree.getxattr(path, name, follow=follow))
+
+    async def listxattr(self, path: Path, *, follow: bool = True) -> list[str]:
+        return await self._reading(lambda tree: tree.listxattr(path, follow=follow))
+
+    async def setxattr(
+        self, path: Path, name: str | bytes, value: Buffer, flags: int = 0, *, follow: bool = True
+    ) -> None:
+        """Sets an attribute. `flags` may be `os.XATTR_CREATE` or `os.XATTR_REPLACE`."""
+        content, flags = bytes(memoryview(value)), index(flags)
+        await self._changing(lambda tree: tree.setxattr(path, name, content, flags, follow=follow))
+
+    async def removexattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> None:
+        await self._changing(lambda tree: tree.removexattr(path, name, follow=follow))
 
     # -- the whole filesystem
 

@@ -4,12 +4,12 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from errno import EEXIST, EINVAL, EIO, EISDIR, ELOOP, ENAMETOOLONG, ENOENT, EOPNOTSUPP
+from errno import EEXIST, EINVAL, EIO, EISDIR, ELOOP, ENAMETOOLONG, ENODATA, ENOENT, EOPNOTSUPP
 from operator import index
 from stat import S_ISDIR, S_ISLNK
 from typing import Final, NamedTuple, final
 
-from corral.api.gfs import ROOT, Attributes, Changes, FilesystemUsage, Growing, Growth
+from corral.api.gfs import ROOT, Attributes, Changes, ExtendedAttributes, FilesystemUsage, Growing, Growth
 from corral.base.limits import PATH_MAX
 from corral.files.access import Access
 from corral.files.handle import OpenInode
@@ -179,6 +179,33 @@ class Tree:
     async def change(self, path: Path, changes: Changes, *, follow: bool = True) -> None:
         async with self._at(path, follow=follow) as ino:
             await self._filesystem.setattr(ino, changes, None, self._caller)
+
+    # -- extended attributes
+
+    @property
+    def _xattrs(self) -> ExtendedAttributes:
+        if not isinstance(self._filesystem, ExtendedAttributes):
+            raise OSError(EOPNOTSUPP, "this filesystem has no extended attributes")
+        return self._filesystem
+
+    async def getxattr(self, path: Path, name: str | bytes, *, follow: bool) -> bytes:
+        async with self._at(path, follow=follow) as ino:
+            value = await self._xattrs.getxattr(ino, os.fsencode(name))
+            if value is None:
+                raise OSError(ENODATA, "the file has no such extended attribute")
+            return value
+
+    async def listxattr(self, path: Path, *, follow: bool) -> list[str]:
+        async with self._at(path, follow=follow) as ino:
+            return [os.fsdecode(name) for name in await self._xattrs.listxattr(ino)]
+
+    async def setxattr(self, path: Path, name: str | bytes, value: bytes, flags: int, *, follow: bool) -> None:
+        async with self._at(path, follow=follow) as ino:
+            await self._xattrs.setxattr(ino, os.fsencode(name), value, flags, self._caller)
+
+    async def removexattr(self, path: Path, name: str | bytes, *, follow: bool) -> None:
+        async with self._at(path, follow=follow) as ino:
+            await self._xattrs.removexattr(ino, os.fsencode(name))
 
     # -- from a path to a file
 

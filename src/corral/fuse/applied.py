@@ -37,7 +37,8 @@ THREADS_MAX: Final = 4096  # threads whose last LOOKUPs are stored
 
 _NAMING: Final = frozenset({p.UNLINK, p.LINK})  # these lock the file that their thread has named last
 _RENAMING: Final = frozenset({p.RENAME, p.RENAME2})  # these lock the last two
-_LOCKING: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC, p.FALLOCATE, p.LSEEK})  # these lock the file of their node
+# These lock the file of their node.
+_LOCKING: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC, p.FALLOCATE, p.LSEEK, p.SETXATTR, p.REMOVEXATTR})
 
 log = logging.getLogger("corral.fuse")
 

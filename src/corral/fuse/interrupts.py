@@ -15,10 +15,11 @@ from typing import Final, final
 
 from corral.fuse import protocol as p
 
-# These requests can be cancelled at any point: they change nothing, or (IOCTL) leave their work to another task.
+# These requests can be cancelled at any point: they change nothing, or (IOCTL) change all in one step or leave their
+# work to another task.
 READ_ONLY: Final = frozenset(
     {p.LOOKUP, p.GETATTR, p.READLINK, p.READ, p.STATFS, p.READDIR, p.READDIRPLUS, p.GETLK, p.LSEEK, p.FSYNC, p.FSYNCDIR}
-) | {p.IOCTL}
+) | {p.GETXATTR, p.LISTXATTR, p.IOCTL}
 
 LOOK_S: Final = 0.05  # from one look at the callers to the next
 LOOKS: Final = 20  # callers in one look; each takes 20 us

@@ -47,15 +47,17 @@ class Negotiated(NamedTuple):
     payload: bytes
 
 
-def negotiate(major: int, minor: int, max_readahead: int, offered: int, limits: FuseLimits) -> Negotiated:
-    """Chooses the protocol version and the flags. The first four arguments come from the kernel's INIT. Raises
-    UnsupportedKernel."""
+def negotiate(
+    major: int, minor: int, max_readahead: int, offered: int, limits: FuseLimits, *, acls: bool = False
+) -> Negotiated:
+    """Chooses the protocol version and the flags. The first four arguments come from the kernel's INIT. `acls`: the
+    filesystem has ACLs. Raises UnsupportedKernel."""
     if major > p.MAJOR:
         return Negotiated(0, replies.init_out(p.MINOR, flags=0, max_readahead=0, max_background=0, max_write=0))
     if major < p.MAJOR or minor < p.MINOR_OLDEST:
         raise unsupported(major, minor)
     minor = min(minor, limits.minor_max)
-    wanted = _WANTED
+    wanted = _WANTED | (p.POSIX_ACL | p.DONT_MASK | p.SETXATTR_EXT if acls else 0)
     if minor >= p.SINCE_KILLPRIV_V2 and offered & p.HANDLE_KILLPRIV_V2:
         wanted |= p.HANDLE_KILLPRIV_V2  # otherwise the kernel clears setuid bits itself
     if minor >= p.SINCE_INIT_EXT:

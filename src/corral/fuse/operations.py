@@ -21,17 +21,20 @@ from corral.api.gfs import (
     Caller,
     Changes,
     Entry,
+    ExtendedAttributes,
     Filesystem,
     LockRange,
     Opened,
+    TemporaryFiles,
     is_direct,
 )
 from corral.base.world import Buffer
-from corral.fuse import freezing, growing, replies, trimming
+from corral.fuse import fileflags, freezing, growing, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
 from corral.fuse.writers import Writers
+from corral.fuse.xattrs import XattrOperations
 
 Payload: TypeAlias = bytes | Sequence[Buffer]
 Body: TypeAlias = tuple[Any, ...]
@@ -39,7 +42,7 @@ Handler: TypeAlias = Callable[[int, p.Head, Body], Any]
 
 _ATIME: Final = p.FATTR_ATIME | p.FATTR_ATIME_NOW  # with NOW set, the time in the request has no meaning
 _MTIME: Final = p.FATTR_MTIME | p.FATTR_MTIME_NOW
-_ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE})
+_ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE, p.TMPFILE})
 
 
 def _caller(head: p.Head, umask: int = 0) -> Caller:
@@ -76,6 +79,10 @@ class FuseOperations:
             (p.BATCH_FORGET, None),
         ):
             table[opcode] = same
+        if isinstance(filesystem, ExtendedAttributes):
+            for opcode, handler in XattrOperations(filesystem, self.writers).handlers.items():
+                table[opcode] = handler
+        self._temporary: Final = filesystem if isinstance(filesystem, TemporaryFiles) else None
         self.table: Final = table
 
     # --- the kernel's references ---------------------------------------------------------------------------------
@@ -124,7 +131,7 @@ class FuseOperations:
             entry = replies.entry_node(payload)
             if entry:
                 self.forget(entry, 1)
-            if opcode == p.CREATE:
+            if opcode in (p.CREATE, p.TMPFILE):
                 return [self._release(entry, replies.open_handle(payload), None)]
         elif opcode == p.READDIRPLUS:
             for entry in replies.directory_nodes(payload):
@@ -245,6 +252,13 @@ class FuseOperations:
             raise OSError(errno.ESTALE, "another node has created the file in the meantime") from None
         return self._made(head, entry) + self._open_out(entry.ino, opened, flags)
 
+    async def tmpfile(self, node: int, head: p.Head, body: Body) -> Payload:
+        flags, mode, umask, _, _ = body
+        if self._temporary is None:
+            raise OSError(errno.ENOSYS, "the filesystem has no O_TMPFILE")
+        entry, opened = await self._temporary.tmpfile(node, mode, flags, _caller(head, umask))
+        return self._entry(entry) + self._open_out(entry.ino, opened, flags)
+
     async def read(self, node: int, head: p.Head, body: Body) -> Payload:
         if body[0] in self._direct and not body[3] & p.READ_LOCK_OWNER:
             # A private mapping or splice() reads through pages here too, and the kernel has locked them.
@@ -303,8 +317,13 @@ class FuseOperations:
         return replies.seek_out(await self.filesystem.seek(node, handle, offset, whence))
 
     async def ioctl(self, node: int, head: p.Head, body: Body) -> Payload:
-        """Serves FITRIM and the ioctls of `corral gfs`. Any other gets ENOSYS, which the kernel changes to ENOTTY."""
-        handle, _, command, argument, _, _, request = body
+        """Serves FITRIM, chattr and `corral gfs`. Any other ioctl gets ENOSYS, which the kernel changes to ENOTTY."""
+        handle, _, command, argument, _, size, request = body
+        if (short := command & 0xFFFF) in fileflags.COMMANDS:
+            reply = await fileflags.serve(self.filesystem, node, short, request, size, _caller(head))
+            if short in fileflags.SETTING:
+                self.writers.note_change(head[6])
+            return replies.ioctl_out(0) + reply
         if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND, trimming.COMMAND):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:

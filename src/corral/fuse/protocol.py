@@ -12,6 +12,7 @@ None and never raises.
 """
 
 import struct
+import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -94,6 +95,7 @@ POSIX_LOCKS: Final = 1 << 1
 ATOMIC_O_TRUNC: Final = 1 << 3
 EXPORT_SUPPORT: Final = 1 << 4
 BIG_WRITES: Final = 1 << 5
+DONT_MASK: Final = 1 << 6
 FLOCK_LOCKS: Final = 1 << 10
 AUTO_INVAL_DATA: Final = 1 << 12
 DO_READDIRPLUS: Final = 1 << 13
@@ -101,10 +103,12 @@ READDIRPLUS_AUTO: Final = 1 << 14
 ASYNC_DIO: Final = 1 << 15
 WRITEBACK_CACHE: Final = 1 << 16
 PARALLEL_DIROPS: Final = 1 << 18
+POSIX_ACL: Final = 1 << 20
 ABORT_ERROR: Final = 1 << 21
 MAX_PAGES: Final = 1 << 22
 EXPLICIT_INVAL_DATA: Final = 1 << 25
 HANDLE_KILLPRIV_V2: Final = 1 << 28
+SETXATTR_EXT: Final = 1 << 29
 INIT_EXT: Final = 1 << 30
 # INIT, high word
 DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # Linux 6.6
@@ -116,6 +120,7 @@ READ_LOCK_OWNER: Final = 1 << 1  # read() of a program; the kernel fills pages w
 WRITE_CACHE: Final = 1 << 0
 WRITE_KILL_SUIDGID: Final = 1 << 2
 FSYNC_DATA_ONLY: Final = 1 << 0
+SETXATTR_ACL_KILL_SGID: Final = 1 << 0
 
 FATTR_MODE: Final = 1 << 0
 FATTR_UID: Final = 1 << 1
@@ -165,6 +170,8 @@ NAME_AND_TARGET: Final = 3  # SYMLINK: the second string may hold slashes
 DATA: Final = 4
 FORGETS: Final = 5  # BATCH_FORGET: `count` pairs (nodeid, nlookup)
 OPEN_ENDED: Final = 6  # INIT grows with versions, and an ioctl may have data
+XATTR_NAME: Final = 7  # This name may hold slashes.
+XATTR_AND_VALUE: Final = 8
 
 Layout: TypeAlias = tuple[int, Callable[..., tuple[Any, ...]], int]
 
@@ -213,10 +220,15 @@ for _opcode, _entry in {
     FALLOCATE: _layout("QQQII"),  # fh, offset, length, mode, padding
     LSEEK: _layout("QqII"),  # fh, offset (unchecked, so it may be negative), whence, padding
     IOCTL: _layout("QIIQII", OPEN_ENDED),  # fh, flags, cmd, arg, in_size, out_size
+    TMPFILE: _layout("IIII", OPEN_ENDED),  # These are the fields of CREATE, and a name without a meaning.
+    SETXATTR: _layout("II", XATTR_AND_VALUE),  # size, flags
+    GETXATTR: _layout("II", XATTR_NAME),  # size, padding
+    LISTXATTR: _layout("II"),
+    REMOVEXATTR: _layout("", XATTR_NAME),
 }.items():
     LAYOUTS[_opcode] = _entry
-# All other requests are answered with ENOSYS; then the kernel stops sending them or does the work itself (xattr, poll,
-# access, copy_file_range, tmpfile, statx).
+# All other requests are answered with ENOSYS; then the kernel stops sending them or does the work itself (poll,
+# access, copy_file_range, statx).
 
 _SLASH: Final = ord("/")  # as a number: `bytes in bytes` costs an exception inside the interpreter
 _FORGET_ONE: Final = struct.Struct("=QQ")
@@ -244,15 +256,18 @@ def decode(opcode: int, length: int, header: bytearray, data: memoryview) -> tup
     if length < HEADER_SIZE + size or length > HEADER_BUFFER + len(data) or tail == NO_TAIL:
         return None
     body = bytes(header[HEADER_SIZE:length]) if length <= HEADER_BUFFER else _body(length, header, data)
-    if tail == ONE_NAME:
+    if tail in (ONE_NAME, XATTR_NAME):
         name = body[size:-1]
-        if not name or body[-1] or _SLASH in name or 0 in name or len(name) >= NAME_LIMIT:
+        if not name or body[-1] or (_SLASH in name and tail == ONE_NAME) or 0 in name or len(name) >= NAME_LIMIT:
             return None
         return (*unpack_from(body), name) if size else (name,)
     if tail == OPEN_ENDED:
         return (*unpack_from(body), body[size:])
     if tail == FORGETS:
         return _forgets(unpack_from(body)[0], body, size)
+    if tail == XATTR_AND_VALUE:
+        value_size, flags = unpack_from(body)
+        return _xattr_and_value(flags, body[size:], value_size)
     names = _two_names(body[size:], tail)
     return None if names is None else (*unpack_from(body), *names)
 
@@ -267,6 +282,18 @@ def _forgets(count: int, body: bytes, size: int) -> tuple[Any, ...] | None:
     if len(body) != size + count * _FORGET_ONE.size:
         return None
     return tuple(_FORGET_ONE.iter_unpack(body[size:]))
+
+
+def _xattr_and_value(flags: int, tail: bytes, size: int) -> tuple[Any, ...] | None:
+    """Returns (flags, further flags or None, name, value) of a SETXATTR. With SETXATTR_EXT, the further flags and a
+    padding precede the name. The padding shows that, because a name has no NUL."""
+    end = len(tail) - size - 1
+    if end < 1 or tail[end]:
+        return None
+    name, extra = tail[:end], None
+    if 0 in name:
+        name, extra = name[8:], int.from_bytes(name[:4], sys.byteorder)
+    return (flags, extra, name, tail[end + 1 :]) if name and 0 not in name else None
 
 
 def _two_names(tail: bytes, kind: int) -> list[bytes] | None:

@@ -551,6 +551,9 @@ class Session:
             self._init(unique, body)
         elif opcode == p.DESTROY:
             self._answer(unique, opcode, node, 0, b"")
+        elif self._minor:  # The filesystem lacks this feature.
+            self._unsupported += 1
+            self._answer(unique, opcode, node, errno.ENOSYS, b"")
         else:  # a request before INIT
             self._malformed += 1
             self._answer(unique, opcode, node, errno.EIO, b"")
@@ -570,7 +573,8 @@ class Session:
         try:
             if self._minor:  # a kernel sends no second INIT after the agreement
                 raise unsupported(major, minor)
-            agreed = negotiate(major, minor, max_readahead, offered_flags(offered, bytes(rest)), self._limits)
+            offered, acls = offered_flags(offered, bytes(rest)), self._table[p.GETXATTR] is not None
+            agreed = negotiate(major, minor, max_readahead, offered, self._limits, acls=acls)
         except UnsupportedKernel as error:
             self._answer(unique, p.INIT, 0, errno.EPROTO, b"")
             self._end(error)

@@ -240,6 +240,20 @@ class Allocation:
             raise
         return HeldGroups(volume, self, rgrps, inode)
 
+    async def space_with(self, need: int, goal: int, inode: Inode, number: int) -> "HeldGroups":
+        """Holds a group as `space` does, and also the group of block `number`, unless that is 0."""
+        while True:
+            space = await self.space(need, goal, inode)
+            rgrp = space.rgrp
+            if not number or rgrp.contains(number):
+                return space
+            space.done()  # Two groups are held in the order of their indexes.
+            space = await self.space_of([rgrp.data0, number], inode)
+            if rgrp.available >= need:
+                space.rgrp = rgrp
+                return space
+            space.done()
+
     def _drop(self, rgrps: list[Rgrp]) -> None:
         for rgrp in rgrps:
             self.volume.locks.drop(rgrp.glock, EX)
@@ -293,7 +307,14 @@ class HeldGroups:
         self._allocation = allocation
         self._inode = inode  # its `blocks` counts the blocks taken and freed
         self.rgrps = rgrps
-        self.rgrp = rgrps[0]
+        if rgrps:
+            self.rgrp = rgrps[0]
+
+    def for_inode(self, inode: Inode) -> "HeldGroups":
+        """Returns the same holds for the blocks of another inode. The result needs no `done`."""
+        other = HeldGroups(self._volume, self._allocation, self.rgrps, inode)
+        other.rgrp = self.rgrp
+        return other
 
     def add(self, meta: Meta) -> None:
         self._volume.journal.add(meta)

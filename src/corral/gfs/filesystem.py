@@ -11,12 +11,14 @@ Which part does what:
     volume       the locks, journal and caches that all parts use, and the inodes held under them
     totals       free blocks and dinodes for statfs; `commits` publishes them with its periodic commit
     allocation   chooses resource groups and gives out their blocks
-    creation     formal numbers and free blocks for new inodes
+    creation     formal numbers and free blocks for new inodes; `making` adds what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
     content      write, truncate, seek; its parts are `reading`, `freeing` and `thin` (unwritten extents)
     direct       reads and writes with O_DIRECT, under the grants of `volume`
     files        open, close, attributes, fsync
+    xattrs       extended attributes and ACLs
+    file_flags   immutable and append-only files
     glimpses     the attributes of a file that another node writes directly, without its glock
     references   frees an inode after its last name and its last close
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
@@ -52,23 +54,27 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.freezing import Freezing, gated
+from corral.gfs.locking.features import PROTECTION, XATTRS
 from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
 from corral.gfs.locking.posix.filelocks import FileLocks
 from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.direct import Direct
+from corral.gfs.ops.fileflags import FileFlags
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.grow import Grower
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.jadd import Journals
 from corral.gfs.ops.listing import Listing
+from corral.gfs.ops.making import Making
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.prefetch import Prefetch
 from corral.gfs.ops.references import References
 from corral.gfs.ops.renames import Renames
-from corral.gfs.ops.superblocks import Superblocks
+from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
+from corral.gfs.ops.xattrs import Xattrs
 from corral.gfs.recovery import JournalRecovery
 from corral.gfs.restart.pausing import Pausing
 from corral.gfs.restart.resuming import Resuming
@@ -101,7 +107,12 @@ class GfsFilesystem:
         self.direct = Direct(self.content)
         self.references = References(volume, self.allocation, self.content.freeing)
         self.glimpses = Glimpses(volume)
-        self.names = Names(volume, self.allocation, self.creation, self.references, Prefetch(volume, self.glimpses))
+        self.making = Making(
+            self.allocation, self.creation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS)
+        )
+        self.names = Names(self.making, self.references, Prefetch(volume, self.glimpses))
+        self.xattrs = Xattrs(self.allocation, self.making.xattrs)
+        self.file_flags = FileFlags(volume, FeatureSwitch(self.superblocks, fmt.PROTECTED_FILES, PROTECTION))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
         self.files = FileOperations(self.names, self.content)
@@ -139,6 +150,13 @@ class GfsFilesystem:
         self.rename = gated(volume.changes, self.renames.rename)
         self.open = self.files.open
         self.create = gated(volume.changes, self.files.create)
+        self.tmpfile = gated(volume.changes, self.files.tmpfile)
+        self.getxattr = self.xattrs.get
+        self.listxattr = self.xattrs.names
+        self.setxattr = self.xattrs.put
+        self.removexattr = self.xattrs.remove
+        self.get_flags = self.file_flags.get
+        self.set_flags = self.file_flags.put
         self.read = self.direct.read
         self.write = self.direct.write
         self.flush = self.file_locks.flush

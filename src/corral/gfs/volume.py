@@ -55,7 +55,7 @@ class VolumeOptions:
     It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
     keep the names of much used directories for a moment (kernel/keptnames.py). `damaged(description)` is called once
     for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
-    `discard_failed(reason)` reports an error of that."""
+    `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py)."""
 
     def __init__(
         self,
@@ -68,6 +68,7 @@ class VolumeOptions:
         damaged: Callable[[str], None] | None = None,
         discard: bool = False,
         discard_failed: Callable[[str], None] | None = None,
+        relatime: bool = False,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -77,6 +78,7 @@ class VolumeOptions:
         self.damaged = damaged
         self.discard = discard
         self.discard_failed = discard_failed
+        self.relatime = relatime
 
 
 @final

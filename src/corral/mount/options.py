@@ -24,6 +24,9 @@ SWITCHES: Final = {
     "nokeepnames": ("keep_names", False),
     "discard": ("discard", True),
     "nodiscard": ("discard", False),
+    "relatime": ("relatime", True),
+    "norelatime": ("relatime", False),
+    "noatime": ("relatime", False),
     "autoremount": ("returns", True),
     NO_RETURN: ("returns", False),
     "lost=error": ("kills", False),
@@ -31,13 +34,13 @@ SWITCHES: Final = {
     "lockproto=lock_nolock": ("local", True),
     "lockproto=lock_dlm": ("local", False),
 }
-# Reading does not change access times.
-ACCESS_TIMES: Final = frozenset({"atime", "relatime", "strictatime", "diratime", "lazytime"})
+# Only `relatime` makes reading change access times.
+ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
 WITHOUT_EFFECT: Final = frozenset(
     {"defaults", "auto", "noauto", "nofail", "_netdev"}  # for mount(8) and systemd
     | {"user", "nouser", "users", "owner", "group", "loud", "silent"}
-    | {"async", "allow_other", "default_permissions"}  # corral always behaves like this
-    | ACCESS_TIMES
+    | {"async", "allow_other", "default_permissions", "acl", "user_xattr"}  # corral always behaves like this
+    | {"atime", *ACCESS_TIMES}
     | {f"no{option}" for option in ACCESS_TIMES}
 )
 PREFIXES_WITHOUT_EFFECT: Final = (
@@ -61,11 +64,12 @@ class MountOptions(NamedTuple):
     discard: bool = False  # freed blocks are discarded on the device
     kills: bool = False  # after a failure, the programs that may have lost data or a lock are killed
     grace: int = GRACE  # for so many seconds, the other mounts keep its locks during a restart
+    relatime: bool = False  # an open for reading sets the access time after a change, and once a day
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
         own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
-        own |= {NO_RETURN: not self.returns, "discard": self.discard}
+        own |= {NO_RETURN: not self.returns, "discard": self.discard, "relatime": self.relatime}
         own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 

@@ -169,6 +169,7 @@ def _volume_options(
         damaged=damaged,
         read_only=options.read_only,
         keep_names=options.keep_names,
+        relatime=options.relatime,
         discard=options.discard,
         discard_failed=discard_failed,
     )

@@ -319,6 +319,18 @@ class Files(Closing):
     def utime(self, path: Path, atime_ns: int, mtime_ns: int, *, follow: bool = True) -> None:
         self._loop.call(self._files.utime(path, atime_ns, mtime_ns, follow=follow))
 
+    def getxattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> bytes:
+        return self._loop.call(self._files.getxattr(path, name, follow=follow))
+
+    def listxattr(self, path: Path, *, follow: bool = True) -> list[str]:
+        return self._loop.call(self._files.listxattr(path, follow=follow))
+
+    def setxattr(self, path: Path, name: str | bytes, value: Buffer, flags: int = 0, *, follow: bool = True) -> None:
+        self._loop.call(self._files.setxattr(path, name, value, flags, follow=follow))
+
+    def removexattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> None:
+        self._loop.call(self._files.removexattr(path, name, follow=follow))
+
     def truncate(self, path: Path, size: int) -> None:
         self._loop.call(self._files.truncate(path, size))
 

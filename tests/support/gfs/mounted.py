@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from corral.api.gfs import ROOT, Caller, Changes
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
@@ -13,6 +15,10 @@ from tests.support.gfs.world import MemoryDisk, SparseDisk, World
 
 ME = Caller(1000, 100, 1)
 O_RDONLY, O_WRONLY, O_RDWR = 0, 1, 2
+
+
+def fails(code: int) -> "pytest.RaisesExc[OSError]":
+    return pytest.raises(OSError, check=lambda error: error.errno == code)
 
 
 class Mounted:

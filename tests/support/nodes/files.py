@@ -592,12 +592,12 @@ FAULT_SECONDS = 60
 QUIET_SECONDS = 40
 
 
-async def shared(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+async def shared(sim: Simulation, *, faults: bool = True, kind: type[FileCluster] = FileCluster) -> dict[str, int]:
     count = sim.rng.choice((3, 3, 3, 4))
     sim.disk(DEVICE, SIZE)
     world = sim.machine(99, hosts=("outside",)).attach("administrator").world
     await prepare(sim, world)
-    cluster = FileCluster(sim, count)
+    cluster = kind(sim, count)
     await cluster.keep_running(20 * SECOND)
     if not cluster.settled():
         raise Violation("SIM-4 the cluster did not form in 20 s")

@@ -102,11 +102,12 @@ async def test_malformed_requests_are_answered_and_counted() -> None:
     async with Kernel(MemoryFilesystem()) as kernel:
         assert await kernel.ask(p.LOOKUP, b"no end") == (errno.EINVAL, b"")
         assert await kernel.ask(p.READ, b"short") == (errno.EINVAL, b"")
-        assert await kernel.ask(p.GETXATTR, b"anything") == (errno.ENOSYS, b"")
+        assert await kernel.ask(p.POLL, b"anything") == (errno.ENOSYS, b"")
+        assert await kernel.ask(p.LISTXATTR, bytes(8)) == (errno.ENOSYS, b"")
         assert await kernel.ask(63) == (errno.ENOSYS, b"")
         assert await kernel.ask(4096) == (errno.ENOSYS, b"")
         assert kernel.session.statistics().malformed == 2
-        assert kernel.session.statistics().unsupported == 3
+        assert kernel.session.statistics().unsupported == 4
 
 
 @stepped

@@ -30,7 +30,7 @@ SETATTR_TIMES = p.FATTR_ATIME | p.FATTR_MTIME | p.FATTR_CTIME
 REFUSED = {
     errno.EAGAIN, errno.EBADF, errno.EEXIST, errno.EFBIG, errno.EINVAL, errno.EISDIR, errno.ENAMETOOLONG, errno.ENOENT,
     errno.ENOLCK, errno.ENOSPC, errno.ENOSYS, errno.ENOTDIR, errno.ENXIO, errno.EOPNOTSUPP, errno.EOVERFLOW,
-    errno.EPERM, errno.ESTALE,
+    errno.EPERM, errno.ESTALE, errno.ENODATA, errno.ERANGE,
 }  # fmt: skip
 
 
@@ -86,6 +86,10 @@ def test_values_at_the_ends_of_their_ranges_end_no_mount(opcode: int) -> None:
             body = (*body, memoryview(b"data"))
         elif tail == p.OPEN_ENDED:
             body = (*body, b"")
+        elif tail == p.XATTR_NAME:
+            body = (*body, b"user." + (name or next(names)))
+        elif tail == p.XATTR_AND_VALUE:
+            body = (values[1], values[0], b"user." + (name or next(names)), b"value")
         elif tail != p.NO_TAIL:
             body = (*body, name or next(names))
             if tail != p.ONE_NAME:

@@ -125,7 +125,7 @@ def test_refusals_say_what_to_do(images: tuple[bytes, bytes]) -> None:
         return str(caught.value)
 
     assert "format version 9" in refused([(32, b"\x09")])
-    assert "use a newer corral" in refused([(56, b"\x81")])
+    assert "use a newer corral" in refused([(63, b"\x80")])
     assert "newer corral" in refused([(48, b"\x80")])
     assert "cut off" in refused([(88, (1 << 40).to_bytes(8, "little"))])
     assert "belongs to cluster 'c', not 'other'" in refused([], cluster="other")

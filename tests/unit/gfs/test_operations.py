@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted
+from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted, fails
 from tests.unit.gfs.pair import until
 
 from corral.api.gfs import O_APPEND, O_DSYNC, O_SYNC, ROOT, Changes, LockRange
@@ -28,10 +28,6 @@ def m() -> Iterator[Mounted]:
     mounted = Mounted()
     yield mounted
     mounted.unmount_clean()
-
-
-def fails(code: int) -> "pytest.RaisesExc[OSError]":
-    return pytest.raises(OSError, check=lambda error: error.errno == code)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -168,7 +164,7 @@ def test_rename_in_all_its_forms(m: Mounted) -> None:
     with fails(errno.ENOENT):
         m.mv("e/b", "e/x", RENAME_EXCHANGE)
     with fails(errno.EINVAL):
-        m.mv("e/c", "e/x", 4)
+        m.mv("e/c", "e/x", 6)
 
 
 def test_rename_of_directories_keeps_a_tree(m: Mounted) -> None:

@@ -31,7 +31,7 @@ LEAF: Final = 6
 TABLE: Final = 7
 LOG_HEADER: Final = 8
 LOG_DESCRIPTOR: Final = 9
-XATTR: Final = 10  # reserved
+XATTR: Final = 10
 XATTR_DATA: Final = 11  # reserved
 LOG_REVOKES: Final = 12
 RINDEX: Final = 13
@@ -75,6 +75,15 @@ SYSTEM: Final = 0x2
 EXHASH: Final = 0x4
 TRUNCATING: Final = 0x8
 RESERVED: Final = 0x10
+IMMUTABLE: Final = 0x20
+APPEND_ONLY: Final = 0x40
+PROTECTED: Final = IMMUTABLE | APPEND_ONLY
+NODUMP: Final = 0x80
+NOATIME: Final = 0x100
+ACCESS_ACL: Final = 0x1000
+DEFAULT_ACL: Final = 0x2000
+CAPABLE: Final = 0x4000
+LINKABLE: Final = 0x8000
 
 # Flags of a log header.
 UNMOUNT: Final = 0x1
@@ -95,7 +104,17 @@ GROWN: Final = 0x4  # INCOMPATIBLE: resource groups follow those of the rindex (
 SLOT_DIRECTORIES: Final = 0x8  # INCOMPATIBLE: a chain of directories continues the master directory (system.py)
 UNWRITTEN_EXTENTS: Final = 0x10  # INCOMPATIBLE: extents may have the flag UNWRITTEN
 LARGE_GROUPS: Final = 0x20  # INCOMPATIBLE: resource groups may have several bitmaps (rgrp.py)
-FEATURES_KNOWN: Final = FEATURES_INCOMPATIBLE | GROWN | SLOT_DIRECTORIES | UNWRITTEN_EXTENTS | LARGE_GROUPS
+EXTENDED_ATTRIBUTES: Final = 0x40  # INCOMPATIBLE: dinodes may have a chain of attributes (xattrs.py)
+PROTECTED_FILES: Final = 0x80  # INCOMPATIBLE: dinodes may be IMMUTABLE or APPEND_ONLY
+FEATURES_KNOWN: Final = (
+    FEATURES_INCOMPATIBLE
+    | GROWN
+    | SLOT_DIRECTORIES
+    | UNWRITTEN_EXTENTS
+    | LARGE_GROUPS
+    | EXTENDED_ATTRIBUTES
+    | PROTECTED_FILES
+)
 
 
 class BlockDamaged(Exception):
@@ -233,6 +252,13 @@ DINODE_HEAD: Final = StructLayout(
 )
 PAYLOAD_AT: Final = 256
 PAYLOAD: Final = BLOCK - PAYLOAD_AT  # 3840
+TARGET_MAX: Final = 4095  # These are the bytes of the longest symbolic link.
+
+XATTR_HEAD: Final = StructLayout("attribute block", ("inode", "Q"), ("next", "Q"), ("used", "H"), ("reserved", "14x"))
+XATTR_ENTRY: Final = StructLayout("attribute", ("name_length", "B"), ("reserved", "3x"), ("value_length", "I"))
+XATTR_AT: Final = 64
+XATTR_SIZE: Final = BLOCK - XATTR_AT  # 4032
+XATTR_BLOCKS_MAX: Final = 32
 
 EXTENT: Final = StructLayout("extent", ("logical", "Q"), ("physical", "Q"), ("count", "I"), ("flags", "I"))
 INDEX: Final = StructLayout("index entry", ("logical", "Q"), ("child", "Q"), ("reserved", "8x"))
@@ -336,6 +362,8 @@ LAYOUTS: Final = (
     EXTENT,
     INDEX,
     NODE_HEAD,
+    XATTR_HEAD,
+    XATTR_ENTRY,
     DIRENT,
     LEAF_HEAD,
     TABLE_HEAD,

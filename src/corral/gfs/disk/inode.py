@@ -15,6 +15,7 @@ from corral.gfs.disk.extent import ExtentOwner, ExtentTree
 from corral.gfs.disk.extentnode import END
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read
+from corral.gfs.disk.xattrs import XattrChain
 from corral.gfs.grants import Grant
 from corral.gfs.kernel.filled import FilledPages
 from corral.gfs.kernel.view import KernelView
@@ -76,6 +77,7 @@ class Inode(ExtentOwner):
         "wrote_last_time",
         "xattr",
         "xattr_inline",
+        "xattrs",
     )
 
     kind = fmt.DINODE
@@ -89,6 +91,7 @@ class Inode(ExtentOwner):
         self.flags = 0
         self.parent = self.parent_formal = 0
         self.xattr = self.xattr_inline = 0
+        self.xattrs: XattrChain | None = None  # This is loaded when it is first needed (xattrstore.py).
         self.goal_data = self.goal_dinode = 0
         self.payload = bytearray()  # stuffed content of a file, link or system file
         self.directory: Directory | None = None
@@ -218,6 +221,7 @@ class Inode(ExtentOwner):
         self.payload = bytearray()
         self.extents = None
         self.directory = None
+        self.xattrs = None
         self.data = None
         self.wrote_last_time = self.content_version != self.version_at_grant
         self.content_version += 1
@@ -238,6 +242,10 @@ class Inode(ExtentOwner):
     @property
     def is_regular(self) -> bool:
         return self.mode & S_IFMT == S_IFREG
+
+    @property
+    def is_long_link(self) -> bool:
+        return self.mode & S_IFMT == S_IFLNK and self.size > fmt.PAYLOAD
 
     def may_be_mapped(self) -> bool:
         """Returns whether the kernel may have pages that a mapping has changed. The mapping of a direct file sends no
@@ -279,7 +287,7 @@ def check_head(number: int, values: tuple[Any, ...]) -> None:
         raise BlockDamaged(number, "dinode has no formal number")
     if kind not in KINDS:
         raise BlockDamaged(number, f"dinode has an impossible mode {mode:o}")
-    if flags & fmt.STUFFED and size > fmt.PAYLOAD:
+    if flags & fmt.STUFFED and size > (fmt.TARGET_MAX if kind == S_IFLNK and values[20] else fmt.PAYLOAD):
         raise BlockDamaged(number, "stuffed content is larger than the payload")
     if size > 1 << 63:
         raise BlockDamaged(number, "impossible size")

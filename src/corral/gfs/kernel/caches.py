@@ -103,6 +103,8 @@ class KernelCaches:
         view, glock, local = inode.view, inode.glock, self._locks.table.local
         if glock.phase == INVALIDATING or view.hides_size:
             cached = False  # otherwise they would have to be invalidated again
+        elif view.acl_glimpsed:
+            cached = False  # The kernel then drops its ACL before each check of permissions (GFS-59).
         elif inode.directory is not None:
             cached = not self.names.in_doubt(inode.directory)
         else:

@@ -43,6 +43,7 @@ class KernelView:
     is held."""
 
     __slots__ = (
+        "acl_glimpsed",
         "caches",
         "earlier_replies",
         "epoch",
@@ -85,6 +86,7 @@ class KernelView:
         self.replied = False  # callers may still apply replies with its attributes
         self.earlier_replies = False  # callers may still apply replies with an earlier size
         self.glimpsed = False  # callers may still apply replies that were made without the glock
+        self.acl_glimpsed = False  # The kernel may keep an ACL from such a reply, until it next asks for attributes.
         self.has_pages = False  # the kernel may have cached the last page since an append dropped it
         self.reader = 0  # the handle that has read pages since this node got the glock, or SEVERAL
         self.first_write = True  # no write has come since this node got the glock
@@ -192,6 +194,14 @@ class KernelView:
         self._may_rise(size)
         self.earlier_replies = self.glimpsed = True
         self.epoch += 1
+
+    def acl_sent(self, *, glimpsed: bool) -> None:
+        """The kernel keeps the ACL in a reply until a notification, or until it finds the attributes outdated."""
+        if glimpsed:
+            self.acl_glimpsed = self.glimpsed = True
+            self.epoch += 1
+        else:
+            self.replied = True
 
     def pages_sent(self, handle: int, end: int, size: int) -> None:
         """A READ fills pages up to byte `end`."""
@@ -326,7 +336,7 @@ class KernelView:
 
     def replies_voided(self, epoch: int) -> None:
         if epoch == self.epoch:
-            self.earlier_replies = self.glimpsed = False
+            self.earlier_replies = self.glimpsed = self.acl_glimpsed = False
 
     def invalidation_begun(self) -> None:
         self.caches = self.replied = False  # a reply that is made from here on sets them again

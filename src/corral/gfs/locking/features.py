@@ -25,10 +25,12 @@ from corral.base.world import World
 FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
+PROTECTION: Final = "protection"
 RESTART: Final = "restart"
 UNWRITTEN: Final = "unwritten"
+XATTRS: Final = "xattrs"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, RESTART, UNWRITTEN)
+SUPPORTED: Final = (FREEZE, GLIMPSE, GROW, PROTECTION, RESTART, UNWRITTEN, XATTRS)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.

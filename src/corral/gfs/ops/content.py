@@ -24,6 +24,7 @@ from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.reading import Reading
 from corral.gfs.ops.superblocks import Superblocks
 from corral.gfs.ops.thin import Thin
+from corral.gfs.protection import refuse_change, refuse_protected
 from corral.gfs.volume import Volume
 
 SIZE_MAX: Final = 1 << 44  # bytes
@@ -108,6 +109,8 @@ class Content:
             if in_order and volume.must_throttle:
                 await volume.throttle()
             size = inode.size
+            if inode.flags & fmt.PROTECTED:
+                refuse_change(inode, adds=append)
             start = size if append else offset
             if start + min(1, len(data)) > SIZE_MAX or start < 0:
                 raise OSError(EFBIG, "file too large")
@@ -250,6 +253,9 @@ class Content:
         if not self._room.has_room(inode.number):
             await self._wait_room(inode)
         inode.content_version += 1
+        if inode.flags & fmt.CAPABLE:  # The capabilities were given to the former content.
+            inode.flags &= ~fmt.CAPABLE
+            self.volume.touch(inode)
         if inode.flags & fmt.TRUNCATING:
             await self.freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
 
@@ -381,6 +387,7 @@ class Content:
                 raise OSError(EINVAL, "not a regular file")
             if not 0 <= size <= SIZE_MAX:
                 raise OSError(EFBIG, "file too large")
+            refuse_protected(inode)
             before = inode.size
             inode.view.truncation_begun()  # without waiting since the loop above
             await self.before_change(inode)

@@ -17,7 +17,7 @@ from typing import Any, Final, final
 from corral.api.gfs import O_DIRECT, O_SYNC
 from corral.base.world import Buffer
 from corral.gfs.disk.extentnode import Extent
-from corral.gfs.disk.format import BLOCK, TRUNCATING
+from corral.gfs.disk.format import BLOCK, CAPABLE, PROTECTED, TRUNCATING
 from corral.gfs.disk.inode import Inode
 from corral.gfs.grants import Grant
 from corral.gfs.locking.glock import EX, SH
@@ -321,4 +321,4 @@ def _may_write(inode: Inode, end: int) -> bool:
     pages, and its size is right as far as the write reaches."""
     if inode.paged_opens or inode.pages_dropped != inode.pages_used or inode.mode & (S_ISUID | S_ISGID):
         return False
-    return not inode.view.too_small_to_set(min(end * BLOCK, inode.size))
+    return not inode.flags & (PROTECTED | CAPABLE) and not inode.view.too_small_to_set(min(end * BLOCK, inode.size))

@@ -8,9 +8,12 @@ from corral.api.gfs import (
     FALLOC_PUNCH_HOLE,
     FALLOC_ZERO_RANGE,
     O_ACCMODE,
+    O_APPEND,
     O_EXCL,
+    O_NOATIME,
     O_RDONLY,
     O_TRUNC,
+    O_WRONLY,
     Attributes,
     Caller,
     Changes,
@@ -20,13 +23,16 @@ from corral.api.gfs import (
 from corral.base.time import SECOND
 from corral.gfs.changes import OPEN
 from corral.gfs.disk.directory import Directory
+from corral.gfs.disk.format import CAPABLE
 from corral.gfs.disk.inode import S_IFREG, Inode
 from corral.gfs.freezing import give_up_written
 from corral.gfs.locking.glock import EX, IO, SH
+from corral.gfs.ops.accesstimes import note_access
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import reserve
+from corral.gfs.protection import refuse_change
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
@@ -52,6 +58,8 @@ class FileOperations:
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         inode = self.volume.inodes.known(ino)
+        if self.volume.options.relatime and flags & O_ACCMODE != O_WRONLY and not flags & O_NOATIME:
+            await note_access(self.volume, inode)
         await self._open(inode, flags)
         opened = self._add_handle(inode, flags)
         if flags & O_TRUNC:  # also with O_RDONLY: Linux has checked the permission to write
@@ -86,6 +94,8 @@ class FileOperations:
         try:
             if inode.is_directory and writable:
                 raise OSError(EISDIR, "is a directory")
+            if writable:
+                refuse_change(inode, adds=bool(flags & O_APPEND))
             if not inode.nlink and not inode.in_use():
                 raise OSError(ESTALE, "the file was removed")
             if inode.view.glimpsed:
@@ -105,6 +115,10 @@ class FileOperations:
             else:
                 return names.entry(inode), self._add_handle(inode, flags)
         raise OSError(EEXIST, "file exists")
+
+    async def tmpfile(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
+        inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
+        return self.names.entry(inode), self._add_handle(inode, flags)
 
     async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
         """Prepares for the kernel to look the name up again and open the file, as it does without O_EXCL. Returns False
@@ -130,6 +144,8 @@ class FileOperations:
             await self.references.close_one(inode)
 
     async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened:
+        if self.volume.options.relatime and not flags & O_NOATIME:
+            await note_access(self.volume, self.volume.inodes.known(ino))
         inode, _ = await self.names.hold_directory(ino, SH)
         inode.opens += 1
         self.volume.drop(inode, SH)
@@ -204,6 +220,8 @@ class FileOperations:
             await raising
             await volume.hold(inode, EX, IO)
         try:
+            if changes.size is None:  # `set_size` has checked the flags.
+                refuse_change(inode, adds=_is_touch(changes))
             _apply(inode, changes, volume.world.wall_ns())
             volume.touch(inode)
             return inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)
@@ -245,6 +263,11 @@ class FileOperations:
             await clear(content, inode, offset, end, punch=False)
 
 
+def _is_touch(changes: Changes) -> bool:
+    """Returns whether the changes are no more than those of a write."""
+    return all(each is None for each in (changes.mode, changes.uid, changes.gid, changes.atime_ns, changes.mtime_ns))
+
+
 def _apply(inode: Inode, changes: Changes, now: int) -> None:
     if changes.mode is not None:
         inode.mode = inode.mode & ~0o7777 | changes.mode & 0o7777
@@ -254,6 +277,8 @@ def _apply(inode: Inode, changes: Changes, now: int) -> None:
         inode.gid = changes.gid
     if changes.kill_suidgid:
         clear_suidgid(inode)
+    if (changes.uid is not None or changes.gid is not None) and not inode.is_directory:
+        inode.flags &= ~CAPABLE
     if changes.atime_now:
         inode.atime_ns = now
     elif changes.atime_ns is not None:

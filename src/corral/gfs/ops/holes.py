@@ -21,6 +21,7 @@ from corral.gfs.disk.meta import Meta
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.thin import UNIT
+from corral.gfs.protection import refuse_protected
 
 STEP_EXTENTS: Final = 128  # extents and holes that one hold of the glock passes
 
@@ -73,6 +74,7 @@ async def _step(content: Content, inode: Inode, offset: int, at: int, end: int, 
     volume = content.volume
     if not inode.is_regular:
         raise OSError(EINVAL, "not a regular file")
+    refuse_protected(inode)
     await content.before_change(inode)
     inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
     volume.touch(inode, times_only=True)

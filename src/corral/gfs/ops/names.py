@@ -16,23 +16,24 @@ from typing import Any, Final, final
 
 from corral.api.gfs import ROOT, Caller, Entry
 from corral.base.time import MILLISECOND
-from corral.gfs.allocation import Allocation, HeldGroups
-from corral.gfs.creation import Creation
+from corral.gfs.allocation import HeldGroups
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
 from corral.gfs.disk.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
+from corral.gfs.disk.xattrs import LINK_REST
 from corral.gfs.kernel.keptnames import LATE
 from corral.gfs.kernel.retries import Retries
 from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, SH, can_read
+from corral.gfs.ops.making import Making, NewFile
 from corral.gfs.ops.prefetch import Prefetch
 from corral.gfs.ops.references import References
-from corral.gfs.volume import Volume
+from corral.gfs.protection import refuse_immutable, refuse_protected
+from corral.gfs.xattrstore import load_xattrs
 
 LINK_MAX: Final = (1 << 32) - 2
-BUSY_PAUSE: Final = MILLISECOND
 FORGET_MAX: Final = 10 * MILLISECOND  # how long a lookup waits until the kernel has forgotten an old name
 MUCH_USED: Final = 4  # lookups in a directory, after which the kernel may keep its name
 
@@ -45,35 +46,15 @@ def check_name(name: bytes) -> None:
 
 
 @final
-class NewFile:
-    """An inode that is to be created, with its first name. `target`: the content of a symbolic link. `opened`: it
-    counts as open before any other operation can find it."""
-
-    __slots__ = ("caller", "formal", "hashed", "mode", "name", "opened", "rdev", "target")
-
-    def __init__(
-        self, name: bytes, formal: int, mode: int, caller: Caller, rdev: int, target: bytes, opened: bool
-    ) -> None:
-        self.name = name
-        self.hashed = name_hash(name)
-        self.formal = formal
-        self.mode = mode
-        self.caller = caller
-        self.rdev = rdev
-        self.target = target
-        self.opened = opened
-
-
-@final
 class Names:
     """Reads and changes directories."""
 
-    def __init__(
-        self, volume: Volume, allocation: Allocation, creation: Creation, references: References, prefetch: Prefetch
-    ) -> None:
+    def __init__(self, making: Making, references: References, prefetch: Prefetch) -> None:
+        volume = making.volume
         self.volume: Final = volume
-        self.allocation: Final = allocation
-        self.creation: Final = creation
+        self.making: Final = making
+        self.allocation: Final = making.allocation
+        self.creation: Final = making.creation
         self.references: Final = references
         self.prefetch: Final = prefetch
         self.glimpses: Final = prefetch.glimpses
@@ -385,58 +366,50 @@ class Names:
         check_name(name)
         volume = self.volume
         await volume.throttle()
-        new = NewFile(name, await self.creation.new_formal(), mode, caller, rdev, target, opened)
+        new = NewFile(await self.creation.new_formal(), mode, caller, rdev, target)
         inode, directory = await self.hold_directory(parent, EX)
         try:
-            if await self.find_in(directory, name, new.hashed) is not None:
+            hashed = name_hash(name)
+            if await self.find_in(directory, name, hashed) is not None:
                 raise OSError(EEXIST, "file exists")
-            if not inode.nlink:
-                raise OSError(ENOENT, "the directory was removed")
+            _refuse_new_name(inode)
             if mode & S_IFMT == S_IFDIR and inode.nlink >= LINK_MAX:
                 raise OSError(EMLINK, "too many links")
-            made = await self._try_make(inode, directory, new)
-            while made is None:
-                # The group is not held during this pause, so a node that is freeing one of the inodes can finish.
-                await volume.world.sleep_until(volume.world.now() + BUSY_PAUSE)
-                made = await self._try_make(inode, directory, new)
+            await self.making.hold_block(new, inode, await self.growth(directory, name, hashed))
+            try:  # Nothing waits here: one step, one transaction.
+                directory.add(new.space, name, hashed, new.formal, new.glock.number, mode >> 12)
+                made = self.making.enter(new, inode)
+                made.opens = int(opened)
+                if mode & S_IFMT == S_IFDIR:
+                    inode.nlink += 1
+                self.directory_changed(inode, directory)
+            finally:
+                self.making.done(new)
             volume.inodes.name(made, (parent, name))
             return made
         finally:
             volume.drop(inode, EX)
 
-    async def _try_make(self, parent: Inode, directory: Directory, new: NewFile) -> Inode | None:
-        """Holds what the new inode needs, and enters it. None if other nodes have the glocks of the free blocks."""
-        growth = await self.growth(directory, new.name, new.hashed)
-        space = await self.allocation.space(1 + growth, parent.goal_dinode or parent.number, parent)
+    async def make_unnamed(self, parent: int, mode: int, caller: Caller) -> Inode:
+        """Creates an open file for O_TMPFILE. It is freed like a removed file, unless `link` names it."""
+        volume = self.volume
+        await volume.throttle()
+        new = NewFile(await self.creation.new_formal(), mode, caller, 0, b"")
+        inode, _ = await self.hold_directory(parent, EX)
         try:
-            glock = await self.creation.find_free(space.rgrp, parent.goal_dinode)
-            if glock is None:
-                return None
+            _refuse_new_name(inode)
+            await self.making.hold_block(new, inode, 0)
             try:
-                return self._enter(parent, directory, new, glock.number, space)
+                made = self.making.enter(new, inode)
+                made.opens = 1
+                made.flags |= fmt.LINKABLE
+                self.count_removed_name(made, new.space)
+                self.references.lingering.add(made, here=True)
+                return made
             finally:
-                self.volume.locks.drop(glock, EX)
+                self.making.done(new)
         finally:
-            space.done()
-
-    def _enter(self, parent: Inode, directory: Directory, new: NewFile, number: int, space: HeldGroups) -> Inode:
-        """Creates the inode in block `number`, and its name. Nothing waits here: one step, one transaction."""
-        volume, creation = self.volume, self.creation
-        creation.save_range()
-        fresh = volume.inodes.add_new(number, new.formal)
-        directory.add(space, new.name, new.hashed, new.formal, number, new.mode >> 12)
-        space.rgrp.take_dinode(number)
-        self.volume.touch_group(space.rgrp)
-        self.allocation.totals.count(-1, 1)
-        creation.fill(fresh, parent, new.mode, new.caller, new.rdev, new.target)
-        parent.goal_dinode = number
-        if new.mode & S_IFMT == S_IFDIR:
-            parent.nlink += 1
-        self.directory_changed(parent, directory)
-        volume.touch(fresh)
-        fresh.opens = int(new.opened)
-        creation.fetch_next(space.rgrp, number)
-        return fresh
+            volume.drop(inode, EX)
 
     def directory_changed(self, inode: Inode, directory: Directory) -> None:
         """Brings the directory's inode up to date, in the step that has changed its entries."""
@@ -462,7 +435,7 @@ class Names:
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Entry:
         if not target:
             raise OSError(ENOENT, "an empty link target")
-        if len(target) > fmt.PAYLOAD:
+        if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.making.xattrs.turn_on()):
             raise OSError(ENAMETOOLONG, "link target too long")
         return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
 
@@ -472,7 +445,8 @@ class Names:
         try:
             if inode.mode & S_IFMT != S_IFLNK:
                 raise OSError(EINVAL, "not a symbolic link")
-            return bytes(inode.payload[: inode.size])
+            rest = (await load_xattrs(self.volume, inode)).get(LINK_REST, b"") if inode.is_long_link else b""
+            return bytes(inode.payload[: inode.size]) + rest
         finally:
             self.volume.drop(inode, SH)
 
@@ -486,8 +460,7 @@ class Names:
             hashed = name_hash(name)
             if await self.find_in(directory, name, hashed) is not None:
                 raise OSError(EEXIST, "file exists")
-            if not target.nlink:
-                raise OSError(ENOENT, "the directory was removed")
+            _refuse_new_name(target)
             if inode is target:
                 raise OSError(EPERM, "directories have one name")
             await volume.hold(inode, EX)
@@ -508,17 +481,30 @@ class Names:
             raise OSError(EPERM, "directories have one name")
         if inode.nlink >= LINK_MAX:
             raise OSError(EMLINK, "too many links")
-        if not inode.nlink:
+        if not inode.nlink and not inode.flags & fmt.LINKABLE:
             raise OSError(ENOENT, "the file was removed")
-        space = await self.allocation.space(await self.growth(directory, name, hashed), target.number, target)
+        refuse_protected(inode)
+        growth = await self.growth(directory, name, hashed)
+        space = await self.allocation.space_with(growth, target.number, target, 0 if inode.nlink else inode.number)
         try:
             directory.add(space, name, hashed, inode.formal, inode.number, inode.mode >> 12)
+            if not inode.nlink:
+                self._count_first_name(inode)
             inode.nlink += 1
             inode.ctime_ns = self.volume.world.wall_ns()
             self.volume.touch(inode)
             self.directory_changed(target, directory)
         finally:
             space.done()
+
+    def _count_first_name(self, inode: Inode) -> None:
+        """Reverses `count_removed_name` for a file of O_TMPFILE. The caller holds the resource group of its dinode."""
+        rgrp = self.volume.rgrp_of(inode.number)
+        rgrp.link_dinode(inode.number)
+        self.volume.touch_group(rgrp)
+        self.allocation.totals.count(0, 1)
+        self.references.lingering.discard(inode)
+        inode.flags &= ~fmt.LINKABLE
 
     # --- removing ----------------------------------------------------------------------------------------------------
 
@@ -542,6 +528,8 @@ class Names:
                 self.prefetch.before_removal(directory, hashed, found.number)
             child = await volume.hold_named(found.number, found.formal, EX)
             try:
+                refuse_protected(inode)
+                refuse_protected(child)
                 check_kind(child, directory_wanted)
                 await self._remove_name(inode, directory, name, hashed, child)
             finally:
@@ -575,6 +563,12 @@ class Names:
             volume.touch_group(rgrp)
             self.allocation.totals.count(0, -1)
         volume.touch(child)
+
+
+def _refuse_new_name(directory: Inode) -> None:
+    if not directory.nlink:
+        raise OSError(ENOENT, "the directory was removed")
+    refuse_immutable(directory)
 
 
 def removed(error: OSError) -> OSError:

@@ -28,6 +28,7 @@ from corral.gfs.kernel.lingering import Lingering
 from corral.gfs.locking.glock import EX, IOPEN, SH, TRY, TRY_CALLBACK
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.volume import Volume
+from corral.gfs.xattrstore import free_xattrs
 
 FREEING_MAX: Final = 256  # inodes freed in the background at a time
 PAUSE_MAX: Final = 32 * SECOND  # the longest time between two looks at a removed file that another node uses
@@ -231,6 +232,8 @@ class References:
             journal.when_durable(inode.data.drop_all)  # a commit may be writing it now
         inode.content_version += 1
         await self.freeing.free_blocks(inode)
+        if inode.xattr:
+            await free_xattrs(self.allocation, inode)
         space = await self.allocation.space_of([inode.number], None)
         try:
             rgrp = space.rgrp

@@ -10,20 +10,23 @@ from contextlib import suppress
 from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
-from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, Caller
+from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Caller
 from corral.gfs.allocation import HeldGroups
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
-from corral.gfs.disk.inode import S_IFDIR, Inode
+from corral.gfs.disk.inode import S_IFCHR, S_IFDIR, Inode
 from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
+from corral.gfs.ops.making import NewFile
 from corral.gfs.ops.names import Names, check_kind, check_name, removed
+from corral.gfs.protection import refuse_change, refuse_protected
 
 
 @final
 class Move:
-    """One rename: `name` in the directory `source` becomes `new_name` in `target`."""
+    """One rename: `name` in the directory `source` becomes `new_name` in `target`. If there is a `whiteout`, that file
+    gets the old name."""
 
-    __slots__ = ("flags", "name", "new_name", "source", "target")
+    __slots__ = ("flags", "name", "new_name", "source", "target", "whiteout")
 
     def __init__(self, source: Inode, name: bytes, target: Inode, new_name: bytes, flags: int) -> None:
         self.source = source
@@ -31,6 +34,7 @@ class Move:
         self.target = target
         self.new_name = new_name
         self.flags = flags
+        self.whiteout: NewFile | None = None
 
 
 @final
@@ -48,13 +52,15 @@ class Renames:
     ) -> None:
         check_name(name)
         check_name(new_name)
-        if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == RENAME_NOREPLACE | RENAME_EXCHANGE:
+        if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:
             raise OSError(EINVAL, "rename flags not supported")
         volume = self.volume
         await volume.throttle()
         source = volume.inodes.known(parent)
         target = source if new_parent == parent else volume.inodes.known(new_parent)
         move = Move(source, name, target, new_name, flags)
+        if flags & RENAME_WHITEOUT:
+            move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
         if source is target:
             await self._rename_locked(move, [source], set(), set())
             return
@@ -108,6 +114,10 @@ class Renames:
                 children[each.number] = await self.volume.hold_named(each.number, each.formal, EX)
                 held.append(children[each.number])
             child = children[moved.number]
+            if replaced is None or replaced.number != moved.number:
+                refuse_change(move.target, adds=replaced is None)
+                for inode in (move.source, *children.values()):
+                    refuse_protected(inode)
             if replaced is None:
                 await self._rename_to_free(move, child)
             elif replaced.number == moved.number:
@@ -161,37 +171,59 @@ class Renames:
 
     async def _rename_to_free(self, move: Move, child: Inode) -> None:
         source, target = move.source, move.target
-        assert source.directory is not None
         assert target.directory is not None
         hashed = name_hash(move.new_name)
         growth = await self.names.growth(target.directory, move.new_name, hashed)
-        space = await self.allocation.space(growth, target.number, target)
+        space = await self._hold_space(move, growth, 0)
         try:
-            target.directory.add(space, move.new_name, hashed, child.formal, child.number, child.mode >> 12)
-            source.directory.remove(space, move.name, name_hash(move.name))
+            grown = space.for_inode(target)
+            target.directory.add(grown, move.new_name, hashed, child.formal, child.number, child.mode >> 12)
+            self._vacate(move, space)
             self._moved(child, source, target, move.new_name)
             self._parents_changed(move)
         finally:
+            self._drop_space(move, space)
+
+    async def _hold_space(self, move: Move, growth: int, victim: int) -> HeldGroups:
+        """Holds `growth` free blocks or the group of the dinode `victim`, and the block of the whiteout."""
+        if move.whiteout is not None:
+            await self.names.making.hold_block(move.whiteout, move.source, growth, victim)
+            return move.whiteout.space
+        if victim:
+            return await self.allocation.space_of([victim], None)
+        return await self.allocation.space(growth, move.target.number, move.target)
+
+    def _drop_space(self, move: Move, space: HeldGroups) -> None:
+        if move.whiteout is not None:
+            self.names.making.done(move.whiteout)
+        else:
             space.done()
+
+    def _vacate(self, move: Move, space: HeldGroups) -> None:
+        """Removes the old name, or gives it to the whiteout."""
+        if move.whiteout is not None:
+            _replace(move.source, space, move.name, self.names.making.enter(move.whiteout, move.source))
+        else:
+            assert move.source.directory is not None
+            move.source.directory.remove(space, move.name, name_hash(move.name))
 
     async def _rename_over(self, move: Move, child: Inode, victim: Inode) -> None:
         source, target = move.source, move.target
-        assert source.directory is not None
         if child.is_directory:
             check_kind(victim, directory_wanted=True)
         elif victim.is_directory:
             raise OSError(EISDIR, "is a directory")
-        space = await self.allocation.space_of([victim.number], None)
+        space = await self._hold_space(move, 0, victim.number)
         try:
             _replace(target, space, move.new_name, child)
-            source.directory.remove(space, move.name, name_hash(move.name))
+            self._vacate(move, space)
             if victim.is_directory:
                 target.nlink -= 1
             self._moved(child, source, target, move.new_name)
             self._parents_changed(move)
             self.names.count_removed_name(victim, space)
         finally:
-            space.done()
+            self._drop_space(move, space)
 
     async def _exchange(self, move: Move, child: Inode, other: Inode) -> None:
         source, target = move.source, move.target

@@ -19,6 +19,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
+from corral.gfs.protection import refuse_immutable
 
 STEP_RUNS: Final = 64  # unwritten runs that one hold of the glock allocates
 FETCHED_MAX: Final = 1000  # bitmaps; so many cover 62 GiB
@@ -54,6 +55,7 @@ async def reserve(
             await volume.throttle()
             await volume.hold(inode, EX)
             try:
+                refuse_immutable(inode)
                 undo = undo and inode.content_version == version
                 at = await _step(content, inode, at, end, keep_size=keep_size, unwritten=unwritten)
                 version = inode.content_version

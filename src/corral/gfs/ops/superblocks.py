@@ -134,7 +134,9 @@ class Superblocks:
 class FeatureSwitch:
     """An INCOMPATIBLE bit of the superblock that is set at its first use, if all mounts support `feature` (GFS-42)."""
 
-    def __init__(self, superblocks: Superblocks, bit: int, feature: str, purpose: str) -> None:
+    def __init__(
+        self, superblocks: Superblocks, bit: int, feature: str, purpose: str = "a change of the format"
+    ) -> None:
         self._superblocks: Final = superblocks
         self._volume: Final = superblocks.volume
         self._bit: Final = bit
@@ -153,6 +155,11 @@ class FeatureSwitch:
             volume.changes.under_way += 1  # A freeze waits for the task, also if the caller is interrupted.
             await to_its_end(volume.world, self._try(), "gfs: switch a feature on")
         return self.is_on
+
+    async def require(self) -> None:
+        """Sets the bit as `turn_on` does, or raises EOPNOTSUPP."""
+        if not self.is_on and not await self.turn_on():
+            raise OSError(EOPNOTSUPP, f"the feature {self._feature} begins when all nodes have been upgraded")
 
     async def _try(self) -> None:
         volume = self._volume

@@ -51,7 +51,7 @@ class Thin:
         self.allocation: Final = allocation
         self.no_blocks: Final = NoBlocks(allocation.volume)
         self._freeing: Final = freeing
-        self._switch: Final = FeatureSwitch(superblocks, fmt.UNWRITTEN_EXTENTS, UNWRITTEN, "a change of the format")
+        self._switch: Final = FeatureSwitch(superblocks, fmt.UNWRITTEN_EXTENTS, UNWRITTEN)
 
     @property
     def enabled(self) -> bool:

@@ -44,7 +44,7 @@ from corral.gfs.tools.claim import Claim
 from corral.gfs.tools.fsck.added import is_system, master_again
 from corral.gfs.tools.fsck.bitmap import Bitmaps
 from corral.gfs.tools.fsck.lostfound import Orphan, reattach
-from corral.gfs.tools.fsck.salvage import Salvaged, empty_root, salvage
+from corral.gfs.tools.fsck.salvage import Salvaged, empty_root, salvage, salvage_xattrs
 
 FINDINGS_MAX: Final = 10_000
 RECORDS: Final[dict[bytes, fmt.StructLayout | None]] = {
@@ -415,6 +415,7 @@ class Checker:
         """Returns the sound part of an inode. Raises BlockDamaged if the inode cannot be kept."""
         nodes: list[tuple[int, BlockDamaged]] = []
         salvaged = await salvage(await self.read_inode(number, nodes), nodes, self.device.read, self.bitmaps.unused)
+        await salvage_xattrs(salvaged, self.device.read, self.superblock.blocks)
         for meta in salvaged.replaced:
             if not self.bitmaps.covers(meta.number):
                 raise BlockDamaged(meta.number, "lies in no resource group")
@@ -471,7 +472,13 @@ class Checker:
                 self._claim(physical, count, USED, inode.number)
                 total += count
             if not self.superblock.incompatible & fmt.UNWRITTEN_EXTENTS and extents != inode.extents.written():
-                await self._allow_unwritten(inode.number)
+                await self.allow(fmt.UNWRITTEN_EXTENTS, f"inode {inode.number} has unwritten extents")
+        for block in inode.xattrs.blocks if inode.xattrs is not None else ():
+            self._claim(block.number, 1, USED, inode.number)
+            total += 1
+            await self.allow(fmt.EXTENDED_ATTRIBUTES, f"inode {inode.number} has extended attributes")
+        if inode.flags & fmt.PROTECTED:
+            await self.allow(fmt.PROTECTED_FILES, f"inode {inode.number} has flags that protect it")
         if inode.directory is not None:
             for meta in await inode.directory.blocks(self.device.read):
                 self._claim(meta.number, 1, USED, inode.number)
@@ -484,12 +491,14 @@ class Checker:
                 inode.blocks = total
                 await self.write_meta(inode)
 
-    async def _allow_unwritten(self, number: int) -> None:
-        """Sets the missing feature bit, which an old copy of the superblock may lack (GFS-42)."""
-        message = f"inode {number} has unwritten extents, but the superblock lacks their feature"
+    async def allow(self, feature: int, use: str) -> None:
+        """Sets a feature bit if it is missing, as it may be in an old copy of the superblock (GFS-42)."""
+        if self.superblock.incompatible & feature:
+            return
+        message = f"{use}, but the superblock lacks their feature"
         self.found("superblock", fmt.SUPERBLOCK_AT, message, repaired=self.repair)
         old = self.superblock
-        self.superblock = msgspec.structs.replace(old, incompatible=old.incompatible | fmt.UNWRITTEN_EXTENTS)
+        self.superblock = msgspec.structs.replace(old, incompatible=old.incompatible | feature)
         for place in (fmt.SUPERBLOCK_AT, old.copy_1, old.copy_2):
             if place and self.repair:
                 await self.device.write(place, [self.superblock.image(place)], flush=True)

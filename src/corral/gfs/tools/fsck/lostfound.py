@@ -3,7 +3,7 @@
 from errno import ENOENT
 from typing import Final, NamedTuple
 
-from corral.api.gfs import ROOT, Caller
+from corral.api.gfs import FLAG_IMMUTABLE, ROOT, Caller
 from corral.base.world import Disk, World
 from corral.gfs.disk.format import name_hash
 from corral.gfs.filesystem import GfsFilesystem
@@ -41,7 +41,13 @@ async def _directory(filesystem: GfsFilesystem) -> int:
     except OSError as error:
         if error.errno != ENOENT:
             raise
-        return (await filesystem.mkdir(ROOT, NAME, 0o700, SUPERUSER)).ino
+    flags = await filesystem.get_flags(ROOT)
+    if flags & FLAG_IMMUTABLE:
+        await filesystem.set_flags(ROOT, flags & ~FLAG_IMMUTABLE, SUPERUSER)
+    made = await filesystem.mkdir(ROOT, NAME, 0o700, SUPERUSER)
+    if flags & FLAG_IMMUTABLE:
+        await filesystem.set_flags(ROOT, flags, SUPERUSER)
+    return made.ino
 
 
 async def _attach(filesystem: GfsFilesystem, into: int, orphan: Orphan) -> None:

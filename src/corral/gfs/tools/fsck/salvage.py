@@ -1,7 +1,8 @@
 """Keeps what is sound of an inode whose blocks are damaged in part, for fsck.
 
 A damaged extent node leaves a hole in its file. An empty leaf replaces a damaged leaf of a directory, or all leaves of
-a damaged block of its hash table, and the files that they named become orphans. A damaged dinode costs the whole inode.
+a damaged block of its hash table, and the files that they named become orphans. A damaged block of extended
+attributes costs all attributes of its inode, and a damaged dinode costs the whole inode.
 """
 
 from collections import Counter
@@ -16,6 +17,7 @@ from corral.gfs.disk.extentnode import END
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.disk.inode import S_IFDIR, Inode
 from corral.gfs.disk.meta import Meta, Read
+from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.mkfs import ROOT_MODE
 
@@ -45,6 +47,31 @@ async def salvage(inode: Inode, nodes: list[tuple[int, BlockDamaged]], read: Rea
     if inode.extents.wrong_entries:
         lost.append((inode.number, f"a wrong index entry of inode {inode.number} hides content, but none is lost"))
     return Salvaged(inode, lost, [*(node for node in inode.extents.nodes() if node.level), inode], [])
+
+
+async def salvage_xattrs(salvaged: Salvaged, read: Read, end: int) -> None:
+    """Loads the extended attributes of an inode, or removes them if a block of them is damaged. `end` is the size of
+    the filesystem. Raises BlockDamaged for a symbolic link whose target is lost with them."""
+    inode = salvaged.inode
+    chain = XattrChain(inode.number, inode.glock)
+    try:
+        await chain.load(inode.xattr, read, end)
+        values = chain.values(inode.flags)
+        if inode.flags & FLAGS != flags_for(values):
+            raise BlockDamaged(inode.number, "has the flag of an extended attribute that is missing")
+        if inode.is_long_link and len(values.get(LINK_REST, b"")) != inode.size - fmt.PAYLOAD:
+            raise BlockDamaged(inode.number, "lacks the end of its target")
+        inode.xattrs = chain
+    except BlockDamaged as error:
+        if inode.is_long_link:
+            raise
+        message = f"the extended attributes of inode {inode.number} are lost"
+        if inode.flags & fmt.ACCESS_ACL:  # The ACL may have denied what these bits allow.
+            inode.mode &= ~0o077
+            message += ", and with its ACL all permissions but those of the owner"
+        inode.xattr, inode.flags = 0, inode.flags & ~FLAGS
+        salvaged.lost.append((error.number, f"{message}: {error}"))
+        salvaged.changed.append(inode)
 
 
 def _part(inode: Inode, extents: ExtentTree, first: int) -> str:

@@ -1,0 +1,150 @@
+"""getxattr(2) and its relatives, which also carry POSIX ACLs. The kernel checks the permissions of the caller.
+
+GFS-59  The kernel keeps no ACL of a file whose glock another node has got for a change.
+"""
+
+from errno import E2BIG, EACCES, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERANGE
+from typing import Final, final
+
+from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller
+from corral.gfs.allocation import Allocation
+from corral.gfs.creation import S_ISGID
+from corral.gfs.disk import acl
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.inode import S_IFLNK, S_IFMT, Inode
+from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
+from corral.gfs.locking.glock import EX, IO, SH
+from corral.gfs.ops.superblocks import FeatureSwitch
+from corral.gfs.protection import refuse_protected
+from corral.gfs.xattrstore import load_xattrs, store_xattrs
+
+VALUE_MAX: Final = 65536  # This is the limit of Linux.
+NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
+ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+
+
+@final
+class Xattrs:
+    """Implements `corral.api.gfs.ExtendedAttributes`. `switch` is set by the first attribute that needs a block."""
+
+    def __init__(self, allocation: Allocation, switch: FeatureSwitch) -> None:
+        self._allocation: Final = allocation
+        self._volume: Final = allocation.volume
+        self._switch: Final = switch
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    async def get(self, ino: int, name: bytes) -> bytes | None:
+        flag = FLAGGED.get(name, 0)
+        if not flag:
+            _check_name(name)
+        return (await self._read(ino, name, flag)).get(name)
+
+    async def names(self, ino: int) -> list[bytes]:
+        return [name for name in await self._read(ino, b"", 0) if name != LINK_REST]
+
+    async def _read(self, ino: int, name: bytes, flag: int) -> dict[bytes, bytes]:
+        """Returns the attributes, or none of them if the dinode lacks the `flag` of the wanted one."""
+        volume = self._volume
+        if not volume.knows_size:
+            await volume.learn_size()  # The superblock shows whether any file can have attributes.
+        inode = volume.inodes.known(ino)
+        is_glimpsed = inode.view.glimpsed and not inode.loaded
+        if (is_glimpsed or name not in ACLS) and not self._switch.is_on:
+            volume.refuse()
+            if name in ACLS:
+                inode.view.acl_sent(glimpsed=True)
+            return {}
+        # The kernel asks for the capabilities before a write, which needs EX. It holds its lock of the inode meanwhile,
+        # and a demotion may wait for that lock, so the flag IO is needed.
+        state = EX if name == CAPABILITY and inode.write_opens else SH
+        await volume.hold(inode, state, IO)
+        try:
+            values = await load_xattrs(volume, inode) if inode.xattr and not flag & ~inode.flags else {}
+            if name in ACLS:
+                inode.view.acl_sent(glimpsed=False)
+            if name == acl.ACCESS and name in values:
+                values[name] = acl.with_mode(values[name], inode.mode)
+            return values
+        finally:
+            volume.drop(inode, state)
+
+    # --- changing ----------------------------------------------------------------------------------------------------
+
+    async def put(
+        self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, *, kill_sgid: bool = False
+    ) -> None:
+        _check_name(name)
+        if flags & ~(XATTR_CREATE | XATTR_REPLACE):
+            raise OSError(EINVAL, "the flags are XATTR_CREATE and XATTR_REPLACE")
+        if len(value) > VALUE_MAX:
+            raise OSError(E2BIG, f"an extended attribute has at most {VALUE_MAX} bytes")
+        if name not in ACLS:
+            await self._change(ino, name, value, flags)
+        elif acl.is_empty(value):
+            await self.remove(ino, name)
+        else:
+            acl.check(value)
+            if name == acl.DEFAULT:
+                await self._change(ino, name, value)
+            else:
+                # `cp -p` sets a minimal list for each file. That must not switch the feature on.
+                stored = None if acl.is_minimal(value) else value
+                await self._change(ino, name, stored, 0, acl.mode_of(value), caller.gid if kill_sgid else -1)
+
+    async def remove(self, ino: int, name: bytes) -> None:
+        _check_name(name)
+        await self._change(ino, name, None, 0 if name in ACLS else XATTR_REPLACE)
+
+    async def _change(
+        self, ino: int, name: bytes, value: bytes | None, flags: int = 0, mode: int = -1, only_group: int = -1
+    ) -> None:
+        """Sets or removes one attribute. The same step sets the permission bits to `mode`, unless that is -1. If
+        `only_group` is not -1, a file of another group loses its setgid bit."""
+        volume = self._volume
+        inode = volume.inodes.known(ino)
+        with await volume.changes.enter():
+            await volume.throttle()
+            if value is not None:
+                await self._switch.require()
+            await volume.hold(inode, EX)
+            try:
+                refuse_protected(inode)
+                values = await load_xattrs(volume, inode)
+                _refuse_impossible(inode, name, value, flags, exists=name in values)
+                if value is not None:
+                    values[name] = value
+                elif values.pop(name, None) is None and mode < 0:
+                    return
+                if inode.grant is not None:  # A write under a grant would leave the capabilities.
+                    await volume.grants.withdraw(inode.number)
+                await store_xattrs(self._allocation, inode, values)
+                if mode >= 0:
+                    inode.mode = inode.mode & ~0o777 | mode
+                if only_group not in (-1, inode.gid):
+                    inode.mode &= ~S_ISGID
+                inode.ctime_ns = volume.world.wall_ns()
+            finally:
+                volume.drop(inode, EX)
+
+
+def _check_name(name: bytes) -> None:
+    if not 0 < len(name) <= fmt.NAME_MAX:
+        raise OSError(ERANGE, f"the name of an extended attribute has 1 to {fmt.NAME_MAX} bytes")
+    if not name.startswith(NAMESPACES) and name not in ACLS:
+        raise OSError(EOPNOTSUPP, "the name of an extended attribute begins with user., trusted. or security.")
+    if name in NAMESPACES or 0 in name:
+        raise OSError(EINVAL, "not the name of an extended attribute")
+
+
+def _refuse_impossible(inode: Inode, name: bytes, value: bytes | None, flags: int, *, exists: bool) -> None:
+    if name.startswith(b"user.") and not (inode.is_regular or inode.is_directory):
+        raise OSError(EPERM, "only regular files and directories have attributes of the namespace user")
+    if name in ACLS and inode.mode & S_IFMT == S_IFLNK:
+        raise OSError(EOPNOTSUPP, "a symbolic link has no ACL")
+    if name == acl.DEFAULT and value is not None and not inode.is_directory:
+        raise OSError(EACCES, "only a directory has a default ACL")
+    if exists and flags & XATTR_CREATE:
+        raise OSError(EEXIST, "the extended attribute exists")
+    if not exists and flags & XATTR_REPLACE:
+        raise OSError(ENODATA, "the file has no such extended attribute")
