@@ -54,6 +54,7 @@ nav:
   - The filesystem: docs/guide/filesystem.md
   - File servers and containers: docs/guide/file-servers.md
   - Virtual machines: docs/guide/virtual-machines.md
+  - Clones: docs/guide/clones.md
   - Programs:
       - Locks: docs/guide/locks.md
       - Recipes: docs/guide/recipes.md
@@ -135,6 +136,7 @@ nav:
           - The filesystem: docs/design/gfs.md
           - The kernel's side of a mount: docs/design/fuse.md
           - The direct path: docs/design/direct.md
+          - Clones: docs/design/clones.md
           - The identity of a disk: docs/design/disk.md
           - A silent disk: docs/design/disk-health.md
           - The freeze: docs/design/freeze.md

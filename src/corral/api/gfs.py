@@ -203,6 +203,21 @@ class TemporaryFiles(Protocol):
         """Creates and opens a file without a name. It ends as a removed file does, unless `link` names it."""
 
 
+@runtime_checkable
+class Cloning(Protocol):
+    """A filesystem whose files can share blocks."""
+
+    async def enable_clones(self) -> None:
+        """Prepares the filesystem for `clone`. Raises EOPNOTSUPP with a sentence if it cannot share blocks now."""
+
+    async def clone(
+        self, source: int, source_offset: int, target: int, target_offset: int, length: int, *, kill_suidgid: bool
+    ) -> int:
+        """Makes the open file `target` share the start of a range of the open file `source`, and returns the number
+        of these bytes, which is never 0. Raises EOPNOTSUPP with a sentence if the bytes must be copied instead, as
+        fewer than CLONE_MIN always must."""
+
+
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""
 
@@ -268,6 +283,8 @@ class FileUse(msgspec.Struct, gc=False):
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
+
+CLONE_MIN: Final = 1 << 20  # Fewer bytes are copied, because their first change would copy all of them anyway.
 
 FALLOC_KEEP_SIZE: Final = 0x01
 FALLOC_PUNCH_HOLE: Final = 0x02

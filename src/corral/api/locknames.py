@@ -17,10 +17,11 @@ KINDS: Final = {
     6: "a file lock (flock)",
     7: "a file's record locks",
     9: "a journal",
+    10: "the shared blocks of clones",
 }
 OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks"}  # kinds whose number is an inode's number
 
-_GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9]) *([0-9a-f]+)")
+_GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9a-f]) *([0-9a-f]+)")
 _STATES: Final = {
     3: "the lock for renames between directories",
     16: "the size of the filesystem",
@@ -33,13 +34,14 @@ _NAMES: Final = {
     6: "a file lock (flock) on {}",
     7: "the table of record locks of {}",
     9: "journal {}",
+    10: "the shared blocks of family {} of clones",
 }
 
 
 def parse(resource: bytes) -> tuple[int, int]:
     """Returns the kind and the number of a glock, or zeros if no filesystem uses such a name."""
     found = _GLOCK.fullmatch(resource)
-    return (0, 0) if found is None else (int(found[1]), int(found[2], 16))
+    return (0, 0) if found is None else (int(found[1], 16), int(found[2], 16))
 
 
 def inode_of(resource: bytes) -> int:

@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from corral.asking import answer_to
+from corral.cli.clone import clone
 from corral.cli.commands import Commands
 from corral.cli.disks import check_device
 from corral.cli.freeze import freeze, thaw
@@ -33,6 +34,7 @@ def gfs() -> None:
 
 
 gfs.add_command(check_device)
+gfs.add_command(clone)
 gfs.add_command(grow)
 gfs.add_command(trim)
 gfs.add_command(openers)

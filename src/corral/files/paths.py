@@ -20,6 +20,7 @@ from corral.api.gfs import Attributes, Changes, FilesystemUsage, Growth
 from corral.base.errors import ClusterError
 from corral.base.world import Buffer
 from corral.files.access import ATTEMPTS_MAX, Source
+from corral.files.cloning import clone
 from corral.files.file import File, OpeningFile
 from corral.files.handle import Handle, OpenInode, from_zero
 from corral.files.modes import PERMISSIONS, Form, form
@@ -98,6 +99,11 @@ class Files:
         """Returns the whole content."""
         async with self.open(path, "rb") as file:
             return await file.pread((await file.stat()).size, 0)
+
+    async def clone(self, source: Path, target: Path) -> None:
+        """Makes the new file `target` with the content and the permissions of `source`, by sharing its blocks. A file
+        below 1 MiB is copied. Raises EOPNOTSUPP with the reason if blocks cannot be shared, and leaves no target."""
+        await self._changing(lambda tree: clone(tree, source, target))
 
     async def _open(self, path: Path, form: Form) -> File[Any]:
         make = self._changing if form.flags & (os.O_CREAT | os.O_TRUNC) else self._reading

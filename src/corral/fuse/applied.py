@@ -3,7 +3,8 @@
 The size in the reply to a SETATTR (chmod, utimes, truncate) or LINK replaces the kernel's size of the file when the
 calling thread runs again, which can be long after the reply was written. If another node has extended the file in the
 meantime, programs here miss the end of it, or overwrite it. So this node keeps the file's cluster lock until the reply
-is applied (FUSE-6). The same holds for a FALLOCATE that clears a range, after which the kernel zeroes cached bytes.
+is applied (FUSE-6). The same holds for a FALLOCATE that clears a range, after which the kernel zeroes cached bytes,
+and for a COPY_FILE_RANGE, after which it drops the pages of the target.
 
 The thread holds the file's lock in the kernel (`i_rwsem`) from before the request until it has applied the reply. So a
 reply is applied when another holder has this lock. Two events show that:
@@ -37,8 +38,8 @@ THREADS_MAX: Final = 4096  # threads whose last LOOKUPs are stored
 
 _NAMING: Final = frozenset({p.UNLINK, p.LINK})  # these lock the file that their thread has named last
 _RENAMING: Final = frozenset({p.RENAME, p.RENAME2})  # these lock the last two
-# These lock the file of their node.
-_LOCKING: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC, p.FALLOCATE, p.LSEEK, p.SETXATTR, p.REMOVEXATTR})
+# These lock the file of their node. The node of a copy is its target.
+_LOCKING: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC, p.FALLOCATE, p.LSEEK, p.SETXATTR, p.REMOVEXATTR}) | p.COPIES
 
 log = logging.getLogger("corral.fuse")
 

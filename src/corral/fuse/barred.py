@@ -84,13 +84,16 @@ class Barred:
         if opcode in (p.RELEASE, p.RELEASEDIR):
             return False
         handle = body[0] if opcode in _BY_HANDLE else body[2] if opcode == p.SETATTR and body[0] & p.FATTR_FH else 0
-        opened = self._ledger.handles.get(handle)
-        if opened is not None and opened[1] & DEAD:
+        if any(map(self._is_dead, (body[0], body[3]) if opcode in p.COPIES else (handle,))):
             # The search may have missed this process. Any thread can write pages back, so that does not count.
             if opcode != p.WRITE or not body[3] & p.WRITE_CACHE:
                 self.bar(thread, ticks_now())
             return True
         return opcode != p.FLUSH and bool(thread) and self._is_barred(thread)
+
+    def _is_dead(self, handle: int) -> bool:
+        opened = self._ledger.handles.get(handle)
+        return opened is not None and bool(opened[1] & DEAD)
 
     def _is_barred(self, thread: int) -> bool:
         if (now := time.monotonic()) > self._examined + REMEMBERED_S:

@@ -20,6 +20,7 @@ from corral.api.gfs import (
     ROOT,
     Caller,
     Changes,
+    Cloning,
     Entry,
     ExtendedAttributes,
     Filesystem,
@@ -29,7 +30,7 @@ from corral.api.gfs import (
     is_direct,
 )
 from corral.base.world import Buffer
-from corral.fuse import fileflags, freezing, growing, replies, trimming
+from corral.fuse import cloning, fileflags, freezing, growing, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
@@ -42,6 +43,7 @@ Handler: TypeAlias = Callable[[int, p.Head, Body], Any]
 
 _ATIME: Final = p.FATTR_ATIME | p.FATTR_ATIME_NOW  # with NOW set, the time in the request has no meaning
 _MTIME: Final = p.FATTR_MTIME | p.FATTR_MTIME_NOW
+_COPY_MAX: Final = (1 << 32) - (1 << 20)  # The reply to COPY_FILE_RANGE has 32 bits for its count.
 _ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE, p.TMPFILE})
 
 
@@ -67,6 +69,8 @@ class FuseOperations:
         self.mappable: dict[int, int] = {}  # handle through which a program may change mapped pages -> its file
         self._direct: dict[int, int] = {}  # handle whose writes bypass the page cache -> its O_SYNC and O_DSYNC
         self.forgets_excessive = 0
+        self._cloning: Final = filesystem if isinstance(filesystem, Cloning) else None
+        self._asked_to_copy = False
         table: list[Handler | None] = [None] * p.OPCODES
         for opcode, name in p.OPCODE_NAMES.items():
             table[opcode] = getattr(self, name.lower(), None)
@@ -312,6 +316,23 @@ class FuseOperations:
             await self.filesystem.setattr(node, Changes(kill_suidgid=True), handle, _caller(head))
         return b""
 
+    async def copy_file_range(self, node: int, head: p.Head, body: Body) -> Payload:
+        return replies.write_out(await self._clone(head, body, min(body[5], _COPY_MAX)))
+
+    async def copy_file_range_64(self, node: int, head: p.Head, body: Body) -> Payload:
+        return replies.copy_out(await self._clone(head, body, body[5]))
+
+    async def _clone(self, head: p.Head, body: Body, length: int) -> int:
+        """Shares blocks. After EOPNOTSUPP the kernel copies the bytes itself. The count is never 0, because some
+        kernels would then drop all pages of the target, also changed ones."""
+        source, source_offset, node, target, offset, _, _ = body
+        if self._cloning is None:
+            raise OSError(errno.ENOSYS, "this filesystem cannot share blocks")
+        self._asked_to_copy = True
+        shared = await self._cloning.clone(source, source_offset, target, offset, length, kill_suidgid=bool(head[4]))
+        self._setattrs.made(node)
+        return shared
+
     async def lseek(self, node: int, head: p.Head, body: Body) -> Payload:
         handle, offset, whence, _ = body
         return replies.seek_out(await self.filesystem.seek(node, handle, offset, whence))
@@ -324,6 +345,8 @@ class FuseOperations:
             if short in fileflags.SETTING:
                 self.writers.note_change(head[6])
             return replies.ioctl_out(0) + reply
+        if command == cloning.COMMAND and self._cloning is not None:
+            return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
         if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND, trimming.COMMAND):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:

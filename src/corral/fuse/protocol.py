@@ -87,6 +87,8 @@ OPCODE_NAMES: Final[dict[int, str]] = {
     {"MAJOR", "MINOR", "MINOR_OLDEST", "HEADER_SIZE", "HEADER_BUFFER", "NAME_LIMIT", "OPCODES"}
 }  # fmt: skip
 
+COPIES: Final = frozenset({COPY_FILE_RANGE, COPY_FILE_RANGE_64})
+
 # --- flags ---------------------------------------------------------------------------------------------------------
 
 # INIT, low word
@@ -219,6 +221,8 @@ for _opcode, _entry in {
     BATCH_FORGET: _layout("II", FORGETS),  # count, dummy
     FALLOCATE: _layout("QQQII"),  # fh, offset, length, mode, padding
     LSEEK: _layout("QqII"),  # fh, offset (unchecked, so it may be negative), whence, padding
+    COPY_FILE_RANGE: _layout("QQQQQQQ"),  # fh_in, off_in, nodeid_out, fh_out, off_out, len, flags
+    COPY_FILE_RANGE_64: _layout("QQQQQQQ"),
     IOCTL: _layout("QIIQII", OPEN_ENDED),  # fh, flags, cmd, arg, in_size, out_size
     TMPFILE: _layout("IIII", OPEN_ENDED),  # These are the fields of CREATE, and a name without a meaning.
     SETXATTR: _layout("II", XATTR_AND_VALUE),  # size, flags
@@ -228,7 +232,7 @@ for _opcode, _entry in {
 }.items():
     LAYOUTS[_opcode] = _entry
 # All other requests are answered with ENOSYS; then the kernel stops sending them or does the work itself (poll,
-# access, copy_file_range, statx).
+# access, statx).
 
 _SLASH: Final = ord("/")  # as a number: `bytes in bytes` costs an exception inside the interpreter
 _FORGET_ONE: Final = struct.Struct("=QQ")

@@ -6,6 +6,7 @@ in corral.
 """
 
 import struct
+import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -97,6 +98,10 @@ def open_handle(payload: bytes) -> int:
 
 def write_out(size: int) -> bytes:
     return _WRITE_OUT.pack(size, 0)
+
+
+def copy_out(size: int) -> bytes:
+    return size.to_bytes(8, sys.byteorder)
 
 
 def statfs_out(u: FilesystemUsage) -> bytes:

@@ -429,7 +429,7 @@ class Session:
         hitters.left -= 1
         if not hitters.left:
             self.sample_use(node)
-        pid = head[6]
+        node, pid = body[2] if opcode in p.COPIES else node, head[6]  # A copy has locked its target in the kernel.
         if opcode == p.WRITE:
             if body[3] & p.WRITE_CACHE:
                 pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file

@@ -525,6 +525,7 @@ def _take(data: FileData, index: int, into: Pass, *, copy: bool) -> None:
     for first, length in mask_runs(chunk.dirty):
         for logical, physical, count in extents.runs(base + first, length):
             assert physical, "GFS-11"
+            assert not (data.inode.family and extents.is_shared(logical)), "GFS-67"
             at = (logical - base) * BLOCK - chunk.begin
             content = view[at : at + count * BLOCK]
             into.runs.append((physical, bytes(content) if copy else content))

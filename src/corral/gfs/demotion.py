@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
-from corral.gfs.locking.glock import EX, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, UN, Glock
+from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, UN, Glock
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.volume import Volume
 
@@ -81,6 +81,8 @@ class Demotion:
                     self.volume.locks.discard_idle(iopen)
         elif glock.kind == RGRP:
             cached.unload()
+        elif glock.kind == FAMILY:
+            glock.cached = None
         elif glock.kind == NONDISK:
             glock.cached = None  # This resets `Volume.knows_size`.
         elif glock.kind in (PLOCK, FLOCK):

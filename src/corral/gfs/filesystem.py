@@ -14,7 +14,8 @@ Which part does what:
     creation     formal numbers and free blocks for new inodes; `making` adds what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
-    content      write, truncate, seek; its parts are `reading`, `freeing` and `thin` (unwritten extents)
+    content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents) and `sharing`
+    clones       makes files share blocks
     direct       reads and writes with O_DIRECT, under the grants of `volume`
     files        open, close, attributes, fsync
     xattrs       extended attributes and ACLs
@@ -59,6 +60,7 @@ from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
 from corral.gfs.locking.posix.filelocks import FileLocks
 from corral.gfs.locking.posix.flocks import Flocks
 from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.clones import Clones
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.direct import Direct
 from corral.gfs.ops.fileflags import FileFlags
@@ -105,6 +107,7 @@ class GfsFilesystem:
         self.superblocks = Superblocks(volume)
         self.content = Content(volume, self.allocation, self.handles, self.superblocks)
         self.direct = Direct(self.content)
+        self.clones = Clones(self.content, self.creation, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
         self.glimpses = Glimpses(volume)
         self.making = Making(
@@ -170,6 +173,8 @@ class GfsFilesystem:
         self.grow = self.grower.grow
         self.trim = self.discards.trim
         self.fallocate = self.files.fallocate
+        self.clone = self.clones.clone
+        self.enable_clones = self.clones.enable
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk

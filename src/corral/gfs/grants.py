@@ -51,7 +51,7 @@ class Grant:
     def admit(self, offset: int, size: int, write: bool, written: bool = True) -> int:
         """Begins a transfer if the grant covers it in one piece, and returns its offset on the device. Otherwise it
         returns 0, and the request must go to the filesystem. Without `written`, it covers only unwritten blocks, and
-        the caller must have them marked before it replies."""
+        the caller must have them marked before it replies. It covers no write to a shared block."""
         if (offset | size) % BLOCK or not size or self.weight >= WEIGHT_MAX:
             return 0
         if not (self.is_writable if write else self.is_active):
@@ -59,7 +59,7 @@ class Grant:
         block, count = offset // BLOCK, size // BLOCK
         if block + count > self.blocks:
             return 0
-        physical = self.extents.place(block, count, written)
+        physical = self.extents.place(block, count, written, write)
         if physical:
             self.begin(size)
         return physical * BLOCK

@@ -6,7 +6,7 @@ import os
 import stat
 from typing import Any, Final
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, Attributes, Caller, Changes, Filesystem
+from corral.api.gfs import FALLOC_KEEP_SIZE, Attributes, Caller, Changes, Cloning, Filesystem
 from corral.sim.kernel import PAGE, REQUEST_MAX, CachedPage, KernelInode, SimKernel, fail
 
 CREATING: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC  # other requests than OPEN do this
@@ -231,6 +231,29 @@ class OpenFiles:
                     await _clear_pages(inode, offset, end)
             finally:
                 inode.resizing -= grows
+
+    async def clone(self, source: OpenFile, target: OpenFile, length: int) -> int:
+        kernel, inode = self._kernel, target.inode
+
+        async def change(filesystem: Filesystem) -> int:
+            assert isinstance(filesystem, Cloning)
+            shared = await filesystem.clone(source.handle, 0, target.handle, 0, length, kill_suidgid=False)
+            inode.resized = True
+            return shared
+
+        async with source.inode.writing.held(exclusive=True):
+            await self.write_back_all(source.inode)
+        async with inode.writing.held(exclusive=True):
+            await self.write_back_all(inode)
+            inode.resizing += 1
+            try:
+                shared = await kernel.request("clone", change, locked=(inode,))
+                await _clear_pages(inode, 0, shared + -shared % PAGE)
+                inode.size = max(inode.size, shared)
+                kernel.outdate(inode)
+            finally:
+                inode.resizing -= 1
+        return shared
 
     async def map_write(self, file: OpenFile, data: bytes, offset: int) -> None:
         if not (file.readable and file.writable):

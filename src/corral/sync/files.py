@@ -277,6 +277,9 @@ class Files(Closing):
     def read(self, path: Path) -> bytes:
         return self._loop.call(self._files.read(path))
 
+    def clone(self, source: Path, target: Path) -> None:
+        self._loop.call(self._files.clone(source, target))
+
     def mkdir(self, path: Path, mode: int = 0o755) -> None:
         self._loop.call(self._files.mkdir(path, mode))
 

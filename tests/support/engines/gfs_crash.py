@@ -30,6 +30,7 @@ from tests.support.engines.gfs_story import tell, told
 from tests.support.engines.notation import Story
 from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.limits import bitmaps_in
+from tests.support.gfs.shadows import SHADOW, Shadows, clones_in
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 SECTOR = 512
@@ -96,6 +97,7 @@ class Workload:
         self.files: dict[int, File] = {}
         self.inos: dict[bytes, int] = {b"": ROOT}
         self.next_file = 1
+        self.shadows = Shadows(False)
         assert disk.log is not None
         self.recording = Recording(bytearray(disk.content), disk.log, [], [], {}, {})
         self._step()
@@ -261,7 +263,9 @@ class Workload:
         if not files:
             return None
         path = self.rng.choice(files)
-        return await self.ino(path), self.files[self.tree[path][1]]
+        ino = await self.ino(path)
+        await self.shadows.cast(self.filesystem, ino)
+        return ino, self.files[self.tree[path][1]]
 
     async def write(self) -> None:
         found = await self._file()
@@ -385,7 +389,7 @@ async def read_tree(filesystem: GfsFilesystem) -> tuple[dict[bytes, tuple[Any, .
                 break
             offset = entries[-1].cookie
             for entry in entries:
-                if entry.name in (b".", b".."):
+                if entry.name in (b".", b"..") or entry.name.startswith(SHADOW):
                     continue
                 try:
                     await filesystem.lookup(ino, entry.name, ME)
@@ -511,6 +515,7 @@ def record(seed: int, operations: int, story: Story | None = None) -> Recording:
     filesystem.finish(None)
     world.run(filesystem.go_live())
     workload = Workload(world, told(filesystem, "user", disk.log.__len__, story), disk, rng)
+    workload.shadows = Shadows(clones_in(seed))
     for done in range(0, operations, 10):
         world.run(workload.run(min(10, operations - done)))
         if options.discard:  # Time passes only in a pause. The discards that are due then run beside the workload.

@@ -28,6 +28,7 @@ from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.enginelocks import Engines, Member
 from tests.support.gfs.fakelocks import Client, Manager
 from tests.support.gfs.limits import bitmaps_in, small_limits
+from tests.support.gfs.shadows import Shadows, clones_in
 from tests.support.gfs.world import BLOCK, Future, MemoryDisk, Timer, World
 
 ME = Caller(0, 0, 1)
@@ -175,6 +176,7 @@ class Cluster:
         self.nodes: list[Node] = []
         self.round = 0
         self.discard = False
+        self.clones = False
         self.bitmaps = 1
         self.story: Story | None = None
         self.story_time = world.now
@@ -252,6 +254,7 @@ class SharedWorkload(Workload):
         self.cluster = cluster
         cluster.disk.log = []
         super().__init__(cluster.world, cluster.nodes[0].filesystem, cluster.disk, rng)
+        self.shadows = Shadows(cluster.clones)
 
     def choose(self) -> None:
         self.filesystem = self.rng.choice([node for node in self.cluster.nodes if node.world.alive]).filesystem
@@ -451,6 +454,7 @@ def cluster_of(seed: int) -> Iterator[tuple[Cluster, Random]]:
     cluster = Cluster(world, rng)
     cluster.discard = discards_in(seed)
     cluster.bitmaps = bitmaps_in(seed)
+    cluster.clones = clones_in(seed)
     with small_limits(seed):
         try:
             yield cluster, rng

@@ -8,6 +8,8 @@ loss of power, or all mounts are killed first and power fails while their journa
   * of each mount there is what was there after some step of its own, and no step that it had synced is missing;
   * every record is whole and there once; fsck is clean.
 
+On some seeds a mount clones the file after each record, so that the next record meets a shared block.
+
 Those who live to the end show the same before any power is lost.
 """
 
@@ -31,6 +33,7 @@ from tests.support.engines.gfs_crash import (
 from tests.support.engines.gfs_nodes import NODES, Cluster, Node, NodeWorld, cluster_of, sleep
 from tests.support.engines.gfs_story import tell, told
 from tests.support.engines.notation import Story, brief
+from tests.support.gfs.shadows import Shadows
 from tests.support.gfs.world import BLOCK, MemoryDisk
 
 ME = Caller(0, 0, 1)
@@ -70,6 +73,7 @@ async def work(node: Node, history: History, rng: Random, steps: int, story: Sto
     filesystem = told(node.filesystem, f"mount {history.identity}", history.log.__len__, story)
     inos = {path: (await filesystem.lookup(ROOT, path[1:], ME)).ino for path in (*FILES, NAMES)}
     things: set[Thing] = set()
+    shadows = Shadows(node.cluster.clones)
     for number in range(steps):
         path = rng.choice([*FILES, NAMES])
         names = sorted(thing for thing in things if thing[0] == path == NAMES)
@@ -83,6 +87,7 @@ async def work(node: Node, history: History, rng: Random, steps: int, story: Sto
             filesystem.forget(made.ino, 1)
         else:
             await append(filesystem, inos[path], b"%8d%8d" % (history.identity, number) * (RECORD // 16))
+            await shadows.cast(filesystem, inos[path])
         if rng.random() < 0.4:
             await filesystem.fsync(inos[path], 0, data_only=rng.random() < 0.5)
             history.sync()

@@ -11,40 +11,16 @@ from typing import final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentmap import ExtentMap
-from corral.gfs.disk.extentnode import COUNT_MAX, MARK, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, MARK, NUMBER, SHARE, Extent, ExtentNode
 from corral.gfs.disk.format import NODE_ITEMS, ROOT_ITEMS
 from corral.gfs.disk.meta import BlockSource, Meta
 from corral.gfs.locking.glock import Glock
 
 
-@final
-class ExtentTree(ExtentMap):
-    """The extent tree of one file."""
+class Tree(ExtentMap):
+    """The changes of the nodes, which the extents of a file share with the counts of a family (family.py)."""
 
     __slots__ = ()
-
-    @property
-    def insert_cost(self) -> int:
-        """The most blocks that one `insert` may need for nodes."""
-        return self.root.level + 2
-
-    def insert(self, blocks: BlockSource, logical: int, physical: int, count: int, written: bool = True) -> None:
-        """Maps a range that was a hole."""
-        last = self.last
-        extent = (logical, physical if written else physical | MARK, count)
-        path = self._path(logical)
-        leaf = path[-1]
-        index = bisect_right(leaf.starts, logical)
-        assert index == leaf.count or logical + count <= leaf.starts[index], "GFS-10"
-        self._journal(blocks, leaf)
-        if index:
-            before = leaf.item(index - 1)
-            assert before[0] + before[2] <= logical, "GFS-10"
-            if _continues(before, extent):
-                leaf.replace(index - 1, index, [(before[0], before[1], before[2] + count)])
-                return
-        leaf.replace(index, index, [extent])
-        self._split(blocks, path, grows=last is not None and logical > last[0])
 
     def cost(self, block: int, added: int) -> int:
         """Returns the number of new nodes that `added` more extents in the leaf of this block need."""
@@ -67,16 +43,121 @@ class ExtentTree(ExtentMap):
             numbers.append(node.number)
         return numbers
 
+    def _journal(self, blocks: BlockSource, node: ExtentNode) -> None:
+        if node is not self.root:
+            blocks.add(node)
+
+    def _replace(self, blocks: BlockSource, path: list[ExtentNode], low: int, high: int, extents: list[Extent]) -> None:
+        """Replaces the items [low, high) of a leaf, and restores the rules of the tree."""
+        leaf = path[-1]
+        begin = leaf.starts[0]
+        leaf.replace(low, high, extents)
+        depth = len(path) - 1
+        while depth and not path[depth].count:
+            blocks.free_block(path[depth])
+            path[depth - 1].disown(path[depth])
+            depth -= 1
+        if not self.root.count:
+            self.root.level = 0
+            return
+        self._journal(blocks, path[depth])
+        if not leaf.count or leaf.starts[0] != begin:
+            self._correct_entries(blocks, path[: depth + 1])
+        if len(extents) > high - low:
+            self._split(blocks, path, grows=False)
+
+    def _correct_entries(self, blocks: BlockSource, path: list[ExtentNode]) -> None:
+        """Lets the index entries above the last node of `path` name its first block again. If an entry named a block in
+        a hole, a new extent of the node before could reach beyond it, where no lookup would find it."""
+        for depth in range(len(path) - 1, 0, -1):
+            node, parent = path[depth], path[depth - 1]
+            index = parent.children.index(node)
+            if parent.starts[index] == node.starts[0]:
+                return
+            parent.starts[index] = node.starts[0]
+            self._journal(blocks, parent)
+            if index:
+                return
+
+    def _split(self, blocks: BlockSource, path: list[ExtentNode], *, grows: bool) -> None:
+        """Restores the item limits from the leaf upwards. `grows`: the new extent is the last one of the file."""
+        for depth in range(len(path) - 1, 0, -1):
+            node, parent = path[depth], path[depth - 1]
+            if node.count <= NODE_ITEMS:
+                return
+            # A file that grows at its end leaves full nodes behind. Anywhere else, more extents may follow beside the
+            # new one, and the tree would soon be too high if each of them cost a node.
+            other = node.split_off(node.count - 1 if grows else node.count // 2, blocks.allocate_block())
+            blocks.add(node)
+            blocks.add(other)
+            parent.adopt(parent.children.index(node) + 1, other)
+            self._journal(blocks, parent)
+        root = self.root
+        if root.count > ROOT_ITEMS:
+            child = root.split_off(0, blocks.allocate_block())
+            blocks.add(child)
+            root.level += 1
+            root.adopt(0, child)
+            if root.level > fmt.HEIGHT_MAX:
+                raise AssertionError("GFS-10: extent tree too high")
+
+
+@final
+class ExtentTree(Tree):
+    """The extent tree of one file."""
+
+    __slots__ = ()
+
+    @property
+    def insert_cost(self) -> int:
+        """The most blocks that one `insert` may need for nodes."""
+        return self.root.level + 2
+
+    def insert(self, blocks: BlockSource, logical: int, physical: int, count: int, written: bool = True) -> None:
+        """Maps a range that was a hole."""
+        self._insert(blocks, (logical, physical if written else physical | MARK, count))
+
+    def insert_shared(self, blocks: BlockSource, logical: int, physical: int, count: int) -> None:
+        self._insert(blocks, (logical, physical | SHARE, count))
+
+    def _insert(self, blocks: BlockSource, extent: Extent) -> None:
+        last = self.last
+        logical, _, count = extent
+        path = self._path(logical)
+        leaf = path[-1]
+        index = bisect_right(leaf.starts, logical)
+        assert index == leaf.count or logical + count <= leaf.starts[index], "GFS-10"
+        self._journal(blocks, leaf)
+        if index:
+            before = leaf.item(index - 1)
+            assert before[0] + before[2] <= logical, "GFS-10"
+            if _continues(before, extent):
+                leaf.replace(index - 1, index, [(before[0], before[1], before[2] + count)])
+                return
+        leaf.replace(index, index, [extent])
+        self._split(blocks, path, grows=last is not None and logical > last[0])
+
     def convert(self, blocks: BlockSource, first: int, end: int, written: bool) -> None:
         """Makes the blocks [first, end) of one extent written or unwritten, and merges them with their neighbours in
-        the leaf. Each end of the range that lies inside the extent may add an extent (`cost`)."""
+        the leaf. Each end of the range that lies inside the extent may add an extent (`cost`). They are not shared
+        afterwards."""
+        self._remap(blocks, first, end, 0, 0 if written else MARK)
+
+    def share(self, blocks: BlockSource, first: int, end: int) -> None:
+        """Makes written blocks shared, in the way of `convert`."""
+        self._remap(blocks, first, end, 0, SHARE)
+
+    def move(self, blocks: BlockSource, first: int, end: int, physical: int, written: bool) -> None:
+        """Does what `convert` does, and gives the blocks a new place."""
+        self._remap(blocks, first, end, physical, 0 if written else MARK)
+
+    def _remap(self, blocks: BlockSource, first: int, end: int, place: int, mark: int) -> None:
         path = self._path(first)
         leaf = path[-1]
         index = leaf.index(first)
         logical, physical, count = leaf.item(index)
         assert logical <= first < end <= logical + count, "GFS-10"
-        place = (physical & NUMBER) + first - logical
-        middle: Extent = (first, place if written else place | MARK, end - first)
+        middle: Extent = (first, (place or (physical & NUMBER) + first - logical) | mark, end - first)
         low, high = index, index + 1
         before: list[Extent] = []
         behind: list[Extent] = []
@@ -142,64 +223,6 @@ class ExtentTree(ExtentMap):
         leaf.replace(leaf.count - 1, leaf.count, [(logical, physical, count + added)])
         self._journal(blocks, leaf)
 
-    def _journal(self, blocks: BlockSource, node: ExtentNode) -> None:
-        if node is not self.root:
-            blocks.add(node)
-
-    def _replace(self, blocks: BlockSource, path: list[ExtentNode], low: int, high: int, extents: list[Extent]) -> None:
-        """Replaces the items [low, high) of a leaf, and restores the rules of the tree."""
-        leaf = path[-1]
-        begin = leaf.starts[0]
-        leaf.replace(low, high, extents)
-        depth = len(path) - 1
-        while depth and not path[depth].count:
-            blocks.free_block(path[depth])
-            path[depth - 1].disown(path[depth])
-            depth -= 1
-        if not self.root.count:
-            self.root.level = 0
-            return
-        self._journal(blocks, path[depth])
-        if not leaf.count or leaf.starts[0] != begin:
-            self._correct_entries(blocks, path[: depth + 1])
-        if len(extents) > high - low:
-            self._split(blocks, path, grows=False)
-
-    def _correct_entries(self, blocks: BlockSource, path: list[ExtentNode]) -> None:
-        """Lets the index entries above the last node of `path` name its first block again. If an entry named a block in
-        a hole, a new extent of the node before could reach beyond it, where no lookup would find it."""
-        for depth in range(len(path) - 1, 0, -1):
-            node, parent = path[depth], path[depth - 1]
-            index = parent.children.index(node)
-            if parent.starts[index] == node.starts[0]:
-                return
-            parent.starts[index] = node.starts[0]
-            self._journal(blocks, parent)
-            if index:
-                return
-
-    def _split(self, blocks: BlockSource, path: list[ExtentNode], *, grows: bool) -> None:
-        """Restores the item limits from the leaf upwards. `grows`: the new extent is the last one of the file."""
-        for depth in range(len(path) - 1, 0, -1):
-            node, parent = path[depth], path[depth - 1]
-            if node.count <= NODE_ITEMS:
-                return
-            # A file that grows at its end leaves full nodes behind. Anywhere else, more extents may follow beside the
-            # new one, and the tree would soon be too high if each of them cost a node.
-            other = node.split_off(node.count - 1 if grows else node.count // 2, blocks.allocate_block())
-            blocks.add(node)
-            blocks.add(other)
-            parent.adopt(parent.children.index(node) + 1, other)
-            self._journal(blocks, parent)
-        root = self.root
-        if root.count > ROOT_ITEMS:
-            child = root.split_off(0, blocks.allocate_block())
-            blocks.add(child)
-            root.level += 1
-            root.adopt(0, child)
-            if root.level > fmt.HEIGHT_MAX:
-                raise AssertionError("GFS-10: extent tree too high")
-
 
 def _continues(before: Extent, extent: Extent) -> bool:
     """Returns whether two items can be one extent."""
@@ -209,10 +232,11 @@ def _continues(before: Extent, extent: Extent) -> bool:
 
 class ExtentOwner(Meta):
     """The part of an inode that places file data on the device. `extents` is None if the file has no blocks for data,
-    or is not loaded."""
+    or is not loaded. `family` is the block of the family that counts its shared blocks, or 0."""
 
-    __slots__ = ("extents",)
+    __slots__ = ("extents", "family", "family_formal")
 
     def __init__(self, number: int, glock: Glock) -> None:
         super().__init__(number, glock)
         self.extents: ExtentTree | None = None
+        self.family = self.family_formal = 0

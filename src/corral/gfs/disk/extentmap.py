@@ -9,7 +9,7 @@ from bisect import bisect_right
 from typing import Final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NUMBER, SHARE, Extent, ExtentNode
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read, ReadAll
 from corral.gfs.locking.glock import Glock
@@ -112,9 +112,10 @@ class ExtentMap:
 
     # --- looking up --------------------------------------------------------------------------------------------------
 
-    def place(self, block: int, count: int, written: bool = True) -> int:
+    def place(self, block: int, count: int, written: bool = True, write: bool = False) -> int:
         """Returns the physical block of `block` if one loaded extent has the blocks [block, block + count), and is
-        written or unwritten as asked. Otherwise returns 0. Every direct request calls this."""
+        written or unwritten as asked. Otherwise returns 0, and also for a `write` to a shared extent (GFS-67). Every
+        direct request calls this."""
         node = self.root
         while node.level:
             node = node.children[bisect_right(node.starts, block, 1) - 1]
@@ -124,7 +125,8 @@ class ExtentMap:
         if index < 0:
             return 0
         skip, size = block - node.starts[index], node.sizes[index]
-        if skip + count > size & COUNT_MAX or (size <= COUNT_MAX) != written:
+        flags = size >> 32
+        if skip + count > size & COUNT_MAX or (flags == fmt.UNWRITTEN) == written or (write and flags == fmt.SHARED):
             return 0
         return node.places[index] + skip
 
@@ -167,6 +169,10 @@ class ExtentMap:
             elif index + 1 < leaf.count:
                 end = leaf.starts[index + 1]
         return block, 0, end - block, False
+
+    def is_shared(self, block: int, count: int = 1) -> bool:
+        """Returns whether any of the blocks [block, block + count) lies in a shared extent."""
+        return any(item[1] & SHARE for item in _overlapping(self.root, block, block + count))
 
     def leaf_end(self, block: int) -> int:
         """The end of the range that is loaded together with this block."""
@@ -211,7 +217,10 @@ class ExtentMap:
         return [_plain(item) for item in _overlapping(self.root, 0, END)]
 
     def written(self) -> list[Extent]:
-        return [item for item in _overlapping(self.root, 0, END) if item[1] < MARK]
+        return [_plain(item) for item in _overlapping(self.root, 0, END) if item[1] < MARK]
+
+    def shared(self) -> list[Extent]:
+        return [_plain(item) for item in _overlapping(self.root, 0, END) if item[1] & SHARE]
 
     def nodes(self) -> list[ExtentNode]:
         """All nodes below the dinode."""
@@ -229,6 +238,11 @@ class ExtentMap:
         while node.children:
             node = node.children[-1]
         return _plain(node.item(-1)) if len(node.places) else None
+
+    @property
+    def ends_shared(self) -> bool:
+        """True if the last extent, which exists and is loaded, is shared."""
+        return bool(self._leaf(END)[0].item(-1)[1] & SHARE)
 
     def last_places(self, first: int) -> list[int]:
         """Returns the physical blocks of the extents in the last leaf that begin at `first` or later, last first."""

@@ -4,13 +4,13 @@ The fields of its items lie in parallel arrays. So an extent needs 24 bytes of m
 and a leaf is copied from and to its block without an object for each extent.
 
 An unwritten extent has blocks, but reads as zeros. In an `item`, its physical block has the bit MARK, so it never seems
-to continue a written extent. No method of a tree returns that bit.
+to continue a written extent. Likewise a shared extent has the bit SHARE. No method of a tree returns these bits.
 """
 
 import sys
 from array import array
 from bisect import bisect_right
-from typing import Final, final
+from typing import Final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import EXTENT, INDEX, BlockDamaged
@@ -20,14 +20,14 @@ from corral.gfs.locking.glock import Glock
 COUNT_MAX: Final = (1 << 32) - 1
 END: Final = 1 << 51  # no extent reaches this block of a file, so the range from here on leads to the last extent
 MARK: Final = 1 << 60
-NUMBER: Final = MARK - 1
+SHARE: Final = 1 << 59
+NUMBER: Final = SHARE - 1
 _WORDS: Final = 3  # An extent and an index entry each consist of so many words of 64 bits.
 _SWAPPED: Final = sys.byteorder != "little"
 
 Extent = tuple[int, int, int]  # logical, physical, count
 
 
-@final
 class ExtentNode(Meta):
     """A node whose items begin at the blocks `starts` of the file. A leaf (level 0) has their `places` on the device
     and their `sizes`, each a count with the flags above its 32 bits. Any other node has `children`."""
@@ -46,6 +46,10 @@ class ExtentNode(Meta):
         self.sizes: array[int] = array("Q")
         self.children: list[ExtentNode] = []
 
+    def _related(self, number: int, level: int, is_loaded: bool) -> "ExtentNode":
+        """Returns another node of the same tree."""
+        return ExtentNode(number, self.glock, self.inode, level, is_loaded=is_loaded)
+
     # --- bytes -------------------------------------------------------------------------------------------------------
 
     def load(self, block: bytearray, blocks: int) -> None:
@@ -53,7 +57,7 @@ class ExtentNode(Meta):
         filesystem. Raises BlockDamaged."""
         if self.is_loaded:
             return
-        generation = fmt.check(block, fmt.EXTENT_NODE, self.number)
+        generation = fmt.check(block, self.kind, self.number)
         level, count, inode = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         if level != self.level or not 0 < count <= fmt.NODE_ITEMS or inode != self.inode:
             raise BlockDamaged(self.number, f"is not a level {self.level} extent node of inode {self.inode}")
@@ -66,8 +70,7 @@ class ExtentNode(Meta):
         if _SWAPPED:
             words.byteswap()
         if self.level:
-            glock, inode, level = self.glock, self.inode, self.level - 1
-            self.children = [ExtentNode(child, glock, inode, level, is_loaded=False) for child in words[1::_WORDS]]
+            self.children = [self._related(child, self.level - 1, False) for child in words[1::_WORDS]]
         else:
             self._check_extents(words.tolist(), blocks)
             self.places, self.sizes = words[1::_WORDS], words[2::_WORDS]
@@ -75,7 +78,7 @@ class ExtentNode(Meta):
         self.is_loaded = True
 
     def _check_extents(self, words: list[int], blocks: int) -> None:
-        end, size_max = 0, fmt.UNWRITTEN << 32 | COUNT_MAX
+        end, size_max = 0, fmt.SHARED << 32 | COUNT_MAX
         for at in range(0, len(words), _WORDS):
             logical, size = words[at], words[at + 2]
             count = size & COUNT_MAX
@@ -124,13 +127,15 @@ class ExtentNode(Meta):
     def item(self, index: int) -> Extent:
         """Returns one extent of a leaf."""
         physical, size = self.places[index], self.sizes[index]
-        return self.starts[index], physical | MARK if size > COUNT_MAX else physical, size & COUNT_MAX
+        if size > COUNT_MAX:
+            physical |= SHARE if size >> 32 == fmt.SHARED else MARK
+        return self.starts[index], physical, size & COUNT_MAX
 
     def replace(self, low: int, high: int, items: list[Extent]) -> None:
         """Replaces the extents [low, high) of a leaf."""
         starts, places, sizes = self.starts, self.places, self.sizes
         for logical, physical, count in items:
-            size = count | fmt.UNWRITTEN << 32 if physical & MARK else count
+            size = count if physical < SHARE else count | (fmt.UNWRITTEN if physical & MARK else fmt.SHARED) << 32
             if low < high:
                 starts[low], places[low], sizes[low] = logical, physical & NUMBER, size
             else:
@@ -152,7 +157,7 @@ class ExtentNode(Meta):
 
     def split_off(self, index: int, number: int) -> "ExtentNode":
         """Moves the items from `index` on to a new node in block `number`, and returns it."""
-        other = ExtentNode(number, self.glock, self.inode, self.level, is_loaded=True)
+        other = self._related(number, self.level, True)
         other.starts, other.places, other.sizes = self.starts[index:], self.places[index:], self.sizes[index:]
         other.children = self.children[index:]
         self.starts, self.places, self.sizes = self.starts[:index], self.places[:index], self.sizes[:index]

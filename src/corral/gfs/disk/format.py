@@ -39,6 +39,8 @@ CLAIM: Final = 14
 OWNER: Final = 15
 CANDIDATE: Final = 16
 PROOF: Final = 17
+FAMILY: Final = 20
+COUNT_NODE: Final = 21
 TYPE_NAMES: Final = {
     SUPERBLOCK: "superblock",
     RGRP: "resource group",
@@ -57,6 +59,8 @@ TYPE_NAMES: Final = {
     OWNER: "owner record",
     CANDIDATE: "candidate",
     PROOF: "proof",
+    FAMILY: "family",
+    COUNT_NODE: "count node",
 }
 
 # Block states in a resource group's bitmap: two bits, four blocks a byte, lowest bits first.
@@ -94,6 +98,7 @@ OPEN: Final = 0x1
 
 # Flags of an extent.
 UNWRITTEN: Final = 0x1
+SHARED: Final = 0x2
 
 # Features. A mount refuses unknown INCOMPATIBLE bits, and refuses to write with unknown READ_ONLY_COMPATIBLE bits.
 FEATURES_COMPATIBLE: Final = 0
@@ -106,6 +111,7 @@ UNWRITTEN_EXTENTS: Final = 0x10  # INCOMPATIBLE: extents may have the flag UNWRI
 LARGE_GROUPS: Final = 0x20  # INCOMPATIBLE: resource groups may have several bitmaps (rgrp.py)
 EXTENDED_ATTRIBUTES: Final = 0x40  # INCOMPATIBLE: dinodes may have a chain of attributes (xattrs.py)
 PROTECTED_FILES: Final = 0x80  # INCOMPATIBLE: dinodes may be IMMUTABLE or APPEND_ONLY
+CLONES: Final = 0x400  # INCOMPATIBLE: files may share blocks (family.py)
 FEATURES_KNOWN: Final = (
     FEATURES_INCOMPATIBLE
     | GROWN
@@ -114,6 +120,7 @@ FEATURES_KNOWN: Final = (
     | LARGE_GROUPS
     | EXTENDED_ATTRIBUTES
     | PROTECTED_FILES
+    | CLONES
 )
 
 
@@ -248,7 +255,10 @@ DINODE_HEAD: Final = StructLayout(
     ("xattr", "Q"),
     ("goal_data", "Q"),
     ("goal_dinode", "Q"),
-    ("reserved", "88x"),
+    ("reserved", "8x"),
+    ("family", "Q"),
+    ("family_formal", "Q"),
+    ("reserved", "64x"),
 )
 PAYLOAD_AT: Final = 256
 PAYLOAD: Final = BLOCK - PAYLOAD_AT  # 3840
@@ -269,6 +279,11 @@ NODE_AT: Final = 64
 ROOT_ITEMS: Final = PAYLOAD // EXTENT.size  # 160
 NODE_ITEMS: Final = (BLOCK - NODE_AT) // EXTENT.size  # 168
 HEIGHT_MAX: Final = 3
+
+FAMILY_HEAD: Final = StructLayout(
+    "family", ("formal", "Q"), ("files", "Q"), ("height", "H"), ("items", "H"), ("reserved", "204x")
+)
+COUNTED_RUN: Final = StructLayout("counted run", ("physical", "Q"), ("references", "Q"), ("count", "I"), ("flags", "I"))
 
 DIRENT: Final = StructLayout(
     "dirent",
@@ -364,6 +379,8 @@ LAYOUTS: Final = (
     NODE_HEAD,
     XATTR_HEAD,
     XATTR_ENTRY,
+    FAMILY_HEAD,
+    COUNTED_RUN,
     DIRENT,
     LEAF_HEAD,
     TABLE_HEAD,

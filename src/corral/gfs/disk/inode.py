@@ -158,6 +158,8 @@ class Inode(ExtentOwner):
             self.xattr,
             self.goal_data,
             self.goal_dinode,
+            self.family,
+            self.family_formal,
         )
         if payload:
             block[fmt.PAYLOAD_AT : fmt.PAYLOAD_AT + len(payload)] = payload
@@ -209,6 +211,7 @@ class Inode(ExtentOwner):
         self.atime_ns, self.mtime_ns, self.ctime_ns, self.btime_ns, self.rdev, self.flags = values[7:13]
         self.xattr_inline = values[16]
         self.parent, self.parent_formal, self.xattr, self.goal_data, self.goal_dinode = values[18:23]
+        self.family, self.family_formal = values[-2:]
 
     def forget_content(self) -> None:
         """The glock is about to be given up, so the cached content becomes invalid."""

@@ -47,6 +47,7 @@ IOPEN: Final = 5
 FLOCK: Final = 6
 PLOCK: Final = 7
 JOURNAL: Final = 9
+FAMILY: Final = 10
 
 # The numbers of NONDISK glocks.
 NONDISK_RENAME: Final = 3

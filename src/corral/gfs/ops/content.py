@@ -1,4 +1,4 @@
-"""The content of files: write, truncate, seek. `reading.py`, `freeing.py` and `thin.py` have the rest.
+"""The content of files: write, truncate, seek. `reading.py`, `freeing.py`, `thin.py` and `sharing.py` have the rest.
 
 When a write returns, its blocks are allocated and its bytes are in the cache. They are written to the device later, but
 before the commit that makes them reachable.
@@ -22,6 +22,7 @@ from corral.gfs.locking.glock import EX, INVALIDATING, IO, SH
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.reading import Reading
+from corral.gfs.ops.sharing import Sharing
 from corral.gfs.ops.superblocks import Superblocks
 from corral.gfs.ops.thin import Thin
 from corral.gfs.protection import refuse_change, refuse_protected
@@ -50,7 +51,8 @@ class Content:
         self._kernel: Final = volume.kernel
         self._changes: Final = volume.changes
         self.reading: Final = Reading(volume, handles)
-        self.freeing: Final = Freeing(volume, allocation)
+        self.sharing: Final = Sharing(allocation)
+        self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
         # Bound once, because every write uses them.
         self._handle: Final = handles.by_number.get
@@ -225,7 +227,9 @@ class Content:
                 first = at // BLOCK
                 logical, physical, count = inode.extents.runs(first, (end - 1) // BLOCK - first + 1)[0]
                 upto = min(end, (logical + count) * BLOCK)
-                if physical:
+                if inode.family and inode.extents.is_shared(first):
+                    upto = await self.sharing.take_for_write(inode, at, upto)
+                elif physical:
                     await self._fill_edges(inode, cache, at, upto)
                 elif inode.extents.find(first)[1]:
                     await self.thin.take_for_write(inode, first, first + count)
@@ -290,7 +294,9 @@ class Content:
         volume, extents, size = self.volume, inode.extents, inode.size
         assert extents is not None
         cache = volume.data_of(inode)
-        block = size // BLOCK
+        block, end_block = size // BLOCK, (upto + BLOCK - 1) // BLOCK
+        if inode.family:
+            await self.sharing.unshare(inode, block, end_block)
         if size % BLOCK:
             mapped, _ = await volume.run_end(extents, block)
             if mapped:
@@ -298,7 +304,6 @@ class Content:
                     await self.reading.fetch(inode, cache, [(block, 1)])
                 cache.mark_dirty(block)
             block += 1
-        end_block = (upto + BLOCK - 1) // BLOCK
         while block < end_block:
             mapped, end = await volume.run_end(extents, block)
             if mapped:
@@ -422,6 +427,8 @@ class Content:
         cache = self.volume.data_of(inode)
         end_block = (size + BLOCK - 1) // BLOCK
         await self.volume.load_rest(inode.extents, max(0, end_block - 1))  # damage then changes nothing
+        if inode.family:
+            await self.sharing.prepare_cut(inode, end_block)
         if size % BLOCK:
             # On the device, the rest of the last block stays as it was: until the commit, it belongs to the file.
             while cache.is_dirty(size // BLOCK):

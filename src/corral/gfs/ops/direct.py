@@ -4,7 +4,8 @@ A request holds the glock only to find its blocks and to make the file's grant. 
 beside any number of others. A server may use the grant for later requests without calling the filesystem.
 
 A request that no grant can cover goes through the data cache, as the requests of other files do: one that is not
-aligned, that touches a partial last block, or whose pages the kernel may have. Such a write is written back at once.
+aligned, that touches a partial last block, that writes a shared block, or whose pages the kernel may have. Such a write
+is written back at once.
 
   GFS-40  A write with O_DIRECT has reached the device when it returns.
 """
@@ -209,7 +210,7 @@ class Direct:
             if not _may_write(inode, end) or (extends and not await self._may_extend(inode, first)):
                 return Outcome.NOT_COVERED
             grant = await self._grant(inode, handle, first, end)
-            if grant is None:
+            if grant is None or (inode.family and grant.extents.is_shared(first, end - first)):  # GFS-67
                 return Outcome.NOT_COVERED
             runs = grant.extents.runs(first, end - first)
             converts = not all(physical for _, physical, _ in runs)

@@ -7,6 +7,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
+from corral.gfs.ops.sharing import Sharing
 from corral.gfs.volume import Volume
 
 STEP_EXTENTS: Final = 128  # extents freed in one transaction step
@@ -15,13 +16,14 @@ LARGE: Final = 1 << 16  # For a file with more blocks (256 MiB), the groups of t
 
 @final
 class Freeing:
-    def __init__(self, volume: Volume, allocation: Allocation) -> None:
+    def __init__(self, volume: Volume, allocation: Allocation, sharing: Sharing) -> None:
         self.volume: Final = volume
         self.allocation: Final = allocation
+        self._sharing: Final = sharing
 
     async def free_blocks(self, inode: Inode, end_block: int = 0) -> None:
         """Frees the blocks from `end_block` on, in steps that each hold the groups of a few blocks. A directory loses
-        all its leaves."""
+        all its leaves, and a file that loses all its blocks leaves its family."""
         if inode.directory is not None:
             await self._free_directory(inode)
             return
@@ -33,6 +35,9 @@ class Freeing:
             last = await self.volume.last_extent(extents)
             if last is None or last[0] + last[2] <= end_block:
                 break
+            if extents.ends_shared:
+                await self._sharing.release(inode, max(end_block, last[0]), last[0] + last[2])
+                continue
             await journal.wait_for_room()
             numbers = [max(last[1], last[1] + end_block - last[0]), *extents.last_path()]
             if inode.blocks > LARGE and not self.allocation.is_ready(last[1]):
@@ -43,6 +48,8 @@ class Freeing:
             finally:
                 space.done()
             await self.volume.pace.step(freed)
+        if inode.family and not end_block:
+            await self._sharing.families.leave(inode)
         if inode.flags & fmt.TRUNCATING or not end_block:
             inode.flags &= ~(fmt.TRUNCATING if end_block else fmt.TRUNCATING | fmt.RESERVED)
             if not end_block and not inode.size:
@@ -56,7 +63,7 @@ class Freeing:
         freed = 0
         while freed < STEP_EXTENTS:
             last = extents.last
-            if last is None or last[0] + last[2] <= end_block:
+            if last is None or last[0] + last[2] <= end_block or extents.ends_shared:
                 break
             if not all(
                 any(rgrp.contains(number) for rgrp in space.rgrps) for number in (last[1], *extents.last_path())

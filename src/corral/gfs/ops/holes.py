@@ -49,7 +49,7 @@ class _PunchedBlocks:
 async def clear(content: Content, inode: Inode, offset: int, end: int, *, punch: bool) -> None:
     """Makes the bytes [offset, end) zeros, and leaves the size. Each step is a separate change, so a freeze or another
     node need not wait for the whole call. Raises ENOSPC if an extent must be divided and there is no block for a
-    node."""
+    node, or if a shared block must be replaced and there is none for that."""
     volume = content.volume
     at = offset
     try:
@@ -98,7 +98,9 @@ async def _step(content: Content, inode: Inode, offset: int, at: int, end: int, 
         await volume.walk_to(extents, block)
         logical, physical, count, written = extents.find(block)
         upto = min(last, logical + count)
-        if physical and punch:
+        if inode.family and extents.is_shared(block):
+            upto = await (content.sharing.punch if punch else content.sharing.zero)(inode, block, upto)
+        elif physical and punch:
             await _free(content, inode, extents, block, upto)
         elif written:
             await content.thin.convert(inode, block, upto, False)

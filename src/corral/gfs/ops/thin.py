@@ -15,31 +15,14 @@ from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
-from corral.gfs.disk.meta import BlockSource, Meta
+from corral.gfs.disk.meta import BlockSource
 from corral.gfs.locking.features import UNWRITTEN
+from corral.gfs.noblocks import NoBlocks
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
-from corral.gfs.volume import Volume
 
 UNIT: Final = 256  # blocks: holes are filled in aligned units of 1 MiB
 WINDOW: Final = 16 * UNIT  # Other files avoid so many blocks behind a file that is filled in sequence.
-
-
-@final
-class NoBlocks:
-    """The `BlockSource` of a step that neither takes nor frees a node, and so holds no resource group."""
-
-    def __init__(self, volume: Volume) -> None:
-        self._volume: Final = volume
-
-    def allocate_block(self) -> int:
-        raise AssertionError("GFS-10: the step has not counted a new node")
-
-    def free_block(self, meta: Meta) -> None:
-        raise AssertionError("GFS-10: the step has not counted an empty node")
-
-    def add(self, meta: Meta) -> None:
-        self._volume.journal.add(meta)
 
 
 @final

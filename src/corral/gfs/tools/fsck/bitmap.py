@@ -6,12 +6,12 @@ bitmaps are kept compressed, except the most recently used ones.
 
 import zlib
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import AsyncIterator, Container, Iterator, Sequence
 from typing import Final, Protocol, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, BlockDamaged
+from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, USED, BlockDamaged
 from corral.gfs.disk.grown import Entry
 from corral.gfs.disk.rgrp import Rgrp, count_state, empty_bits, first_free, free_run, get, set_range
 from corral.gfs.locking.glock import RGRP, Glock
@@ -132,6 +132,19 @@ class Bitmaps:
     def claim_nothing(self, number: int) -> None:
         index = self._index(number)
         set_range(self._claimed(index), number - self.starts[index], 1, FREE)
+
+    def is_unclaimed(self, number: int) -> bool:
+        index = self._index(number)
+        return self.covers(number) and get(self._claimed(index), number - self.starts[index]) == FREE
+
+    def take_unclaimed(self) -> Iterator[int]:
+        """Claims and yields one unclaimed block after the other. All blocks in use must have been claimed."""
+        for index, (_, data0, blocks) in enumerate(self.entries):
+            at = 0
+            while at < blocks and (at := first_free(self._claimed(index), at, blocks)) >= 0:
+                self.claim(data0 + at, 1, USED)
+                yield data0 + at
+                at += 1
 
     async def unused(self, taken: Container[int]) -> int | None:
         """A block that is recorded as free, that no inode has claimed yet, and that is not in `taken`."""

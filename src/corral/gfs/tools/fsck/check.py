@@ -43,6 +43,7 @@ from corral.gfs.tools import mkfs
 from corral.gfs.tools.claim import Claim
 from corral.gfs.tools.fsck.added import is_system, master_again
 from corral.gfs.tools.fsck.bitmap import Bitmaps
+from corral.gfs.tools.fsck.families import FamilyCheck
 from corral.gfs.tools.fsck.lostfound import Orphan, reattach
 from corral.gfs.tools.fsck.salvage import Salvaged, empty_root, salvage, salvage_xattrs
 
@@ -148,6 +149,7 @@ class Checker:
         self.lost: list[Orphan] = []
         self.replaced: dict[int, Meta] = {}  # blocks of directories instead of damaged ones, until they are written
         self.windows: dict[int, bytearray] = {}  # the clusters read last
+        self.families = FamilyCheck(self, self._claim)
 
     # --- findings ----------------------------------------------------------------------------------------------------
 
@@ -202,6 +204,7 @@ class Checker:
             await self._restore_root()
         await self._walk(self.superblock.root, "directories")
         await self._orphans()
+        await self.families.run(self.superblock.blocks)
         for meta in self.replaced.values():
             await self.write_meta(meta)
         await self._links()
@@ -463,13 +466,17 @@ class Checker:
         """Claims every block of an inode once. Raises BlockDamaged if its tree cannot be followed."""
         total = 1
         self._claim(inode.number, 1, state, inode.number)
+        shared = self.families.add(inode)
+        if shared or inode.family:
+            await self.allow(fmt.CLONES, f"inode {inode.number} has shared extents")
         if inode.extents is not None:
             for node in inode.extents.nodes():
                 self._claim(node.number, 1, USED, inode.number)
                 total += 1
             extents = inode.extents.extents()
-            for _, physical, count in extents:
-                self._claim(physical, count, USED, inode.number)
+            for logical, physical, count in extents:
+                if (logical, physical, count) not in shared:
+                    self._claim(physical, count, USED, inode.number)
                 total += count
             if not self.superblock.incompatible & fmt.UNWRITTEN_EXTENTS and extents != inode.extents.written():
                 await self.allow(fmt.UNWRITTEN_EXTENTS, f"inode {inode.number} has unwritten extents")

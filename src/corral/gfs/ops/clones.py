@@ -1,0 +1,232 @@
+"""Makes a file share the blocks of another one, for copy_file_range (docs/design/clones.md).
+
+A clone only fills a hole of its target, or extends it. So it destroys nothing, and a crash leaves the start of it. Both
+files are held for the whole call, and the target gets the source's content of one moment.
+
+Invariant GFS-71: a block becomes shared only when no write to it is waiting or under way, and its content is flushed
+before the commit that shares it.
+"""
+
+from errno import EBADF, EFBIG, EINVAL, EOPNOTSUPP
+from typing import Final, final
+
+from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
+from corral.gfs.creation import Creation
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.family import Family
+from corral.gfs.disk.format import BLOCK, BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.families import done
+from corral.gfs.locking.features import CLONES
+from corral.gfs.locking.glock import EX
+from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
+from corral.gfs.ops.sharing import STEPS, extents_of
+from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
+from corral.gfs.protection import refuse_protected
+
+
+@final
+class Clones:
+    """Implements `corral.api.gfs.Cloning`. A range of less than `least` bytes is not shared."""
+
+    def __init__(self, content: Content, creation: Creation, superblocks: Superblocks) -> None:
+        self.least = CLONE_MIN
+        self._content: Final = content
+        self._volume: Final = content.volume
+        self._families: Final = content.sharing.families
+        self._creation: Final = creation
+        self._switch: Final = FeatureSwitch(superblocks, fmt.CLONES, CLONES)
+
+    async def enable(self) -> None:
+        with await self._volume.changes.enter():
+            await self._enable()
+
+    async def _enable(self) -> None:
+        await self._volume.throttle()
+        if not await self._switch.turn_on():
+            raise _unshared(
+                "an earlier version of corral has the filesystem mounted, or had it mounted in the last hour; upgrade "
+                "corral on that node and mount it again"
+            )
+
+    async def clone(
+        self, source: int, source_offset: int, target: int, target_offset: int, length: int, *, kill_suidgid: bool
+    ) -> int:
+        volume, handles = self._volume, self._content.handles
+        reader, writer = handles.get(source), handles.get(target)
+        if reader.flags & O_ACCMODE not in (O_RDONLY, O_RDWR) or not writer.writable:
+            raise OSError(EBADF, "the source is not open for reading, or the target is not open for writing")
+        if min(source_offset, target_offset, length) < 0:
+            raise OSError(EINVAL, "impossible range")
+        if target_offset >= SIZE_MAX:
+            raise OSError(EFBIG, "file too large")
+        self._require_enough(length)
+        if (source_offset | target_offset) % BLOCK:
+            raise _unshared(f"an offset is not a multiple of {BLOCK}")
+        if reader.inode.number == writer.inode.number:
+            raise _unshared("source and target are the same file")
+        lower, higher = reader.inode, writer.inode
+        if lower.number > higher.number:
+            lower, higher = higher, lower
+        with await volume.changes.enter():
+            await self._enable()
+            await volume.hold(lower, EX)
+            try:
+                await volume.hold(higher, EX)
+                try:
+                    length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
+                    if kill_suidgid:
+                        clear_suidgid(writer.inode)
+                        volume.touch(writer.inode)
+                    shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
+                finally:
+                    volume.drop(higher, EX)
+            finally:
+                volume.drop(lower, EX)
+        if writer.flags & O_DSYNC:
+            await volume.sync_inode(writer.inode, data_only=writer.flags & O_SYNC != O_SYNC)
+        return shared
+
+    def _require_enough(self, length: int) -> None:
+        if length < self.least:
+            raise _unshared(f"fewer than {self.least} bytes could be shared")
+
+    async def _clone_held(self, source: Inode, source_offset: int, target: Inode, offset: int, length: int) -> int:
+        volume, content = self._volume, self._content
+        await self._settle(source)
+        await content.before_change(target)
+        if target.extents is None:
+            await content.unstuff(target)
+        if offset > target.size:
+            await content.zero_tail(target, offset)
+        before, at, end = target.size, offset, offset + length
+        try:
+            while at < end:
+                at = await self._step(source, (source_offset - offset) // BLOCK, target, at, end)
+        except OSError:
+            if at == offset:
+                raise  # Otherwise the kernel must learn how far the file has changed, and the next call fails.
+        except BaseException:
+            # The call is cancelled. The kernel keeps its pages and attributes after an error.
+            kernel = volume.kernel
+            if at > offset and kernel.notifier is not None and volume.refusal is None:
+                kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number), offset))
+            raise
+        target.view.extension_sent(before, target.size, at)
+        return at - offset
+
+    async def _shareable(self, source: Inode, source_offset: int, target: Inode, offset: int, length: int) -> int:
+        """Returns the number of bytes that can be shared, or raises EOPNOTSUPP."""
+        if not (source.is_regular and target.is_regular):
+            raise OSError(EINVAL, "not a regular file")
+        refuse_protected(target)
+        if source.family and target.family and source.family_formal != target.family_formal:
+            raise _unshared("each of the files already shares blocks with other files")
+        if source.extents is None:
+            raise _unshared("the source has no blocks")
+        known = min(target.view.size_next, target.view.exposed_from)
+        if self._volume.kernel.notifier is not None and known < min(offset, target.size):
+            raise _unshared("another node has extended the target")  # The kernel would zero its cached bytes there.
+        length = min(length, source.size - source_offset, SIZE_MAX - offset)
+        if target.extents is not None:
+            await self._volume.walk_to(target.extents, offset // BLOCK)
+            logical, physical, count, _ = target.extents.find(offset // BLOCK)
+            is_taken = physical != 0
+            length = min(length, (logical + count) * BLOCK - offset)
+        else:
+            is_taken = offset < target.size
+        if is_taken:
+            raise _unshared("the target has content or reserved blocks there")
+        if offset + length < target.size:
+            length -= length % BLOCK  # Only the last block of a file may have undefined bytes.
+        self._require_enough(length)
+        return length
+
+    async def _settle(self, source: Inode) -> None:
+        """Ends all writes to the blocks of a file (GFS-71)."""
+        await self._volume.grants.withdraw(source.number)
+        if source.data is not None:
+            await self._volume.data.write_clean(source.data)
+
+    async def _step(self, source: Inode, shift: int, target: Inode, at: int, end: int) -> int:
+        """Clones the start of the target's bytes [at, end), and returns how far it has come. The blocks of the source
+        lie `shift` blocks further in their file. Its unwritten extents become holes."""
+        volume, families, extents = self._volume, self._families, extents_of(source)
+        first = at // BLOCK
+        await volume.pace.step(STEPS)
+        await volume.load_extents(extents, first + shift, first + shift + 1)
+        logical, physical, count, written = extents.find(first + shift)
+        upto = min(logical + count - shift, (end + BLOCK - 1) // BLOCK)
+        if not written:
+            await volume.journal.wait_for_room()
+            return self._reach(target, upto, end)
+        number = physical + first + shift - logical
+        family = await self._hold_family(source, target)
+        try:
+            if not extents.is_shared(first + shift):
+                await self._share(family, source, first + shift, number, upto - first)
+            await families.divide(family, number)
+            await families.divide(family, number + upto - first)
+            return await self._refer(family, target, first, number, upto - first, end)
+        finally:
+            families.drop(family)
+
+    async def _hold_family(self, source: Inode, target: Inode) -> Family:
+        """Returns the family of both files, held. A file without one joins that of the other."""
+        families = self._families
+        if source.family or target.family:
+            family = await families.hold(source if source.family else target)
+        else:
+            family = await families.found(source, self._creation)
+        for inode in (source, target):
+            if not inode.family:
+                families.join(family, inode)
+        return family
+
+    async def _share(self, family: Family, source: Inode, first: int, number: int, count: int) -> None:
+        """Makes a run with one reference of the file's own blocks from `first` on, which lie at block `number`."""
+        families, extents = self._families, extents_of(source)
+        _, references, gap = await families.find(family, number)
+        if references or gap < count:
+            raise families.damage(BlockDamaged(family.number, f"counts blocks from {number} that are not shared"))
+        logical, _, length, _ = extents.find(first)
+        added = int(logical < first) + int(first + count < logical + length)
+        space = await families.space_for(extents.cost(first, added) + family.counts.cost(number, 1), number, source)
+        try:
+            family.counts.add(families.for_counts(space), number, count)
+            extents.share(families.for_extents(space), first, first + count)
+            families.touch(family, source)
+            self._volume.journal.running.flush_first = self._volume.device.flushes + 1  # GFS-71
+        finally:
+            done(space)
+
+    async def _refer(self, family: Family, target: Inode, first: int, number: int, count: int, end: int) -> int:
+        """Gives the target the first of the whole runs [number, number + count) at its block `first`. Returns the
+        result of `_reach`."""
+        volume, families, extents = self._volume, self._families, extents_of(target)
+        await families.run_of(family, number)
+        count = family.counts.span_from(number, number + count) - number
+        await volume.load_extents(extents, first, first + 1)
+        space = await families.space_for(extents.cost(first, 1), target.goal_data or target.number, target)
+        try:
+            family.counts.change(families.no_blocks, number, number + count, 1)
+            extents.insert_shared(families.for_extents(space), first, number, count)
+            target.blocks += count
+            if target.data is not None:
+                target.data.cut(first, first + count)  # The cache may have the zeros of the hole.
+            families.touch(family, target)
+            return self._reach(target, first + count, end)
+        finally:
+            done(space)
+
+    def _reach(self, target: Inode, block: int, end: int) -> int:
+        """Records that the clone has come to this block, or to the byte `end`, and returns that offset."""
+        at = min(block * BLOCK, end)
+        target.size = max(target.size, at)
+        target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()
+        self._volume.touch(target)
+        return at
+
+
+def _unshared(reason: str) -> OSError:
+    return OSError(EOPNOTSUPP, reason)

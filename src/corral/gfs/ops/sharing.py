@@ -1,0 +1,234 @@
+"""Takes shared blocks out of a file: before they are written or zeroed, and when they are punched or cut off.
+
+The caller holds the file's glock in EX, and has withdrawn its grant (GFS-38). Each step changes an extent together with
+its counts, so a commit may follow any of them. A step that raises ENOSPC has changed no content.
+
+Invariants:
+  GFS-67  No write goes to a block of a shared extent.
+  GFS-70  A file writes to a block that was shared only after the release of all other references is durable.
+"""
+
+from errno import ENOSPC
+from typing import Final, final
+
+from corral.gfs.allocation import FREEING_WAIT, Allocation, HeldGroups
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.family import Family
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.inode import Inode
+from corral.gfs.families import Families, done
+from corral.gfs.volume import Volume
+
+UNIT: Final = 256  # Blocks are copied in aligned units of 1 MiB.
+STEPS: Final = 4  # A step with a family counts as so many steps of a walk (GFS-53).
+
+
+@final
+class Sharing:
+    """The blocks in the arguments lie in one loaded, shared extent, unless a method describes them otherwise."""
+
+    def __init__(self, allocation: Allocation) -> None:
+        self.volume: Final[Volume] = allocation.volume
+        self.allocation: Final = allocation
+        self.families: Final = Families(allocation)
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    async def take_for_write(self, inode: Inode, at: int, upto: int) -> int:
+        """Prepares a write of the bytes [at, upto), and returns the end of those that the caller must put into the
+        cache without waiting (GFS-6). If it returns `at`, the caller looks at the extent again. In any case, the block
+        of `at` is not shared any more. Raises ENOSPC."""
+        volume, first = self.volume, at // BLOCK
+        logical, physical, count, _ = extents_of(inode).find(first)
+        low, high = max(logical, first - first % UNIT), min(logical + count, first - first % UNIT + UNIT)
+        # The blocks are read before the family is held, because no file changes them while this one has a reference.
+        parts = [(low, min(high, (at + BLOCK - 1) // BLOCK))]
+        parts.append((max(parts[0][1], upto // BLOCK), high))
+        parts = [part for part in parts if part[0] < part[1]]
+        contents = await volume.device.read_runs([(physical + begin - logical, end - begin) for begin, end in parts])
+        needed = max(first + 1, (upto + BLOCK - 1) // BLOCK)
+        low, high = await self._replace(inode, low, first, needed, high, True)
+        if low == high:
+            return at
+        cache = volume.data_of(inode)
+        for (begin, end), content in zip(parts, contents, strict=True):
+            within = max(0, inode.size - begin * BLOCK)
+            content[within:] = bytes(max(0, len(content) - within))  # Behind its end, the file reads as zeros.
+            skipped, kept = max(0, low - begin), min(end, high) - begin
+            if skipped < kept:
+                cache.put((begin + skipped) * BLOCK, memoryview(content)[skipped * BLOCK : kept * BLOCK], dirty=True)
+        return min(upto, high * BLOCK)
+
+    async def unshare(self, inode: Inode, first: int, end: int) -> None:
+        """Gives the file blocks of its own for the shared ones among any blocks [first, end). Raises ENOSPC."""
+        extents = extents_of(inode)
+        while first < end:
+            _, upto = await self.volume.run_end(extents, first)
+            if extents.is_shared(first):
+                await self.take_for_write(inode, first * BLOCK, first * BLOCK)
+            else:
+                first = upto
+
+    async def zero(self, inode: Inode, first: int, end: int) -> int:
+        """Replaces the start of the blocks [first, end) by unwritten ones, and returns the end of these. If it returns
+        `first`, that block is still written, but not shared any more. Raises ENOSPC."""
+        low, high = await self._replace(inode, first, first, end, end, False)
+        if low < high:
+            self.volume.data_of(inode).cut(low, high)  # GFS-43
+        return high
+
+    async def _replace(self, inode: Inode, low: int, first: int, end: int, high: int, written: bool) -> tuple[int, int]:
+        """Gives new places to a part of the blocks [low, high) that has block `first`, and returns that part. If space
+        is short, it is a part of [first, end). It does not wait after the change. If no other extent has block `first`,
+        the block keeps its place, and the result is empty."""
+        try:
+            return await self._try_replace(inode, low, first, end, high, written)
+        except OSError as error:
+            if error.errno != ENOSPC or not self.volume.freeing:
+                raise
+        await self.volume.wait_freed(FREEING_WAIT)  # The removal of a clone has perhaps waited for the family.
+        return await self._try_replace(inode, low, first, end, high, written)
+
+    async def _try_replace(
+        self, inode: Inode, low: int, first: int, end: int, high: int, written: bool
+    ) -> tuple[int, int]:
+        families, extents = self.families, extents_of(inode)
+        logical, physical, _, _ = extents.find(first)
+        shift = physical - logical
+        family = await families.hold(inode)
+        try:
+            start, references, length = await families.run_of(family, first + shift)
+            if references == 1:
+                await self._take_over(family, inode, first, start - shift, start + length - shift)
+                return first, first
+            low, high = max(low, start - shift), min(high, start + length - shift)
+            spare = extents.cost(first, 2) + family.counts.cost(start, 2)
+            goal = inode.goal_data or inode.number
+            space = await self.allocation.space_for_run(high - low, spare, goal, inode)
+            if space is None:
+                low, high = first, min(end, high)
+                space = await self.allocation.space(1 + spare, goal, inode)
+            try:
+                number, count = space.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
+                low = min(first, high - count)
+                extents.move(space, low, low + count, number, written)
+                family.counts.carve(families.for_counts(space), low + shift, low + count + shift)
+                inode.goal_data = number + count
+                self._lower(family, inode, low + shift, low + count + shift)
+            finally:
+                space.done()
+            return low, low + count
+        finally:
+            families.drop(family)
+
+    def _lower(self, family: Family, inode: Inode, first: int, end: int) -> None:
+        """Lowers the counts of runs that the file has lost in this step, and that other extents still have."""
+        family.counts.change(self.families.no_blocks, first, end, -1)
+        family.released_in = self.volume.journal.running.number
+        inode.blocks -= end - first
+        self.families.touch(family, inode)
+
+    async def _take_over(self, family: Family, inode: Inode, block: int, first: int, end: int) -> None:
+        """Makes the blocks [first, end) around `block` the file's own. They are a run with one reference."""
+        families, extents, journal = self.families, extents_of(inode), self.volume.journal
+        if family.released_in > journal.durable:
+            await journal.commit()  # GFS-70. Another node has committed before it gave the family up.
+        logical, physical, count, _ = extents.find(block)
+        first, end = max(first, logical), min(end, logical + count)
+        number = physical + first - logical
+        await self._divide(family, inode, first)
+        await self._divide(family, inode, end)
+        space = await families.space_of(family.counts.emptied(number), None)
+        try:
+            family.counts.remove(families.for_counts(space), number)
+            extents.convert(families.no_blocks, first, end, True)
+            families.touch(family, inode)
+        finally:
+            done(space)
+
+    # --- giving up ---------------------------------------------------------------------------------------------------
+
+    async def punch(self, inode: Inode, first: int, end: int) -> int:
+        """Makes a hole of the blocks [first, end), and returns `end`. Raises ENOSPC."""
+        family = await self.families.hold(inode)
+        try:
+            await self._divide(family, inode, end)
+        finally:
+            self.families.drop(family)
+        await self.release(inode, first, end)
+        return end
+
+    async def prepare_cut(self, inode: Inode, block: int) -> None:
+        """Prepares a truncation at any loaded block, so that it needs no space once it has begun. Raises ENOSPC."""
+        extents = extents_of(inode)
+        family = await self.families.hold(inode)
+        try:
+            if extents.is_shared(block):
+                logical, physical, _, _ = extents.find(block)
+                await self.families.divide(family, physical + block - logical)
+        finally:
+            self.families.drop(family)
+
+    async def release(self, inode: Inode, first: int, end: int) -> None:
+        """Makes a hole of the blocks [first, end) at the end of their extent, and frees those that no other extent has.
+        Raises ENOSPC only if `first` lies inside a run, and then changes nothing."""
+        families = self.families
+        logical, physical, _, _ = extents_of(inode).find(first)
+        while end > first:
+            await self.volume.pace.step(STEPS)
+            family = await families.hold(inode)
+            try:
+                await families.divide(family, physical + first - logical)
+                await families.divide(family, physical + end - logical)
+                end = await self._release_last(family, inode, first, end)
+            finally:
+                families.drop(family)
+
+    async def _release_last(self, family: Family, inode: Inode, first: int, end: int) -> int:
+        """Releases the last runs of the blocks [first, end) in one step, and returns the end of the rest."""
+        families, extents, counts = self.families, extents_of(inode), family.counts
+        logical, physical, _, _ = extents.find(first)
+        shift = physical - logical
+        start, references, _ = await families.run_of(family, end - 1 + shift)
+        if references > 1:
+            start = counts.span_before(first + shift, end + shift)
+        numbers = extents.emptied(first) if start == physical else []
+        if references == 1:
+            numbers += [start, *counts.emptied(start)]
+        space: HeldGroups | None = await families.space_of(numbers, inode)
+        try:
+            if inode.data is not None:
+                inode.data.cut(start - shift, end)  # GFS-43
+            extents.remove(families.for_extents(space), start - shift, end)
+            if space is not None and references == 1:
+                counts.remove(families.for_counts(space), start)
+                space.free_run(start, end + shift - start)
+                families.touch(family, inode)
+            else:
+                self._lower(family, inode, start, end + shift)
+        finally:
+            done(space)
+        return start - shift
+
+    async def _divide(self, family: Family, inode: Inode, block: int) -> None:
+        """Lets no shared extent reach across the start of any block. Its run is divided first (GFS-69)."""
+        families, extents = self.families, extents_of(inode)
+        await self.volume.load_extents(extents, block, block + 1)
+        logical, physical, _, _ = extents.find(block)
+        if not extents.is_shared(block):
+            return
+        await families.divide(family, physical + block - logical)
+        if logical == block:
+            return
+        space = await families.space_for(extents.cost(block, 1), inode.goal_data or inode.number, inode)
+        try:
+            extents.divide(families.for_extents(space), block)
+            self.volume.touch(inode)
+        finally:
+            done(space)
+
+
+def extents_of(inode: Inode) -> ExtentTree:
+    extents = inode.extents
+    assert extents is not None
+    return extents
