@@ -134,6 +134,7 @@ nav:
           - Process groups: docs/design/groups.md
           - Replicated recipes: docs/design/replicas.md
           - The filesystem: docs/design/gfs.md
+          - Record locks: docs/design/record-locks.md
           - The kernel's side of a mount: docs/design/fuse.md
           - The direct path: docs/design/direct.md
           - Clones: docs/design/clones.md

@@ -143,6 +143,7 @@ ENGINES: Final = {
     "gfs_direct": _gfs_nodes,
     "gfs_nodes": _gfs_nodes,
     "gfs_power": _gfs,
+    "gfs_ranges": _gfs_records,
     "gfs_records": _gfs_records,
     "gfs_thin": _gfs,
 }
@@ -169,6 +170,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "gfs.clones": Body("gfs_clones:run", 300, 5, False),
     "gfs.nodes": Body("gfs_nodes:run", 300, 10, False),
     "gfs.records": Body("gfs_records:run", 300, 10, False),
+    "gfs.ranges": Body("gfs_ranges:run", 300, 10, False),
     "gfs.deadlocks": Body("gfs_deadlocks:run", 300, 10, False),
     "nodes.changes": Body("changes:changes", 300, 3, True),
     "nodes.clients": Body("clients:restarts", 300, 3, True),

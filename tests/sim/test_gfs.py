@@ -6,7 +6,16 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
 from tests.sim.replay import explained
-from tests.support.engines import gfs_busy, gfs_crash, gfs_deadlocks, gfs_nodes, gfs_power, gfs_records, gfs_thin
+from tests.support.engines import (
+    gfs_busy,
+    gfs_crash,
+    gfs_deadlocks,
+    gfs_nodes,
+    gfs_power,
+    gfs_ranges,
+    gfs_records,
+    gfs_thin,
+)
 from tests.support.gfs.world import StuckError
 from tests.support.plants.gfs_plants import (
     BUSY_PLANTS,
@@ -57,6 +66,11 @@ def test_power_fails_at_every_point_while_a_thin_image_is_written() -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_a_record_lock_lasts_as_long_as_its_process(seed: int) -> None:
     assert gfs_records.run(seed)["calls"] > 100
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_record_locks_move_between_tables_and_ranges(seed: int) -> None:
+    assert gfs_ranges.run(seed)["marked"] > 100
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -60,6 +60,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.thin": (gfs_plants.a_flush_is_always_enough, "GFS-52"),
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
+    "gfs.ranges": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.deadlocks": (gfs_plants.search_record_locks_once, "GFS-19"),
     "nodes.locks": (node_plants.tokens_begin_again, "SIM-1"),
 }

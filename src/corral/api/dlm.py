@@ -44,6 +44,7 @@ ALTCW: Final = 0x10000
 FORCEUNLOCK: Final = 0x20000
 TIMEOUT: Final = 0x40000
 BREAKDEADLK: Final = 0x80000  # corral's own: in a deadlock with other requests, this request fails with EDEADLK
+RECORD: Final = 0x100000  # corral's own: the request passes the locks of its owner, and causes no blocking callback
 
 # Bits of a query (`Request.flags` of "query"); numbers of the 2004 API.
 THIS_LOCK: Final = 0x7  # instead of a mode: the mode of the asking lock
@@ -229,13 +230,17 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     conflicts with no lock outside it. None: the whole resource; in a "convert" the range stays. A conversion to another
     range is granted like a conversion to another mode. Until then the lock keeps its mode and range.
 
+    A "lock" with RECORD is not blocked by locks of its client with the same `owner`, as in fcntl(2). It needs NOORDER
+    and NODLCKWT too. `offers_records` tells whether a lockspace has this flag.
+
     "purge" unlocks orphans: `lock` is the node where their clients died (0: this node), `owner` the dead client (0: all
     dead clients). It completes with 0 when the unlocks have begun.
 
     "query" asks which clients hold or request a resource: `resource` or, if this is empty, the resource of the handle
     `lock`. `flags` are query bits, `owner` the maximum number of locks in the answer (0: 4096). It completes with 0 and
     a `report`; with -E2BIG (-7) when there were more locks, with -ENOENT when the resource is not in use, with -EINVAL
-    for bits that cannot be combined.
+    for bits that cannot be combined. With QUERY_BLOCKING and a `range`, a lockspace that has RECORD lists only the
+    locks of other members that overlap the range.
     """
 
     op: str
@@ -361,6 +366,12 @@ class Lockspace(Protocol):
         """Makes this node leave the lockspace, for all its clients. Raises Busy while the lockspace is in use: with
         `force` 0 by locks of clients here or by locks of other nodes that are mastered here, with 1 by locks of clients
         here, with 2 never."""
+
+
+def offers_records(space: Lockspace) -> bool:
+    """Returns whether a lockspace has ranges, the flag RECORD and queries with a range. A provider declares that by the
+    optional attribute `has_records` of its lockspaces."""
+    return bool(getattr(space, "has_records", False))
 
 
 class LockManager(Protocol):

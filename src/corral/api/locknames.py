@@ -18,8 +18,10 @@ KINDS: Final = {
     7: "a file's record locks",
     9: "a journal",
     10: "the shared blocks of clones",
+    12: "a file's locked ranges",
 }
-OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks"}  # kinds whose number is an inode's number
+# The number of these kinds is the number of an inode.
+OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks", 12: "ranges"}
 
 _GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9a-f]) *([0-9a-f]+)")
 _STATES: Final = {
@@ -35,6 +37,7 @@ _NAMES: Final = {
     7: "the table of record locks of {}",
     9: "journal {}",
     10: "the shared blocks of family {} of clones",
+    12: "the locked ranges of {}",
 }
 
 

@@ -20,11 +20,14 @@ from corral.api.dlm import (
     IV,
     IVVALBLK,
     NL,
+    NODLCKWT,
+    NOORDER,
     NOQUEUE,
     NOQUEUEBAST,
     PR,
     PW,
     QUECVT,
+    RECORD,
     VALBLK,
 )
 from corral.base.ids import NAME_MAX
@@ -40,7 +43,7 @@ ENOTEMPTY: Final = -39
 ENOTCONN: Final = -107
 ETIMEDOUT: Final = -110
 
-FLAGS_ALL: Final = 0x7FFFF
+FLAGS_ALL: Final = 0x7FFFF  # Every version knows these flags.
 NOWAIT: Final = NOQUEUE | NOQUEUEBAST  # of `wait=False`: idle kept locks are released, so that the next try succeeds
 UNLOCK_FLAGS: Final = CANCEL | VALBLK | IVVALBLK | FORCEUNLOCK
 
@@ -115,8 +118,10 @@ def check_request(name: bytes, mode: int, flags: int) -> int:
     """Is this a legal new request? 0 or -EINVAL."""
     if not 0 < len(name) <= NAME_MAX or not NL <= mode <= EX:
         return EINVAL
-    if flags & ~FLAGS_ALL or flags & (CANCEL | CONVERT | QUECVT | CONVDEADLK | FORCEUNLOCK):
+    if flags & ~(FLAGS_ALL | RECORD) or flags & (CANCEL | CONVERT | QUECVT | CONVDEADLK | FORCEUNLOCK):
         return EINVAL
+    if flags & RECORD and not (flags & NOORDER and flags & NODLCKWT):
+        return EINVAL  # The order of the queue and the search for deadlocks would count the locks of its owner.
     if flags & EXPEDITE and (mode != NL or flags & NOQUEUE):
         return EINVAL
     return 0

@@ -14,6 +14,7 @@ Source: cman `dlm-kernel/src/query.c`. Deviations: a query may use any name, not
 modes are compared as the holder knows them.
 """
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final, final
 
@@ -44,6 +45,7 @@ from corral.base.ids import NAME_MAX, MemberId
 from corral.base.time import Instant
 from corral.dlm.events import Done, Waiting
 from corral.dlm.extent import Extent, overlap
+from corral.dlm.extent import illegal as illegal_extent
 from corral.dlm.modes import COMPATIBLE, EINVAL, ENOENT, ENOMEM
 from corral.dlm.operations import Operations
 from corral.dlm.recovery import CONVERT, REQUEST
@@ -72,8 +74,17 @@ def illegal(bits: int) -> bool:
     return not bits & QUERY_QUEUES and kind not in (QUERY_BLOCKING, QUERY_NOT_BLOCKING)
 
 
-def report(resource: Resource, me: MemberId, bits: int, mode: int, limit: int) -> tuple[int, ResourceInfo]:
-    """The answer of a master: 0, or -E2BIG with the first `limit` locks."""
+def report(
+    resource: Resource,
+    me: MemberId,
+    bits: int,
+    mode: int,
+    limit: int,
+    extent: Extent = None,
+    asker: MemberId | None = None,
+) -> tuple[int, ResourceInfo]:
+    """The answer of a master: 0, or -E2BIG with the first `limit` locks. With QUERY_BLOCKING and an `extent` it has
+    only the locks that overlap it and do not belong to `asker`, which is None for this member."""
     info = ResourceInfo(
         resource.name,
         resource.master,
@@ -85,10 +96,14 @@ def report(resource: Resource, me: MemberId, bits: int, mode: int, limit: int) -
         resource.value_sequence,
         [],
     )
+    granted: Iterable[LockEntry] = resource.granted
+    if extent is not None and bits & QUERY_KIND == QUERY_BLOCKING and mode != IV:
+        near = resource.granted_near(mode, extent)
+        granted = filter(lambda lock: lock.holder != asker and overlap(extent, lock.extent), near)
     chosen = (
         (lock, queue)
         for queue, locks in (
-            (QUEUE_GRANT, resource.granted),
+            (QUEUE_GRANT, granted),
             (QUEUE_CONVERT, resource.converting),
             (QUEUE_WAIT, resource.waiting),
         )
@@ -162,6 +177,7 @@ class PendingQuery:
         "bits",
         "client",
         "cookie",
+        "extent",
         "handle",
         "limit",
         "mode",
@@ -181,6 +197,7 @@ class PendingQuery:
         self.bits = bits
         self.mode = mode
         self.limit = limit
+        self.extent: Extent = None
         self.asked: MemberId | None = None
         self.steps = 0
         self.waiting: LockEntry | None = None
@@ -221,7 +238,7 @@ class Queries:
         the query, and `asked.owner` the number of locks."""
         bits, name = asked.flags, asked.resource
         mode = bits & QUERY_MODE
-        if illegal(bits) or len(name) > NAME_MAX or asked.owner < 0:
+        if illegal(bits) or len(name) > NAME_MAX or asked.owner < 0 or illegal_extent(asked.range):
             return EINVAL
         if not name:
             lock = self._operations.lock_of(client, handle)
@@ -235,6 +252,7 @@ class Queries:
         elif mode >= len(COMPATIBLE):
             return EINVAL
         query = PendingQuery(client, handle, cookie, name, bits, mode, min(asked.owner or QUERY_MAX, QUERY_MAX))
+        query.extent = asked.range
         if bits & QUERY_LOCAL:
             self._answer_query(now, query, *self._known_here(query))
             return 0
@@ -253,13 +271,13 @@ class Queries:
         if resource is None:
             return ENOENT, None
         if resource.complete:
-            return report(resource, self._space.me, query.bits, query.mode, query.limit)
+            return report(resource, self._space.me, query.bits, query.mode, query.limit, query.extent)
         known = Resource(query.name, resource.master)
         own = [lock for lock in self._space.locks.in_order() if lock.resource is resource]
         known.waiting = [lock for lock in own if lock.granted == IV]
         known.converting = [lock for lock in own if lock.granted != IV and lock.pending]
         known.granted = [lock for lock in own if lock.granted != IV and not lock.pending]
-        return report(known, self._space.me, query.bits, query.mode, query.limit)
+        return report(known, self._space.me, query.bits, query.mode, query.limit, query.extent)
 
     def new_round(self) -> None:
         for query in self._queries.values():
@@ -275,7 +293,7 @@ class Queries:
         query = self._queries[number]
         resource = self._space.resources.get(query.name)
         if resource is not None and resource.complete:
-            self._end_query(now, number, *report(resource, self._space.me, query.bits, query.mode, query.limit))
+            self._end_query(now, number, *self._known_here(query))
         elif resource is not None and resource.master is not None and query.steps == 0:
             self._send_query(number, resource.master)
         else:
@@ -291,7 +309,7 @@ class Queries:
         query = self._queries[number]
         query.asked = member
         query.steps += 1
-        self._space.send.append((member, Query(number, query.name, query.bits, query.mode, query.limit)))
+        self._space.send.append((member, Query(number, query.name, query.bits, query.mode, query.limit, query.extent)))
 
     def asked(self, peer: MemberId, message: Query) -> None:
         space = self._space
@@ -303,7 +321,7 @@ class Queries:
         status, info, master = ENOENT, None, None
         if resource is not None and resource.complete:
             limit = max(0, min(message.limit, QUERY_MAX))
-            status, info = report(resource, self._space.me, message.bits, message.mode, limit)
+            status, info = report(resource, self._space.me, message.bits, message.mode, limit, message.range, peer)
         elif space.directory_of(name) == self._space.me:
             master = space.master_of(name)
         space.send.append((peer, Queried(message.number, status, info, master if master != self._space.me else None)))

@@ -37,9 +37,10 @@ from corral.base.time import Instant
 from corral.base.view import Round
 from corral.dlm.departure import HandedOver, restore
 from corral.dlm.extent import Extent, common, illegal, overlap, within
+from corral.dlm.extentindex import ExtentIndex
 from corral.dlm.master import LOCK_ID_MAX, Mastering, purge
 from corral.dlm.modes import COMPATIBLE, FLAGS_ALL, VALUE_TRANSFER, WRITE, alternative, is_down, least
-from corral.dlm.resource import HANDLE_MAX, NEW, QUEUED, Effects, LockEntry, Resource
+from corral.dlm.resource import HANDLE_MAX, NEW, QUEUED, Effects, LockEntry, Resource, have_one_owner
 from corral.dlm.space import TOKEN_SHIFT, Space, directory_of
 from corral.dlm.wire import CHUNK, CHUNK_BYTES, Claim, Masters, Names, Reached, RecoverLock, RecoverLocks, ResourceValue
 
@@ -188,6 +189,7 @@ class Recovery:
             if lock.granted == IV:  # the last mode its holder knew is neither the requested one nor the alternative
                 lock.granted = PR if CW in (lock.requested, alternative(lock.requested, lock.flags)) else CW
         resource.granted.clear()
+        resource.index = None
         resource.converting.clear()
         resource.value = None
         resource.value_sequence = 0
@@ -514,15 +516,20 @@ class Recovery:
             self.unclaimed.append(resource)
         floor = max((lock.token for lock in (*resource.granted, *resource.converting)), default=0)
         self._space.become_master(resource, floor)
-        earlier: dict[int, list[LockEntry]] = {}  # by mode, because thousands of locks may share a compatible one
-        for lock in (*resource.granted, *resource.converting):
-            for mode, others in earlier.items():
-                if COMPATIBLE[lock.granted][mode]:
-                    continue
-                for other in others:
-                    if overlap(lock.extent, other.extent):
-                        self._space.counters.conflicts += 1
-            earlier.setdefault(lock.granted, []).append(lock)
+        if len(resource.granted) + len(resource.converting) > 1:
+            self._space.counters.conflicts += _count_conflicts(resource)
+
+
+def _count_conflicts(resource: Resource) -> int:
+    """Counts the pairs of locks that exclude each other. The ranges of one owner may overlap (RECORD)."""
+    earlier: ExtentIndex[LockEntry] = ExtentIndex()
+    count = 0
+    for lock in (*resource.granted, *resource.converting):
+        for other in earlier.excluding(lock.granted, lock.extent):
+            if lock.extent is None or not have_one_owner(lock, other):
+                count += 1
+        earlier.put(lock, lock.granted, lock.extent)
+    return count
 
 
 def _record(lock: LockEntry, left: ResourceValue | None) -> RecoverLock:
@@ -549,7 +556,7 @@ def _record(lock: LockEntry, left: ResourceValue | None) -> RecoverLock:
         lock.owner or lock.address & HANDLE_MAX,
         granted,
         requested,
-        lock.flags,
+        lock.flags & FLAGS_ALL,  # RECORD matters only until the grant, and an earlier version would drop the lock.
         operation,
         lock.token,
         lock.value,

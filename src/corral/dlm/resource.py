@@ -11,7 +11,8 @@ locks to `effects`: pairs (lock, code), code <= 0 a completion status, code > 0 
 
 Ranges: a lock may cover some bytes of the resource only (`extent.py`). Two locks conflict only where they overlap, and
 the order of the queues holds only among locks that overlap; so a cycle of conversions may be longer than two. `ranged`
-is set when the resource has such locks. Without them no rule looks at extents.
+is set when the resource has such locks. Without them no rule looks at extents. A resource with many of them has an
+index of its granted locks (`extentindex.py`). A request with RECORD passes the locks of its own owner (DLM-12).
 
 Tokens: each grant takes the resource's next token, so tokens order the grants of a resource (DLM-2). The caller keeps
 `token` at or above round << 32 and above the directory's floor.
@@ -26,6 +27,7 @@ it already had leaves the convert queue (Linux leaves it there); a value block w
 instead of an error.
 """
 
+from collections.abc import Iterable
 from typing import Final, TypeAlias, final
 
 from corral.api.dlm import (
@@ -50,12 +52,14 @@ from corral.api.dlm import (
     PR,
     PW,
     QUECVT,
+    RECORD,
     VALBLK,
     VALNOTVALID,
 )
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.dlm.extent import Extent, overlap
+from corral.dlm.extentindex import ExtentIndex
 from corral.dlm.modes import COMPATIBLE, EAGAIN, EDEADLK, READ, VALUE_TRANSFER, WRITE, alternative
 
 QUEUED: Final = 1  # the operation waits; its completion comes as an effect of another one
@@ -203,6 +207,7 @@ class Resource:
         "converting",
         "copies",
         "granted",
+        "index",
         "looking",
         "master",
         "modes",
@@ -226,6 +231,7 @@ class Resource:
         self.granted = EMPTY
         self.converting = EMPTY
         self.waiting = EMPTY
+        self.index: ExtentIndex[LockEntry] | None = None  # With it, `granted` has no order.
         self.modes = 0  # bit (mode - IV) for the mode of each lock in `granted`, and perhaps for others
         self.all_called = False  # each lock in `granted` that is above NL has received a callback for EX
         self.value: bytes | None = None
@@ -255,12 +261,13 @@ class Resource:
             self.grant(lock)
             return 0
         if lock.flags & NOQUEUE:
-            if lock.flags & NOQUEUEBAST:
+            if lock.flags & NOQUEUEBAST and not lock.flags & RECORD:
                 self._call_blockers(self.granted, lock, effects)
                 self._call_blockers(self.converting, lock, effects)
             return EAGAIN
         self._enqueue(lock, WAITING)
-        self._call_blockers(self.granted, lock, effects)
+        if not lock.flags & RECORD:
+            self._call_blockers(self.granted, lock, effects)
         return QUEUED
 
     def convert(self, lock: LockEntry, effects: Effects) -> int:
@@ -287,7 +294,7 @@ class Resource:
                 self._call_blockers(self.converting, lock, effects)
             lock.requested = IV
             return EAGAIN
-        self.granted.remove(lock)
+        self._remove_granted(lock)
         self._enqueue(lock, CONVERTING)
         self._call_blockers(self.granted, lock, effects)
         return QUEUED
@@ -320,7 +327,7 @@ class Resource:
     def remove(self, lock: LockEntry) -> None:
         """Remove the lock from its queue, without granting other locks."""
         if lock.status == GRANTED:
-            self.granted.remove(lock)
+            self._remove_granted(lock)
         elif lock.status == CONVERTING:
             self.converting.remove(lock)
         elif lock.status == WAITING:
@@ -334,6 +341,34 @@ class Resource:
                 self.value_sequence = 0
             self.ranged = False
             self.overtaking = False
+            self.index = None
+
+    def _remove_granted(self, lock: LockEntry) -> None:
+        index = self.index
+        if index is None:
+            self.granted.remove(lock)
+            return
+        index.remove(lock)
+        place, last = index.places.pop(lock), self.granted.pop()
+        if last is not lock:
+            self.granted[place] = last
+            index.places[last] = place
+
+    def _index_granted(self, index: ExtentIndex[LockEntry], lock: LockEntry) -> None:
+        """Enters a granted lock whose mode or extent is new. A lock without a place is the last one of the list."""
+        index.places.setdefault(lock, len(self.granted) - 1)
+        index.put(lock, lock.granted, lock.extent)
+
+    def granted_near(self, mode: int, extent: Extent) -> Iterable[LockEntry]:
+        """Returns at least those locks of `granted` that exclude `mode` in `extent`."""
+        if self.index is None:
+            if not self.ranged or len(self.granted) <= CROWD:
+                return self.granted
+            self.index = ExtentIndex()
+            for place, lock in enumerate(self.granted):
+                self.index.places[lock] = place
+                self.index.put(lock, lock.granted, lock.extent)
+        return self.index.excluding(mode, extent)
 
     def _stop_waiting(self, lock: LockEntry) -> None:
         if self.waiting[-1] is lock:
@@ -400,6 +435,8 @@ class Resource:
         self.granted = joined(self.granted, lock)
         self.modes |= 1 << (lock.granted - IV)
         self.all_called = False
+        if self.index is not None:
+            self._index_granted(self.index, lock)
 
     def forget_callbacks(self) -> None:
         """Every holder that blocks a request receives its callback again."""
@@ -470,8 +507,8 @@ class Resource:
         """Sends blocking callbacks as the end of `grant_pending` does, but each holder receives only the modes of locks
         that overlap its own."""
         stuck = [lock for lock in self.converting if self._closes_cycle(lock)]
-        asking = [lock for lock in (*self.converting, *self.waiting) if lock not in stuck]
-        for holder in self.granted:
+        asking = [lock for lock in (*self.converting, *self.waiting) if lock not in stuck and not lock.flags & RECORD]
+        for holder in self.granted if asking else ():
             modes = [lock.requested for lock in asking if overlap(lock.wanted, holder.extent)]
             if not modes:
                 continue
@@ -533,24 +570,20 @@ class Resource:
         if flags & EXPEDITE:
             return True
         compatible = COMPATIBLE[lock.requested]
-        crowded = len(self.granted) > CROWD and not self.ranged
-        if not crowded or self.modes & _CONFLICTING[lock.requested]:
+        crowded = len(self.granted) > CROWD
+        if self.ranged or flags & RECORD:
+            for other in self.granted_near(lock.requested, lock.wanted):
+                if _blocks(other, lock):
+                    return False
+        elif not crowded or self.modes & _CONFLICTING[lock.requested]:
             for other in self.granted:
-                if (
-                    not compatible[other.granted]
-                    and other is not lock
-                    and not (self.ranged and not overlap(lock.wanted, other.extent))
-                ):
+                if not compatible[other.granted] and other is not lock:
                     return False
             if crowded:
                 self.modes = sum({1 << (other.granted - IV) for other in self.granted})
         converting = self.converting
         for other in converting:
-            if (
-                not compatible[other.granted]
-                and other is not lock
-                and not (self.ranged and not overlap(lock.wanted, other.extent))
-            ):
+            if not compatible[other.granted] and _blocks(other, lock):
                 return False
         if lock.granted != IV:
             if unordered:
@@ -644,6 +677,8 @@ class Resource:
             if lock.extent is not None and lock.value_sequence != self.value_sequence:
                 lock.current = False  # other locks could write outside this lock's extent
             lock.extent = lock.wanted
+            if self.index is not None:
+                self._index_granted(self.index, lock)
         lock.highbast = NL
         token = self.token + 1
         self.token = token
@@ -729,4 +764,10 @@ def _blocks(holder: LockEntry, asking: LockEntry) -> bool:
         holder is not asking
         and not COMPATIBLE[asking.requested][holder.granted]
         and overlap(asking.wanted, holder.extent)
+        and not (asking.flags & RECORD and have_one_owner(holder, asking))
     )
+
+
+def have_one_owner(one: LockEntry, other: LockEntry) -> bool:
+    """Returns whether one client has requested both locks for the same owner."""
+    return one.owner == other.owner != 0 and one.holder == other.holder and one.address >> 32 == other.address >> 32

@@ -187,6 +187,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
     bits: int
     mode: int
     limit: int
+    range: tuple[int, int] | None = None
 
 
 class Queried(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):

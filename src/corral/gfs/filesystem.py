@@ -119,7 +119,7 @@ class GfsFilesystem:
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
         self.files = FileOperations(self.names, self.content)
-        self.records = RecordLocks(world, volume.locks, slot, volume.graces)
+        self.records = RecordLocks(world, volume.locks, slot, volume.graces, lockspace)
         self.flocks = Flocks(world, lockspace, volume.graces)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)

@@ -20,6 +20,7 @@ class NativeBackend:
     def __init__(self, world: World, native: NativeLockspace, client: int = 1) -> None:
         self.name: Final = native.name
         self.value_size: Final = native.engine.value_size
+        self.has_records: Final = True
         self.lost: asyncio.Future[str] = world.future()
         self.lease_until: Callable[[], Instant] = native.lease_until
         self._native = native

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_GFS
-from corral.api.dlm import PR, VALUE_SIZE, Request, SpaceEvent, SpaceState
+from corral.api.dlm import PR, VALUE_SIZE, Request, SpaceEvent, SpaceState, offers_records
 from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
 from corral.base.errors import Busy, ClusterError
@@ -46,7 +46,7 @@ from corral.gfs.disk.superblock import MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.journal.replay import JournalDamaged
-from corral.gfs.locking.features import SUPPORTED, Features, lock_of
+from corral.gfs.locking.features import RANGES, SUPPORTED, Features, lock_of
 from corral.gfs.mount import attach, begin
 from corral.gfs.tools.claim import WATCH
 from corral.gfs.volume import VolumeOptions
@@ -105,6 +105,7 @@ class _Unclosed:
     def __init__(self, backend: NativeBackend, space: LockSpace) -> None:
         self._backend = backend
         self._space = space
+        self.has_records: Final = backend.has_records
 
     @property
     def name(self) -> str:
@@ -257,7 +258,8 @@ class NativeMount:
         async def admit() -> str:
             try:
                 for feature in SUPPORTED:
-                    await self._locks.lock(lock_of(feature), PR)
+                    if feature != RANGES or offers_records(self._lockspace):
+                        await self._locks.lock(lock_of(feature), PR)
                 await proof.admit()
             except (*UNMOUNTABLE, ClusterError) as error:
                 return sentence(error)
@@ -411,6 +413,7 @@ class NativeMount:
             await self.keeper.start(round)
             if self._joined:
                 await self._features.start_filesystem(round, partial(self.filesystem.finish, round))
+            await self.filesystem.records.marks.start(round, self._features)
 
     async def _mount(self, slot: int) -> str:
         """Returns an empty text, or the reason why it cannot be mounted."""

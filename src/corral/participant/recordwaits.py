@@ -111,7 +111,7 @@ def _describe(cause: RecordCause) -> FileWait:
         wait.pid,
         wait.type == F_WRLCK,
         wait.waited_ns,
-        [member.node for member in wait.holders],
+        [member.node for member in wait.holders if member not in cause.cleared],
         here[0] if here else 0,
         wait.member.node,
         [FileHolder(member.node, holder.pid) for member, holder in cause.holders],

@@ -26,6 +26,7 @@ from tests.support.engines.gfs_nodes import NODES, Cluster, Node, sleep
 from tests.support.engines.gfs_records import NAMES, Call, Interrupted, play
 from tests.support.engines.gfs_story import tell
 from tests.support.engines.notation import Story
+from tests.support.gfs.marks import Versions
 from tests.support.gfs.world import Future, World
 
 FILES = (1001, 1002)
@@ -293,6 +294,12 @@ class Mounts:
 
 
 def run(seed: int, losses: int = 2, story: Story | None = None) -> dict[str, int]:
-    """Raises ViolationError with the seed."""
-    mounts = play(seed, Mounts, losses, story)
+    """Raises ViolationError with the seed. With an odd seed, the lock manager offers ranges."""
+
+    def make(cluster: Cluster, rng: Random) -> Mounts:
+        if seed % 2:
+            Versions(cluster, period_ns=1000)
+        return Mounts(cluster, rng)
+
+    mounts = play(seed, make, losses, story)
     return {"calls": len(mounts.calls_made), "losses": losses, "victims": mounts.victims, "late": mounts.late}

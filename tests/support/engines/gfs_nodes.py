@@ -8,7 +8,7 @@ run, no node reads a block that has a newer image in a failed node's journal (GF
 """
 
 import struct
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Any
@@ -180,6 +180,7 @@ class Cluster:
         self.bitmaps = 1
         self.story: Story | None = None
         self.story_time = world.now
+        self.end_start: Callable[[Round], Awaitable[None]] | None = None  # the last step of each round's start
         self.unreplayed: dict[int, bytes] = {}  # block -> its newest image, in the journal of a dead node
 
     async def begin(self, count: int = NODES) -> None:
@@ -209,6 +210,8 @@ class Cluster:
         for node in alive:
             await node.filesystem.start(round_)
         self.unreplayed.clear()
+        if self.end_start is not None:
+            await self.end_start(round_)
         for node in alive:
             node.filesystem.finish(round_)
         for node in joined:

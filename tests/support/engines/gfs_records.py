@@ -9,6 +9,9 @@ answer:
 
   GFS-16  no process gets a lock that is in the way of one that a living process has
   GFS-17  no process is refused, or waits, for a lock that no living process has
+  GFS-83  no process gets a lock of a dead process before the recovery has finished
+
+The lock manager offers no ranges here, so all locks are in tables. `gfs_ranges.py` runs the same with ranges.
 """
 
 import errno
@@ -87,6 +90,7 @@ class Truth:
         self.world = world
         self.least: dict[tuple[int, int], list[int]] = {}
         self.most: dict[tuple[int, int], list[int]] = {}
+        self.unreplayed: dict[tuple[int, int], list[int]] = {}  # the locks of dead processes, until their recovery
         self.asking: list[Asked] = []
         self.changed_at = 0  # when a lock was last given back, or a round finished
 
@@ -120,6 +124,11 @@ class Truth:
         other = self.in_the_way(asked, self.least)
         if other is not None:
             raise ViolationError(f"GFS-16 process {asked.owner} gets a lock that {other} has: {vars(asked)}")
+        other = self.in_the_way(asked, self.unreplayed)
+        if other is not None:
+            raise ViolationError(
+                f"GFS-83 process {asked.owner} gets a lock of {other} before the replay: {vars(asked)}"
+            )
         self._settle(asked, [STRENGTH[asked.kind]] * BYTES)
 
     def refused(self, asked: Asked, before: list[int], why: str) -> None:
@@ -146,11 +155,12 @@ class Truth:
         """It has no lock any more, which the others learn by the recovery."""
         self.asking = [asked for asked in self.asking if asked.owner != owner]
         for file in range(FILES):
+            self.unreplayed[owner, file] = self.least[owner, file]
             self.least[owner, file] = [0] * BYTES
 
     def recovered(self, owner: int) -> None:
         for file in range(FILES):
-            del self.least[owner, file], self.most[owner, file]
+            del self.least[owner, file], self.most[owner, file], self.unreplayed[owner, file]
         self.changed_at = self.world.now()
 
 
@@ -250,6 +260,8 @@ class Process:
 
 
 class Mounts:
+    process_type = Process
+
     def __init__(self, cluster: Cluster, rng: Random) -> None:
         self.cluster, self.rng = cluster, rng
         self.truth = Truth(cluster.world)
@@ -271,7 +283,7 @@ class Mounts:
     def populate(self, node: Node) -> None:
         node.filesystem.records.tables_max = self.tables_max
         for number in range(PROCESSES):
-            process = Process(self, node, for_files=number % 2 == 1)
+            process = self.process_type(self, node, for_files=number % 2 == 1)
             self.processes[process] = node.world.spawn(process.run(), "process")
 
     def bury(self, node: Node) -> list[int]:

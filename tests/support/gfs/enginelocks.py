@@ -30,6 +30,8 @@ class Engines:
         self.members: dict[MemberId, Member] = {}
         self.round_id = 0
         self.blasts = 0
+        self.messages = 0
+        self.has_records = False  # the offer of the members that join from now on
         self._arrival: dict[tuple[MemberId, MemberId], int] = {}
 
     def client(self, me: MemberId) -> "Member":
@@ -57,6 +59,7 @@ class Engines:
             member.step(Finish(self.round_id))
 
     def send(self, sender: MemberId, receiver: MemberId, round_id: int, payload: bytes) -> None:
+        self.messages += 1
         way = sender, receiver
         when = self._arrival[way] = max(self._arrival.get(way, 0), self.world.soon_at())
         self.world.call_at(when, lambda: self._deliver(sender, receiver, round_id, payload))
@@ -79,6 +82,7 @@ class Member:
     def __init__(self, engines: Engines, me: MemberId) -> None:
         self.me = me
         self.alive = True
+        self.has_records = engines.has_records
         self.round_id = 0
         self.early: list[tuple[MemberId, int, bytes]] = []
         self.done: Future = engines.world.future()

@@ -77,7 +77,7 @@ VERSION_1 = [
     (wire.Reached(3, 32), "960e 0320c2c2c2"),
     (wire.Purge(1, 7), "930f 0107"),
     (wire.Purged(1), "9210 01"),
-    (wire.Query(1, b"n", 0x638, -1, 9), "9611 01c4016ecd0638ff09"),
+    (wire.Query(1, b"n", 0x638, -1, 9), "9711 01c4016ecd0638ff09c0"),
     (
         wire.Queried(1, 0, REPORT, None),
         "9512 010099c4016e93010203010000c40176c304919b93010203040505 2003ff07 c0920102c3 c0",

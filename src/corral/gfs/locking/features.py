@@ -27,11 +27,12 @@ FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
 PROTECTION: Final = "protection"
+RANGES: Final = "ranges"
 RESTART: Final = "restart"
 UNWRITTEN: Final = "unwritten"
 XATTRS: Final = "xattrs"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, RESTART, UNWRITTEN, XATTRS)
+SUPPORTED: Final = (CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, RANGES, RESTART, UNWRITTEN, XATTRS)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.
@@ -176,6 +177,12 @@ class Features:
                 claim.broken(f"{cause} while a failed mount is recovered")
             while not round.failed and claim in self.claims:
                 await self._delay(f"the end of {claim.purpose}, because {cause}", self._pause())
+
+    async def delay_round(self, cause: str, is_busy: Callable[[], bool], limit_ns: Nanoseconds) -> None:
+        """Delays the start of a round while `is_busy()`, but at most for `limit_ns`."""
+        end = self._world.now() + limit_ns
+        while is_busy() and self._world.now() < end:
+            await self._delay(cause, self._pause())
 
     async def _delay(self, cause: str, wait: Awaitable[T]) -> T:
         self.delay = cause

@@ -48,6 +48,7 @@ FLOCK: Final = 6
 PLOCK: Final = 7
 JOURNAL: Final = 9
 FAMILY: Final = 10
+RANGES: Final = 12
 
 # The numbers of NONDISK glocks.
 NONDISK_RENAME: Final = 3

@@ -11,7 +11,7 @@ from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.world import World
-from corral.gfs.locking.posix.locktable import CONFLICTS
+from corral.gfs.locking.posix.ranges import Ranges
 from corral.gfs.restart.state import KeptRange
 
 
@@ -25,9 +25,11 @@ class Grace:
         self.length_ns: Final = length_ns
         self.ends: Instant = FOREVER
         self.ranges: Final = list(dict.fromkeys(ranges))
-        self.by_file: Final[dict[tuple[int, bool], list[KeptRange]]] = {}
+        self.by_file: Final[dict[tuple[int, bool], Ranges]] = {}  # The type of a lock stands for its owner.
         for each in self.ranges:
-            self.by_file.setdefault((each.file, each.is_flock), []).append(each)
+            if each.start <= each.end:
+                of_file = self.by_file.setdefault((each.file, each.is_flock), Ranges())
+                of_file.put(each.type, each.start, each.end, each.type)
 
 
 @final
@@ -49,9 +51,10 @@ class Graces:
     def blocker(self, file: int, lock: LockRange, *, flock: bool) -> LockRange | None:
         """Returns a kept lock that conflicts with `lock`."""
         for grace in self.kept.values():
-            for each in grace.by_file.get((file, flock), ()) if grace.id != self.own else ():
-                if each.type in CONFLICTS[lock.type] and each.start <= lock.end and lock.start <= each.end:
-                    return LockRange(each.start, each.end, each.type)
+            ranges = grace.by_file.get((file, flock)) if grace.id != self.own else None
+            found = None if ranges is None else ranges.blocker(-1, lock.start, lock.end, lock.type)
+            if found is not None:
+                return LockRange(*found[1])
         return None
 
     async def next_change(self) -> None:

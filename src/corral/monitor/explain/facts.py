@@ -121,6 +121,8 @@ class WaitFacts:
             key = space, wait.node or node, wait.pid, wait.file
             known = self._records.setdefault(key, wait)
             known.holders, known.blocker = wait.holders or known.holders, wait.blocker or known.blocker
+            if wait.holders:  # A mount that has asked no other one names each node that may have the lock.
+                known.nodes = wait.nodes
 
     def add_details(self, node: NodeId, pids: list[int], answer: NodeDetails) -> None:
         self.processes.update(((node, state.pid), state) for state in answer.processes)

@@ -81,13 +81,15 @@ class ExplainRecords:
 
 @final
 class RecordCause:
-    """A wait, and the owners on each member that block it, as far as they are known."""
+    """A wait, and the owners on each member that block it, as far as they are known. The members in `cleared` have
+    answered that they have no such owner."""
 
-    __slots__ = ("holders", "wait")
+    __slots__ = ("cleared", "holders", "wait")
 
     def __init__(self, wait: RecordWait) -> None:
         self.wait = wait
         self.holders: list[tuple[MemberId, RecordHolder]] = []
+        self.cleared: list[MemberId] = []
 
 
 @final
@@ -293,6 +295,8 @@ class RecordDeadlocks:
         holders = answer.holders[:HOLDERS_MAX]
         if question.check is not None:
             self._confirm(search, question.check, question.wait, holders)
+        elif not holders:
+            search.causes[key_of(question.wait)].cleared.append(peer)
         else:
             for holder in holders:
                 self._follow(search, BlockedBy(question.wait, peer, holder))

@@ -48,14 +48,14 @@ class FileLocks:
         return self.flocks.held() + self.records.held()
 
     async def take_again(self, held: HeldLock) -> None:
-        """Takes a lock that the process before this one had. Another mount can have an flock for a moment, until it has
-        seen that it keeps it for this one. Raises OSError."""
+        """Takes a lock that the process before this one had. The lock manager can have granted it to another mount,
+        until that mount has seen that it keeps it for this one. Raises OSError."""
         kept = held.range
         if kept.is_flock:
             await self.flocks.set(kept.file, held.owner, held.handle, kept.type, wait=True, pid=held.pid)
         else:
             lock = LockRange(kept.start, kept.end, kept.type, held.pid)
-            await self.records.set(PLOCK, kept.file, held.owner, held.handle, lock, wait=False)
+            await self.records.set(PLOCK, kept.file, held.owner, held.handle, lock, wait=False, is_patient=True)
 
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
         await self.records.drop_owner(PLOCK, self.handles.inode_of(ino, handle).number, lock_owner)

@@ -12,25 +12,52 @@ from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.gfs.disk import format as fmt
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges
+from corral.gfs.locking.posix.mirror import Mirror
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, OFFSET_MAX, Ranges, Span
 
 Bytes: TypeAlias = tuple[int, int]  # a range: its first and its last byte
 Part: TypeAlias = tuple[list[Bytes], list[Bytes]]  # one node's ranges in a table: F_RDLCK and F_WRLCK, each sorted
+# A mount with this part has its locks in the lock manager. No true part has a byte that is both shared and exclusive.
+MARK: Final[Part] = [(0, OFFSET_MAX)], [(0, OFFSET_MAX)]
 ELSEWHERE: Final = 0  # stands for an owner on another node
 CONFLICTS: Final = {F_WRLCK: (F_WRLCK, F_RDLCK), F_RDLCK: (F_WRLCK,), F_UNLCK: ()}
 
 
 @final
 class RecordRequest:
-    """A request that may wait. `table` is None until it waits. `refused`: it is part of a deadlock, so it fails with
-    EDEADLK."""
+    """A request of `owner` through the open file `handle`. `table` is None until it waits. `refused`: it is part of a
+    deadlock, so it fails with EDEADLK. `is_queued`: the lock manager has it. `is_patient`: it waits in the lock manager
+    even if it does not wait for a lock of a process. `is_sure`: it has held the glock in EX, so the lock manager knows
+    of every unlock that has returned before the request began."""
 
-    __slots__ = ("began_ns", "file", "future", "lock", "number", "owner", "refused", "since", "table")
+    __slots__ = (
+        "began_ns",
+        "file",
+        "future",
+        "handle",
+        "is_overtaken",
+        "is_patient",
+        "is_queued",
+        "is_sure",
+        "lock",
+        "number",
+        "owner",
+        "refused",
+        "since",
+        "table",
+        "waits",
+    )
 
-    def __init__(self, file: int, owner: int, lock: LockRange) -> None:
+    def __init__(self, file: int, owner: int, handle: int, lock: LockRange, waits: bool, is_patient: bool) -> None:
         self.file = file
         self.owner = owner
+        self.handle = handle
         self.lock = lock
+        self.waits = waits
+        self.is_patient = is_patient
+        self.is_queued = False
+        self.is_sure = False
+        self.is_overtaken = False  # Its last attempt in the lock manager was outdated, so the next one does not queue.
         self.table: RecordTable | None = None
         self.number = 0
         self.since: Instant = 0
@@ -38,12 +65,34 @@ class RecordRequest:
         self.future: Any = None
         self.refused = False
 
+    @property
+    def queues(self) -> bool:
+        """Returns whether the next attempt waits in the lock manager."""
+        return (self.is_patient or (self.waits and not self.refused)) and not self.is_overtaken
+
 
 @final
 class RecordTable:
-    """The locks of one file: `own` on this node, `others` as read from `value`."""
+    """The locks of one file: `own` on this node, `others` and `marks` as read from `value`."""
 
-    __slots__ = ("changes", "others", "own", "pids", "through", "value", "waiting")
+    __slots__ = (
+        "arrived_at",
+        "calls",
+        "changes",
+        "epoch",
+        "is_new",
+        "is_used",
+        "marks",
+        "mirror",
+        "others",
+        "own",
+        "pids",
+        "through",
+        "turns",
+        "value",
+        "waiting",
+        "watching",
+    )
 
     def __init__(self) -> None:
         self.own = Ranges()
@@ -53,6 +102,27 @@ class RecordTable:
         self.others: dict[MemberId, Part] = {}
         self.value: bytes | None = None  # None: other nodes may have changed it since
         self.waiting: list[RecordRequest] = []
+        self.marks: list[MemberId] = []  # These other mounts have their locks in the lock manager.
+        self.mirror: Mirror | None = None  # It is set while this mount has marked the file.
+        self.epoch = 0  # It changes whenever the answers of the lock manager become outdated.
+        self.watching: list[Any] = []  # These futures wait for the next epoch.
+        # `marks.py` decides by these figures.
+        self.arrived_at: Instant = 0
+        self.calls = 0  # the uses since `arrived_at`
+        self.turns = 0  # the quick turns in sequence
+        self.is_used = False  # in this period
+        self.is_new = False  # The mark was made in this period.
+
+    def set_others(self, parts: dict[MemberId, Part]) -> None:
+        self.others = {member: part for member, part in parts.items() if part != MARK}
+        self.marks = [member for member in parts if member not in self.others]
+
+    def other_parts(self) -> dict[MemberId, Part]:
+        return {**self.others, **dict.fromkeys(self.marks, MARK)}
+
+    def size(self) -> int:
+        """Returns the most ranges that the table can have with the locks of this mount, not counting marks."""
+        return self.own.count + sum([len(reads) + len(writes) for reads, writes in self.others.values()])
 
     def blocker(self, owner: int, lock: LockRange) -> tuple[int, LockRange] | None:
         """Returns a lock that conflicts with `lock`, and its owner."""
@@ -65,9 +135,10 @@ class RecordTable:
                 return ELSEWHERE, blocking
         return None
 
-    def change(self, owner: int, handle: int, lock: LockRange, number: int) -> None:
-        """Sets a range of `owner`, as requested through the open file `handle`. `number` identifies the change."""
-        self.own.put(owner, lock.start, lock.end, lock.type)
+    def change(self, owner: int, handle: int, lock: LockRange, number: int) -> tuple[list[Span], list[Span]]:
+        """Sets a range of `owner`, as requested through the open file `handle`. `number` identifies the change. Returns
+        the spans that it has removed, and those that have replaced them."""
+        replacement = self.own.put(owner, lock.start, lock.end, lock.type)
         through = self.through.setdefault(owner, Ranges())
         for other in through.owners():
             if other != handle:
@@ -76,25 +147,36 @@ class RecordTable:
         if not through:
             del self.through[owner]
         self.changes[owner] = number
-        if not self.own.of(owner):
+        if not self.own.has(owner):
             del self.changes[owner]
             self.pids.pop(owner, None)
         elif lock.type != F_UNLCK:  # an unlock comes without a pid
             self.pids[owner] = lock.pid
+        return replacement
 
     def of_handle(self, handle: int) -> list[int]:
         """The owners that have locked something through this open file."""
-        return [owner for owner, through in self.through.items() if through.of(handle)]
+        return [owner for owner, through in self.through.items() if through.has(handle)]
 
-    def wake(self) -> None:
+    def wake(self, owner: int) -> None:
+        """Makes requests try again after a change of the locks of `owner`. The lock manager serves those of other
+        owners that it has queued."""
         for waiting in self.waiting:
-            if not waiting.future.done():
+            if not waiting.future.done() and (not waiting.is_queued or waiting.owner == owner):
                 waiting.future.set_result(None)
 
+    def outdate(self) -> None:
+        """Begins the next epoch, and makes all requests try again."""
+        self.epoch += 1
+        for future in [*self.watching, *[waiting.future for waiting in self.waiting]]:
+            if not future.done():
+                future.set_result(None)
+
     def members_before(self, owner: int, lock: LockRange, me: MemberId) -> list[MemberId]:
-        """The members with a lock that blocks this request."""
+        """Returns the members with a lock that blocks this request, and all whose marks may stand for one."""
         here = self.own.blocker(owner, lock.start, lock.end, lock.type) is not None
-        return [me] * here + sorted(member for member, part in self.others.items() if _blocker(part, lock) is not None)
+        parts = self.other_parts()
+        return [me] * here + sorted(member for member, part in parts.items() if _blocker(part, lock) is not None)
 
     def own_part(self) -> Part:
         return (
@@ -104,12 +186,14 @@ class RecordTable:
 
     def excess(self, own: Part) -> int:
         """The number of ranges that do not fit into a value block; 0 or less if all do."""
-        parts = [part for part in (*self.others.values(), own) if part[0] or part[1]]
+        parts = [part for part in (*self.other_parts().values(), own) if part[0] or part[1]]
         room = (fmt.LOCKS_MAX - len(parts) * fmt.LOCK_HOLDER.size) // fmt.LOCK_SPAN.size
         return sum(len(reads) + len(writes) for reads, writes in parts) - room
 
     def shown_part(self) -> Part:
         """The locks of this node as the others see them."""
+        if self.mirror is not None:
+            return MARK
         own = self.own_part()
         excess = self.excess(own)
         return _shortened(own, excess) if excess > 0 else own
@@ -117,14 +201,14 @@ class RecordTable:
     def blockers(self, lock: LockRange) -> list[int]:
         """The owners on this node with locks that block this request, perhaps of another node."""
         found = self.own.blockers(lock.start, lock.end, lock.type)
-        if not found and (shown := _blocker(self.shown_part(), lock)) is not None:
+        if not found and self.mirror is None and (shown := _blocker(self.shown_part(), lock)) is not None:
             return self.own.blockers(shown.start, shown.end, lock.type)  # it waits for a gap between their locks
         return found
 
     def encode(self, me: MemberId) -> bytes:
         """The value block: the parts of the other nodes as they were read, and the present locks of this node."""
         parts = []
-        for member, (reads, writes) in sorted({**self.others, me: self.shown_part()}.items()):
+        for member, (reads, writes) in sorted({**self.other_parts(), me: self.shown_part()}.items()):
             if reads or writes:
                 parts.append(
                     fmt.LOCK_HOLDER.pack(member.node, len(reads), len(writes), member.serial, member.incarnation)

@@ -25,9 +25,10 @@ class Span(NamedTuple):
 class Ranges:
     """The spans of each owner: sorted, disjoint, and joined where neighbours have the same type."""
 
-    __slots__ = ("_owners",)
+    __slots__ = ("_owners", "count")
 
     def __init__(self) -> None:
+        self.count = 0  # the spans of all owners
         self._owners: dict[int, list[Span]] = {}
 
     def __bool__(self) -> bool:
@@ -43,38 +44,57 @@ class Ranges:
     def of(self, owner: int) -> tuple[Span, ...]:
         return tuple(self._owners.get(owner, ()))
 
-    def put(self, owner: int, start: int, end: int, kind: int) -> None:
-        """Sets [start, end] of `owner` to `kind`, whatever it was before. F_UNLCK removes the range."""
+    def has(self, owner: int) -> bool:
+        return owner in self._owners
+
+    def with_owners(self) -> list[tuple[int, Span]]:
+        return [(owner, span) for owner, spans in self._owners.items() for span in spans]
+
+    def put(self, owner: int, start: int, end: int, kind: int) -> tuple[list[Span], list[Span]]:
+        """Sets [start, end] of `owner` to `kind`, whatever it was before. F_UNLCK removes the range. Returns the spans
+        that it has removed, and those that have replaced them."""
         spans = self._owners.get(owner)
         if spans is None:
             if kind == F_UNLCK:
-                return
+                return [], []
             spans = self._owners[owner] = []
-        first, behind = _overlapped(spans, start, end)
-        # A neighbour that only touches the range is joined to it if its type is the same.
-        if first and kind != F_UNLCK and spans[first - 1].end + 1 == start and spans[first - 1].type == kind:
-            first -= 1
-        if behind < len(spans) and kind != F_UNLCK and spans[behind].start == end + 1 and spans[behind].type == kind:
-            behind += 1
-        fresh: list[Span] = []
-        for span in spans[first:behind]:
-            if span.type == kind:
-                start, end = min(start, span.start), max(end, span.end)
-        for span in spans[first:behind]:
-            if span.start < start:
-                fresh.append(Span(span.start, start - 1, span.type))
-        if kind != F_UNLCK:
-            fresh.append(Span(start, end, kind))
-        for span in spans[first:behind]:
-            if span.end > end:
-                fresh.append(Span(end + 1, span.end, span.type))
+        first, behind, new = _touched(spans, start, end, kind)
+        old = spans[first:behind]
+        fresh = [] if kind == F_UNLCK else [new]
+        if old and old[0].start < new.start:
+            fresh.insert(0, Span(old[0].start, new.start - 1, old[0].type))
+        if old and old[-1].end > new.end:
+            fresh.append(Span(new.end + 1, old[-1].end, old[-1].type))
         spans[first:behind] = fresh
+        self.count += len(fresh) - len(old)
         if not spans:
             del self._owners[owner]
+        return ([], []) if old == fresh else (old, fresh)
+
+    def gain(self, owner: int, start: int, end: int, kind: int) -> Span | None:
+        """Returns the span that `put` would make of this range and its neighbours, or None if `owner` has each byte of
+        the range at least as exclusively already."""
+        if kind == F_UNLCK:
+            return None
+        spans = self._owners.get(owner)
+        if spans is None:
+            return Span(start, end, kind)
+        first, behind, new = _touched(spans, start, end, kind)
+        reached = start
+        for span in spans[first:behind]:
+            if span.start <= reached <= span.end and span.type in (kind, F_WRLCK):
+                reached = span.end + 1
+        return None if reached > end else new
+
+    def splits(self, owner: int, start: int, end: int) -> bool:
+        """Returns whether an unlock of this range would leave `owner` more spans than it has."""
+        spans = self._owners.get(owner, [])
+        first, behind = _overlapped(spans, start, end)
+        return behind - first == 1 and spans[first].start < start and spans[first].end > end
 
     def restore(self, owner: int, spans: tuple[Span, ...]) -> None:
         """Sets all spans of `owner` to an earlier result of `of`."""
-        self._owners.pop(owner, None)
+        self.count += len(spans) - len(self._owners.pop(owner, ()))
         if spans:
             self._owners[owner] = list(spans)
 
@@ -82,24 +102,41 @@ class Ranges:
         """The first span that conflicts with a lock of `owner` on [start, end] of type `kind`, and its owner."""
         if kind == F_UNLCK:
             return None
-        found = [
-            (other, span)
-            for other, spans in self._owners.items()
-            if other != owner
-            for span in _conflicting(spans, start, end, kind)
-        ]
-        return min(found, key=lambda entry: (entry[1].start, entry[0]), default=None)
+        found: tuple[int, Span] | None = None
+        for other, spans in self._owners.items():
+            span = None if other == owner else _conflicting(spans, start, end, kind)
+            if span is not None and (found is None or (span.start, other) < (found[1].start, found[0])):
+                found = other, span
+        return found
 
     def blockers(self, start: int, end: int, kind: int) -> list[int]:
         """The owners with a span that conflicts with another owner's lock on [start, end] of type `kind`."""
-        return [owner for owner, spans in self._owners.items() if _conflicting(spans, start, end, kind)]
+        return [owner for owner, spans in self._owners.items() if _conflicting(spans, start, end, kind) is not None]
 
 
-def _conflicting(spans: list[Span], start: int, end: int, kind: int) -> list[Span]:
+def _conflicting(spans: list[Span], start: int, end: int, kind: int) -> Span | None:
     if spans[0].start > end or start > spans[-1].end:
-        return []
+        return None
     first, behind = _overlapped(spans, start, end)
-    return [span for span in spans[first:behind] if F_WRLCK in (kind, span.type)]
+    for at in range(first, behind):
+        if F_WRLCK in (kind, spans[at].type):
+            return spans[at]
+    return None
+
+
+def _touched(spans: list[Span], start: int, end: int, kind: int) -> tuple[int, int, Span]:
+    """Returns the slice of spans that a change of [start, end] replaces, and the range after its neighbours of the same
+    type have been joined to it."""
+    first, behind = _overlapped(spans, start, end)
+    if first and spans[first - 1].end + 1 == start and spans[first - 1].type == kind:
+        first -= 1
+    if behind < len(spans) and spans[behind].start == end + 1 and spans[behind].type == kind:
+        behind += 1
+    if first < behind and spans[first].type == kind:
+        start = min(start, spans[first].start)
+    if first < behind and spans[behind - 1].type == kind:
+        end = max(end, spans[behind - 1].end)
+    return first, behind, Span(start, end, kind)
 
 
 def _overlapped(spans: list[Span], start: int, end: int) -> tuple[int, int]:

@@ -1,6 +1,8 @@
-"""Record locks (`fcntl`) over all nodes: the table of a file's locks is the value block of a glock of its own.
+"""Record locks (`fcntl`) over all nodes. The table of a file's locks is the value block of a glock of its own, and a
+mount has either its locks or a mark in it (`marks.py`). A mount with a mark keeps the glock in SH, and requests each
+lock from the lock manager (`mirror.py`, `asking.py`). The rest of this text describes a mount without a mark.
 
-Every change is made under that glock in EX. It stays on this node until another node requests it, so if only one node
+It makes every change under the glock in EX. It stays on this node until another node requests it, so if only one node
 locks a file, that costs no message. Each node keeps its own locks in memory, and reads those of the other nodes from
 the value (docs/format/disk.md, section 8). A request that must wait checks the table again whenever another node may
 have changed it, that is, after the glock was given up. It does so under SH, so that nodes that wait for the same lock
@@ -24,22 +26,28 @@ so a cycle of open files is refused too.
 
 from collections.abc import Callable, Iterator
 from errno import EAGAIN, EDEADLK, ENOLCK
+from functools import partial
 from typing import Final, final
 
+from corral.api.dlm import Lockspace, offers_records
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.base.view import Round
 from corral.base.world import World
 from corral.gfs.locking.glock import EX, PLOCK, SH, UN, Glock
 from corral.gfs.locking.glocks import Glocks
+from corral.gfs.locking.posix.asking import Answer, Asking
 from corral.gfs.locking.posix.locktable import CONFLICTS, ELSEWHERE, Part, RecordRequest, RecordTable, decode
-from corral.gfs.locking.posix.ranges import F_UNLCK, OFFSET_MAX
+from corral.gfs.locking.posix.marks import FEW, Marks
+from corral.gfs.locking.posix.mirror import Mirror, RangeManager
+from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, OFFSET_MAX, Span
 from corral.gfs.locking.posix.wire import RecordHolder, RecordWait
 from corral.gfs.restart.graces import Graces
 from corral.gfs.restart.state import HeldLock, KeptRange
 
 TABLES_MAX: Final = 1000  # lock tables kept in memory; above this number, tables without local locks leave
 SHED_STEP: Final = 4  # tables examined in one call
+RANGES_MAX: Final = 1_000_000  # A mount has at most so many ranges in the lock manager.
 
 
 @final
@@ -47,13 +55,18 @@ class RecordLocks:
     """The record locks of one mount. The kind and number of its glock identify a file. `began(number)` is called when a
     request begins to wait."""
 
-    def __init__(self, world: World, locks: Glocks, slot: int, graces: Graces) -> None:
+    def __init__(
+        self, world: World, locks: Glocks, slot: int, graces: Graces, lockspace: Lockspace | None = None
+    ) -> None:
+        manager = RangeManager(world, lockspace, locks) if lockspace is not None and offers_records(lockspace) else None
+        self.marks: Final = Marks(world, locks, manager, self._hold)
         self.tables_max = TABLES_MAX
         self.me = MemberId(0, 0, 0)
         self.members: frozenset[MemberId] = frozenset()
         self.began: Callable[[int], None] = _ignore
         self._world = world
         self._locks = locks
+        self._asking = Asking(world, locks)
         self._slot = slot
         self._graces = graces
         self._number = 0  # the number of the last wait or change
@@ -72,15 +85,30 @@ class RecordLocks:
         for kind, number in self._used:
             table = self._locks.table.get(kind, number).cached
             if table is not None:
-                table.others = self._alive(table.others)
-                table.wake()
+                if not self._locks.table.gate_closed:  # A grace can end before a journal has been replayed.
+                    table.set_others(self._alive(table.other_parts()))
+                table.outdate()
 
     async def conflict(self, kind: int, number: int, owner: int, lock: LockRange) -> LockRange | None:
         """Returns a lock that conflicts with `lock` (F_GETLK)."""
-        glock, table = await self._hold(kind, number, SH)
-        found = self._blocker(table, number, owner, lock)
-        self._locks.drop(glock, SH)
-        return found[1] if found else None
+        asking, manager = self._asking, self.marks.manager
+        state = SH
+        while True:
+            glock, table = await self._hold(kind, number, state)
+            found, epoch = self._blocker(table, number, owner, lock), table.epoch
+            try:
+                if found is not None or not table.marks or lock.type == F_UNLCK:
+                    return found[1] if found else None
+                if manager is not None and asking.is_current(table, epoch):
+                    marked = await asking.find(manager, number, lock)
+                    if asking.is_current(table, epoch) and (marked is None or state == EX):
+                        return marked
+            finally:
+                self._locks.drop(glock, state)
+            if manager is None or not asking.is_current(table, epoch):
+                await asking.next_epoch(table, epoch)
+            else:
+                state = EX  # The lock that it has found may have ended already (`asking.py`).
 
     def _blocker(self, table: RecordTable, number: int, owner: int, lock: LockRange) -> tuple[int, LockRange] | None:
         found = table.blocker(owner, lock)
@@ -101,21 +129,26 @@ class RecordLocks:
                         found.append(HeldLock(kept, owner, handle, table.pids.get(owner, 0)))
         return found
 
-    async def set(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
-        """Takes, changes or releases a record lock. Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when the table is
-        full."""
-        waiting = RecordRequest(number, owner, lock) if wait else None
-        state = EX
+    async def set(
+        self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool, is_patient: bool = False
+    ) -> None:
+        """Takes, changes or releases a record lock. Raises EAGAIN (`wait` false), EDEADLK, or ENOLCK when there are too
+        many ranges. With `is_patient`, the lock manager queues the request even if `wait` is false."""
+        request = RecordRequest(number, owner, handle, lock, wait, is_patient)
+        state = self._state_to_change(number)
         try:
             while state != UN:
-                state = await self._try(kind, number, owner, handle, lock, state, waiting)
+                state = await self._try(kind, request, state)
         finally:
-            if waiting is not None and waiting.table is not None:
-                waiting.table.waiting.remove(waiting)
-                del self._waits[waiting.number]
-                self._waits_of[owner].remove(waiting)
+            if request.table is not None:
+                request.table.waiting.remove(request)
+                del self._waits[request.number]
+                self._waits_of[owner].remove(request)
                 if not self._waits_of[owner]:
                     del self._waits_of[owner]
+
+    def _state_to_change(self, number: int) -> int:
+        return SH if number in self.marks.tables else EX
 
     async def set_whole(self, kind: int, number: int, owner: int, handle: int, lock: LockRange, *, wait: bool) -> None:
         """Locks the whole file for flock(2), which loses the lock if its mode cannot be changed at once."""
@@ -130,40 +163,125 @@ class RecordLocks:
                 raise
             await self.set(kind, number, owner, handle, whole, wait=True)
 
-    async def _try(
-        self,
-        kind: int,
-        number: int,
-        owner: int,
-        handle: int,
-        lock: LockRange,
-        state: int,
-        waiting: RecordRequest | None,
-    ) -> int:
-        """One attempt. Returns UN if it has succeeded. Otherwise it waits until the table may have changed, and returns
-        the state of the glock for the next attempt."""
-        glock, table = await self._hold(kind, number, state)
+    async def _try(self, kind: int, request: RecordRequest, state: int) -> int:
+        """Makes one attempt. Returns UN if it has succeeded. Otherwise it waits until the locks may have changed, and
+        returns the state of the glock for the next attempt."""
+        glock, table = await self._hold(kind, request.file, state)
+        owner, lock, mirror, epoch = request.owner, request.lock, table.mirror, table.epoch
+        table.calls += 1
+        request.is_sure = request.is_sure or state == EX
+        found = self._blocker(table, request.file, owner, lock)
+        may_change = found is None and mirror is None and state == EX
+        if may_change and self.marks.is_wanted(table, locks=lock.type != F_UNLCK):
+            self.marks.mark(glock, table)
+            return SH
         try:
-            found = self._blocker(table, number, owner, lock)
-            if found is None:
-                if state != EX:
-                    return EX
-                self._change(table, owner, handle, lock)
+            if found is not None:
+                self._prepare_wait(table, request, found[0])
+            elif may_change and (not table.marks or lock.type == F_UNLCK):
+                self._check_room(table, owner, lock)
+                self._change(table, owner, request.handle, lock)
                 return UN
-            if waiting is None:
-                raise OSError(EAGAIN, "locked")
-            if waiting.refused or (found[0] != ELSEWHERE and self._cycle(owner, found[0])):
-                raise OSError(EDEADLK, "waiting would never end")
-            waiting.future = self._world.future()
-            if waiting.table is None:
-                self._begin(table, waiting)
+            elif (
+                mirror is not None
+                and lock.type != F_UNLCK
+                and not request.queues
+                and self._asking.is_current(table, epoch)
+            ):
+                return await self._try_marked(glock, table, mirror, request, epoch)
         finally:
             self._locks.drop(glock, state)
-        await waiting.future
-        return EX if self._locks.table.is_cached(glock, EX) else SH
+        if found is not None:
+            await request.future
+            return EX if table.mirror is None and self._locks.table.is_cached(glock, EX) else SH
+        if mirror is not None:
+            return await self._try_marked(glock, table, mirror, request, epoch)
+        if may_change:
+            if self.marks.are_allowed:
+                raise OSError(ENOLCK, "too many locked ranges in one file")  # The table has no room for a mark.
+            await self._asking.next_epoch(table, epoch)  # The other mounts are writing their locks back.
+        return EX
+
+    def _prepare_wait(self, table: RecordTable, request: RecordRequest, blocker: int) -> None:
+        """Raises EAGAIN or EDEADLK if the request must not wait for a lock of the owner `blocker`."""
+        if not request.waits:
+            raise OSError(EAGAIN, "locked")
+        if request.refused or (blocker != ELSEWHERE and self._cycle(request.owner, blocker)):
+            raise OSError(EDEADLK, "waiting would never end")
+        request.future = self._world.future()
+        self._begin(table, request)
+
+    async def _try_marked(
+        self, glock: Glock, table: RecordTable, mirror: Mirror, request: RecordRequest, epoch: int
+    ) -> int:
+        """Continues an attempt on a file that this mount has marked, and whose table shows no conflict."""
+        asking, owner, lock = self._asking, request.owner, request.lock
+        table.is_used = True
+        is_full = mirror.manager.count >= RANGES_MAX
+        if is_full and (lock.type != F_UNLCK or table.own.splits(owner, lock.start, lock.end)):
+            raise OSError(ENOLCK, "too many locked ranges on this mount")
+        span = table.own.gain(owner, lock.start, lock.end, lock.type)
+        if span is None:
+            await self._change_marked(glock, table, mirror, request, None, 0)
+            return UN
+        if not asking.is_current(table, epoch):
+            await asking.next_epoch(table, epoch)
+            return SH
+        lingering = mirror.take_lingering(owner, span)
+        if lingering is not None:
+            try:
+                await self._change_marked(glock, table, mirror, request, span, lingering[0])
+            finally:
+                lingering[1]()
+            return UN
+        change = table.changes.get(owner)
+        request.future = self._world.future()
+        if request.waits:
+            self._begin(table, request)
+        handle = await asking.lock(mirror, request, span, queue=request.queues)
+        is_current, request.is_overtaken = asking.is_current(table, epoch), handle != 0
+        if handle > 0:
+            if is_current and self._blocker(table, request.file, owner, lock) is None:
+                await self._change_marked(glock, table, mirror, request, span, handle)
+                return UN
+            await asking.give_back(mirror, handle)
+        elif not handle and is_current and table.changes.get(owner) == change:  # Otherwise `span` may be too long.
+            if request.refused:
+                raise OSError(EDEADLK, "waiting would never end")
+            if not request.queues:
+                if request.is_sure:
+                    raise OSError(EAGAIN, "locked")
+                return EX
+        return SH
+
+    async def _change_marked(
+        self, glock: Glock, table: RecordTable, mirror: Mirror, request: RecordRequest, span: Span | None, handle: int
+    ) -> None:
+        """Carries a request out. The lock manager has granted `span` as the lock `handle`, unless the owner gains no
+        byte. The mount holds the glock until the lock manager has freed the bytes that the owner gives up. If that is
+        not possible at once, the call waits instead."""
+        owner, kind = request.owner, request.lock.type
+        removed, added = self._change(table, owner, request.handle, request.lock)
+        then: Callable[[], None] | None = None
+        answer = None
+        if (removed and kind == F_UNLCK) or (kind == F_RDLCK and F_WRLCK in [each.type for each in removed]):
+            if self._locks.try_hold(glock, SH):
+                then = partial(self._locks.drop, glock, SH)
+                if len(removed) == 1 and not added:
+                    mirror.release(owner, removed[0], then)
+                    return
+            else:
+                answer = Answer(self._world.future())
+                then = answer.set
+        granted = None if span is None else (owner, span)
+        mirror.change([(owner, each) for each in removed], [(owner, each) for each in added], then, granted, handle)
+        if answer is not None:
+            await self._asking.finish(answer)
 
     def _begin(self, table: RecordTable, waiting: RecordRequest) -> None:
         """Records that a request waits, until its call ends. The table stays in memory for as long."""
+        if waiting.table is not None:
+            return
         self._number += 1
         waiting.table, waiting.number = table, self._number
         waiting.since, waiting.began_ns = self._world.now(), self._world.wall_ns()
@@ -191,7 +309,7 @@ class RecordLocks:
         return None if waiting is None else self._describe(waiting)
 
     def has_locks(self, owner: int) -> bool:
-        return any(table.own.of(owner) for table in self._tables())
+        return any(table.own.has(owner) for table in self._tables())
 
     def holders_of(self, wait: RecordWait) -> list[RecordHolder]:
         glock = self._locks.table.glocks.get((PLOCK, wait.file))
@@ -237,7 +355,7 @@ class RecordLocks:
     async def drop_owner(self, kind: int, number: int, owner: int) -> None:
         """The process has closed a descriptor of the file, which ends all its locks on the file."""
         glock = self._locks.table.glocks.get((kind, number))
-        if glock is not None and glock.cached is not None and glock.cached.own.of(owner):
+        if glock is not None and glock.cached is not None and glock.cached.own.has(owner):
             await self.set(kind, number, owner, 0, LockRange(0, OFFSET_MAX, F_UNLCK), wait=True)
 
     async def drop_handle(self, kind: int, number: int, handle: int) -> None:
@@ -249,13 +367,25 @@ class RecordLocks:
         glock = self._locks.table.glocks.get((kind, number))
         if glock is None or glock.cached is None or not glock.cached.of_handle(handle):
             return
-        glock, table = await self._hold(kind, number, EX)
+        while True:
+            state = self._state_to_change(number)
+            glock, table = await self._hold(kind, number, state)
+            if state == EX or table.mirror is not None:
+                break
+            self._locks.drop(glock, state)
+        mirror = table.mirror
         for owner in table.of_handle(handle):
+            table.wake(owner)
             for span in table.through[owner].of(handle):
                 self._number += 1
-                table.change(owner, handle, LockRange(span.start, span.end, F_UNLCK), self._number)
-        table.wake()
-        self._locks.drop(glock, EX)
+                removed, added = table.change(owner, handle, LockRange(span.start, span.end, F_UNLCK), self._number)
+                if mirror is not None:
+                    mirror.change([(owner, each) for each in removed], [(owner, each) for each in added], None)
+        self._locks.drop(glock, state)
+        if mirror is not None:
+            answer = Answer(self._world.future())
+            mirror.change((), (), answer.set)
+            await self._asking.finish(answer)
 
     def leaving(self, glock: Glock, target: int) -> None:
         """The glock is about to be lowered from EX or SH. Sets the value that the next node will read."""
@@ -272,7 +402,7 @@ class RecordLocks:
         table = glock.cached
         if table is not None:
             table.value = None
-            table.wake()
+            table.outdate()
             if glock.drop:
                 glock.cached = None
                 self._used.pop((glock.kind, glock.number), None)
@@ -310,23 +440,30 @@ class RecordLocks:
             keepers = await self._locks.keepers(glock)
             if keepers is not None:
                 others = {member: part for member, part in others.items() if member in keepers}
-        table.others = self._alive(others)
+        table.set_others(self._alive(others))
         table.value = value
+        self.marks.arrived(table)
 
     def _alive(self, others: dict[MemberId, Part]) -> dict[MemberId, Part]:
         return {member: part for member, part in others.items() if member in self.members and member != self.me}
 
-    def _change(self, table: RecordTable, owner: int, handle: int, lock: LockRange) -> None:
-        before = table.own.of(owner)
-        table.own.put(owner, lock.start, lock.end, lock.type)
-        # An unlock is refused only if it splits a range, so a process can always end all its locks.
-        may_fail = lock.type != F_UNLCK or len(table.own.of(owner)) > len(before)
-        if may_fail and not self._locks.table.local and table.excess(table.own_part()) > 0:
+    def _check_room(self, table: RecordTable, owner: int, lock: LockRange) -> None:
+        """Raises ENOLCK if a change would make the table longer than a value block. An unlock is refused only if it
+        splits a range, so a process can always end all its locks."""
+        if self._locks.table.local or (table.size() < FEW and not table.marks):
+            return
+        if lock.type != F_UNLCK or table.own.splits(owner, lock.start, lock.end):
+            before = table.own.of(owner)
+            table.own.put(owner, lock.start, lock.end, lock.type)
+            excess = table.excess(table.own_part())
             table.own.restore(owner, before)
-            raise OSError(ENOLCK, "too many locked ranges in one file")
+            if excess > 0:
+                raise OSError(ENOLCK, "too many locked ranges in one file")
+
+    def _change(self, table: RecordTable, owner: int, handle: int, lock: LockRange) -> tuple[list[Span], list[Span]]:
         self._number += 1
-        table.change(owner, handle, lock, self._number)
-        table.wake()
+        table.wake(owner)
+        return table.change(owner, handle, lock, self._number)
 
     def _cycle(self, owner: int, blocker: int) -> bool:
         """Returns whether `blocker` waits for `owner`, directly or through other owners on this node."""
@@ -351,7 +488,7 @@ class RecordLocks:
             key = next(iter(self._used))
             glock = self._locks.table.glocks[key]
             table = glock.cached
-            if not table.own and not table.waiting and glock.is_idle:
+            if not (table.own or table.waiting or table.watching or table.mirror) and glock.is_idle:
                 self._locks.give_up(glock)
                 return
             self._used[key] = self._used.pop(key)

@@ -15,7 +15,7 @@ from corral.wire.codec import Codec
 class RecordWait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A process of `member` that waits for a record lock. `number` identifies the call that waits; `began_ns` is when
     it began to wait, by the clock of its node. `owner` identifies the process, or the open file for F_OFD_SETLKW.
-    `holders`: members with locks that block it."""
+    `holders`: members with locks that block it, or with a mark in the table of the file."""
 
     member: MemberId
     number: int
