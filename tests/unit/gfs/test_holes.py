@@ -140,3 +140,17 @@ def test_fsck_restores_a_missing_feature_bit() -> None:
         assert "has unwritten extents" in finding.message
     assert m.mount().content.thin.enabled
     m.unmount_clean()
+
+
+def test_fsync_covers_zeros_that_a_punch_has_written_during_a_commit() -> None:
+    async def punch_and_sync(ino: int, handle: int) -> None:
+        m.world.spawn(m.volume.journal.commit(), "commit")  # It begins while the punch reads the block.
+        await m.fs.fallocate(ino, handle, 1, 2, PUNCH)
+        await m.fs.fsync(ino, handle, data_only=False)
+
+    m = Mounted(4096)
+    m.write("f", b"x" * BLOCK)
+    m.remount()
+    m.run(punch_and_sync(*m.open("f")))
+    m.crash()
+    assert m.read("f")[:4] == b"x\0\0x"

@@ -175,3 +175,5 @@ async def _write_zeros(content: Content, inode: Inode, extents: ExtentTree, offs
     end = min(end, inode.size)
     if offset < end and (await content.volume.run_end(extents, offset // BLOCK))[0]:
         await content.write_held(inode, offset, bytes(end - offset))
+        # A commit may have begun while the block was read. An fsync must not take that one for enough.
+        content.volume.touch(inode, times_only=True)
