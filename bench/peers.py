@@ -7,7 +7,7 @@
 
 One client runs plain system calls, one after the other, so each figure is one over the time of a call. `CPU µs` is what
 the servers spent for each operation, without the kernel's part of the client. The last rows need two nodes: node 2
-works with what node 1 has just made, or both take turns.
+works with what node 1 has just made, both take turns, or both work at the same time.
 
 `untar`, `git clone` and `rm -rf` handle the sources of Python's standard library without its tests, some 700 files;
 their CPU time is that of one file. Where the figure is in MB/s, it is that of a megabyte.
@@ -33,6 +33,7 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -50,7 +51,8 @@ MARKS: Final = {
     "sequential write": 480, "sequential read, cold": 600, "dbench": 50, "untar": 0.3,
     "git clone": 0.9, "rm -rf": 0.12,
     "stat of another node's files": 8000, "unlink of another node's files": 4000, "locked append in turn": 2000,
-    "changed data handed over": 1500, "record lock in turn": 12000,
+    "changed data handed over": 1500, "record lock in turn": 12000, "nodes create in one directory": 5000,
+    "nodes overwrite parts of one file": 9000, "locked update in turn": 1600,
 }  # fmt: skip
 UNITS: Final = {
     "sequential write": "MB/s", "sequential read, cold": "MB/s", "dbench": "MB/s", "untar": "s", "git clone": "s",
@@ -213,6 +215,7 @@ class Work:
         self._programs(directories[0], found)
         if len(directories) > 1:
             self._two_nodes(directories[0], directories[1])
+            self._at_once(directories[:2])
             if peer.coherent:
                 self._hand_over(directories[0], directories[1])
         shutil.rmtree(directories[0])
@@ -308,6 +311,38 @@ class Work:
         self._measure("record lock in turn", files, lock)
         for each in appends:
             os.close(each)
+
+    def _at_once(self, nodes: list[Path]) -> None:
+        files, page = min(self._files, 500), os.urandom(PAGE)
+        (nodes[0] / "common").mkdir()
+        (nodes[0] / "parts").write_bytes(bytes(len(nodes) * files * PAGE))
+        parts = [os.open(at / "parts", os.O_RDWR) for at in nodes]
+
+        def create(node: int) -> None:
+            for number in range(files):
+                os.close(os.open(f"{nodes[node]}/common/{node}.{number}", os.O_CREAT | os.O_EXCL | os.O_WRONLY))
+
+        def overwrite(node: int) -> None:
+            for number in range(4 * files):
+                os.pwrite(parts[node], page, (node * files + number % files) * PAGE)
+
+        def locked_update(number: int) -> None:
+            file = parts[number % 2]
+            fcntl.lockf(file, fcntl.LOCK_EX, 8)
+            os.pwrite(file, os.pread(file, 8, 0)[::-1], 0)
+            fcntl.lockf(file, fcntl.LOCK_UN, 8)
+
+        with ThreadPoolExecutor(len(nodes)) as threads:
+            for name, work, each in (
+                ("nodes create in one directory", create, files),
+                ("nodes overwrite parts of one file", overwrite, 4 * files),
+            ):
+                self._measure(
+                    name, 1, lambda _, work=work: list(threads.map(work, range(len(nodes)))), each=len(nodes) * each
+                )
+        self._measure("locked update in turn", 2 * SYNCED, locked_update)
+        for file in parts:
+            os.close(file)
 
     def _hand_over(self, one: Path, two: Path) -> None:
         handed = [os.open(at / "turns", os.O_RDWR) for at in (one, two)]

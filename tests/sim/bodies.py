@@ -199,6 +199,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.freezes": Body("freezes:shared", 60, 2, True),
     "mounts.images": Body("mount_glimpses:images", 60, 2, True),
     "mounts.lines": Body("mounts:lines", 60, 2, True),
+    "mounts.logs": Body("mount_handovers:logs", 60, 2, True),
     "mounts.names": Body("mount_names:names", 60, 2, True),
     "mounts.polls": Body("mounts:polls", 60, 2, True),
     "mounts.records": Body("mounts:records", 60, 2, True),
@@ -208,4 +209,5 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.holes": Body("mount_views:holes", 60, 2, True),
     "mounts.crowds": Body("mount_crowds:crowds", 60, 2, True),
     "mounts.trees": Body("mount_views:trees", 60, 2, True),
+    "mounts.turns": Body("mount_handovers:turns", 60, 2, True),
 }

@@ -1,4 +1,4 @@
-"""Other nodes see the attributes of a file that is written directly, and its writer keeps the glock (GFS-46)."""
+"""Other nodes see the attributes of a file that is being written, and its writer keeps the glock (GFS-46)."""
 
 import os
 from contextlib import suppress
@@ -184,6 +184,27 @@ def test_other_files_cause_no_message_and_a_closed_file_is_cached_again() -> Non
         await stat(cluster, 2)
         assert sent == [directwriters.DirectWrites([writer.ino], []), directwriters.DirectWrites([], [writer.ino])]
         assert writer.state == SH
+
+    run(body)
+
+
+def test_a_busy_writer_through_the_cache_keeps_its_glock_until_it_stops() -> None:
+    async def body(cluster: MountsByHand) -> None:
+        await cluster.mount(1, 2)
+        writer = await Writer(cluster, 1).create(os.O_RDWR)
+        lowered = writer.record_demotions()
+        await writer.grow(STEP)
+        for size in range(2 * STEP, 30 * STEP, STEP):  # This takes several seconds, and the program reopens its file.
+            await writer.grow(size)
+            await writer.close()
+            assert (await stat(cluster, 2)).size == size, "GFS-46"
+            await writer.open(os.O_WRONLY)
+        assert (INODE, writer.ino) not in lowered
+        await cluster.sleep(2 * directwriters.RETRACT_PAUSE)
+        sent = count_messages(cluster)
+        assert (await stat(cluster, 2)).size == size
+        assert not sent
+        assert (INODE, writer.ino) in lowered
 
     run(body)
 

@@ -11,7 +11,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
-from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, UN, Glock
+from corral.gfs.disk.inode import Inode
+from corral.gfs.journal.sector import sector_change
+from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
 from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.volume import Volume
 
@@ -50,9 +52,9 @@ class Demotion:
             if glock.kind in (PLOCK, FLOCK):
                 self.records.leaving(glock, target)
             elif glock.state == EX:
-                await volume.journal.handover(glock)  # if it commits, it writes all dirty data too
-                if glock.kind == INODE and cached is not None and cached.data is not None:
-                    await volume.data.write_clean(cached.data)
+                await self._leave_exclusive(glock, target)
+            elif glock.logged:
+                await volume.journal.handover(glock)
         except OSError as error:
             # Keep the lock, because the disk lacks the newest state of what it protects. This node withdraws, and
             # another node replays its journal.
@@ -64,6 +66,35 @@ class Demotion:
         if glock.kind == IOPEN and target == UN:
             # Another node wants to free an unlinked inode that was used here. The last node to release it tries again.
             volume.world.spawn(self._reclaim(glock.number, 0), "gfs: reclaim")
+
+    async def _leave_exclusive(self, glock: Glock, target: int) -> None:
+        """Brings all changes under a glock to the device, and passes its blocks on. Raises OSError."""
+        volume = self.volume
+        inode: Inode | None = glock.cached if glock.kind == INODE else None
+        chosen = volume.handovers.choose_data(glock)
+        if inode is not None and inode.dirty:
+            await self._try_without_commit(inode)
+        if inode is not None and target == SH:
+            await volume.journal.share(glock)
+        else:
+            await volume.journal.handover(glock)  # if it commits, it writes all dirty data too
+        if inode is not None and inode.data is not None:
+            await volume.data.write_clean(inode.data)
+        volume.handovers.pass_on(glock, chosen)
+
+    async def _try_without_commit(self, inode: Inode) -> None:
+        """Writes a changed dinode to its place if that is safe without the journal (GFS-74)."""
+        volume, journal = self.volume, self.volume.journal
+        times_only = inode.metadata_transaction <= journal.durable
+        if not inode.generation or not journal.may_bypass(inode, times_only=times_only):
+            return
+        try:
+            placed = bytes(await volume.read_block(inode.number))
+        except OSError:
+            return  # A commit needs no read.
+        change = sector_change(inode, placed, times_only=times_only)
+        if change is not None:
+            await journal.bypass(change)
 
     def _forget_cached(self, glock: Glock) -> None:
         cached = glock.cached

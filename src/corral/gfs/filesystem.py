@@ -20,7 +20,7 @@ Which part does what:
     files        open, close, attributes, fsync
     xattrs       extended attributes and ACLs
     file_flags   immutable and append-only files
-    glimpses     the attributes of a file that another node writes directly, without its glock
+    glimpses     the attributes of a file that another node is writing, without its glock
     references   frees an inode after its last name and its last close
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
     journals     the journals of all slots, and new ones
@@ -30,7 +30,8 @@ Which part does what:
     freezing     stops and resumes all changes, for a snapshot
     pausing      brings the mount to rest for a restart; `resuming` continues it in the next process
 
-`Demotion` writes back and drops what a lock protects before another node gets it.
+`Demotion` writes back and drops what a lock protects before another node gets it. `HandOvers` passes the clean
+blocks on to that node.
 """
 
 from collections.abc import Awaitable, Callable
@@ -105,11 +106,11 @@ class GfsFilesystem:
         self.creation = Creation(volume)
         self.handles = Handles(volume.inodes)
         self.superblocks = Superblocks(volume)
-        self.content = Content(volume, self.allocation, self.handles, self.superblocks)
+        self.glimpses = Glimpses(volume)
+        self.content = Content(volume, self.allocation, self.handles, self.superblocks, self.glimpses)
         self.direct = Direct(self.content)
         self.clones = Clones(self.content, self.creation, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
-        self.glimpses = Glimpses(volume)
         self.making = Making(
             self.allocation, self.creation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS)
         )

@@ -106,6 +106,7 @@ class InodeTable:
     def add_new(self, number: int, formal: int) -> Inode:
         """The object for a file that is being created, whatever the block contained before."""
         inode = Inode(number, self._locks.table.get(INODE, number), formal)
+        inode.glock.flush_first = 0  # The block's release is durable, so no journal can replay an image of it.
         self.register(inode)
         return inode
 

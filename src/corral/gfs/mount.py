@@ -132,7 +132,7 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     if state.images:
         filesystem.recovery.replayed.append(slot)
         volume.system = await read_master(device, superblock)
-    volume.journal = make_journal(filesystem, ring, state)
+    volume.journal = volume.handovers.journal = make_journal(filesystem, ring, state)
     volume.rgrps.take_rindex(await read_rindex_entries(device, superblock, volume.system))
     root = volume.inodes.inode(superblock.root, 0)
     root.view.entry_sent(0)  # the kernel never forgets it

@@ -25,11 +25,13 @@ from corral.gfs.disk.extentnode import END, Extent
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.grown import measure
 from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.meta import Read
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import DeviceTooSmall, MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.grants import Grants
 from corral.gfs.groups import Groups
+from corral.gfs.handovers import HandOvers
 from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
 from corral.gfs.kernel.caches import KernelCaches
@@ -103,6 +105,8 @@ class Volume:
         self.root = superblock.root
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
+        self.handovers = HandOvers(device, slot)
+        self.locks.requesting, self.locks.granted = self.handovers.requesting, self.handovers.granted
         self.features = Features(world)  # a mount of a cluster replaces it
         self.changes = ChangeGate(world)
         self.kernel = KernelCaches(world, self.locks, notifier, self.root)
@@ -246,7 +250,7 @@ class Volume:
     # --- blocks ------------------------------------------------------------------------------------------------------
 
     async def read_block(self, number: int) -> bytearray:
-        """The newest committed content, from the journal or from its place on the device."""
+        """The newest committed content, from memory or from its place on the device."""
         image = self.journal.newest_image(number)
         if image is not None:
             return bytearray(image)
@@ -257,6 +261,24 @@ class Volume:
         images = [self.journal.newest_image(number) for number in numbers]
         read = iter(await self.device.read_blocks([n for at, n in enumerate(numbers) if images[at] is None]))
         return [next(read) if image is None else bytearray(image) for image in images]
+
+    def reader(self, glock: Glock) -> Read:
+        """Returns `read_block` for the blocks of a glock that the caller holds. If the glock passes between nodes,
+        the blocks go with it from then on."""
+        if glock.images is None:
+            return self.read_block
+
+        async def read(number: int) -> bytearray:
+            if self.journal.newest_image(number) is not None:
+                return await self.read_block(number)
+            self.handovers.missed(glock)
+            block = await self.device.read(number)
+            image = bytes(block)
+            if self.journal.newest_image(number) is None and fmt.verified(image):
+                self.journal.known.put(glock, number, image)
+            return block
+
+        return read
 
     def rgrp_of(self, number: int) -> Rgrp:
         """The resource group of a block. Raises BlockDamaged if there is none: the reference is wrong."""
@@ -386,6 +408,10 @@ class Volume:
             raise OSError(ESTALE, "stale file handle")  # there is a newer object for the same file: look it up again
         if not inode.loaded:
             inode.take(block, self.superblock.blocks)
+            inode.checksum = fmt.HEADER.unpack_from(block)[2]
+            if inode.glock.images is not None:
+                for position, content in self.handovers.take_data(inode).items():
+                    self.data_of(inode).fill(position, content)
         if self.inodes.by_number.get(inode.number) is not inode or inode.glock.cached is not inode:
             self.inodes.register(inode)
 
@@ -394,7 +420,7 @@ class Volume:
         if extents.is_loaded(first, end):
             return
         try:
-            await extents.load(first, end, self.read_block)
+            await extents.load(first, end, self.reader(extents.glock))
         except BlockDamaged as error:
             raise self.damage(error, f"inode {extents.inode}") from None
 
@@ -510,6 +536,7 @@ class Volume:
             "glocks": len(table.glocks),
             "glock": dict(table.counts),
             "journal": dict(self.journal.counts),
+            "handovers": dict(self.handovers.counts),
             "journal_used": self.journal.used,
             "journal_blocks": self.journal.ring.blocks,
             "dirty_bytes": self.data.dirty_bytes,

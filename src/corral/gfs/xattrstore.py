@@ -19,7 +19,7 @@ async def load_xattrs(volume: Volume, inode: Inode) -> dict[bytes, bytes]:
     if inode.xattrs is None:
         chain = XattrChain(inode.number, inode.glock)
         try:
-            await chain.load(inode.xattr, volume.read_block, volume.superblock.blocks)
+            await chain.load(inode.xattr, volume.reader(inode.glock), volume.superblock.blocks)
         except BlockDamaged as error:
             raise volume.damage(error, f"extended attributes of inode {inode.number}") from None
         inode.xattrs = chain

@@ -1,4 +1,4 @@
-"""Tells the other mounts of a filesystem which files this one writes directly, and carries the questions and answers of
+"""Tells the other mounts of a filesystem which files this one is writing, and carries the questions and answers of
 glimpses (gfs/ops/glimpses.py; the messages are in docs/format/mounts.md).
 
 An announcement is only a hint. If one is missing, the file is handed over. If one is outdated, a question is in vain.
@@ -16,15 +16,15 @@ import msgspec
 from corral.api.gfs import Attributes
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
-from corral.base.time import SECOND, Nanoseconds
+from corral.base.time import Nanoseconds
 from corral.base.view import Round
 from corral.base.world import Timer
 from corral.gfs.locking.features import GLIMPSE
-from corral.gfs.ops.glimpses import Glimpses
+from corral.gfs.ops.glimpses import IDLE_AFTER, Glimpses
 from corral.wire.codec import Codec
 
 FILES_MAX: Final = 16384  # A mount announces at most this many files. Further ones are handed over.
-RETRACT_PAUSE: Final = SECOND  # Closed files are retracted this often, so a program that reopens a file sends little.
+RETRACT_PAUSE: Final = IDLE_AFTER  # Files are retracted this often, so a program that reopens a file sends little.
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Word = Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 1)]
@@ -33,7 +33,7 @@ Files = Annotated[list[int], msgspec.Meta(max_length=FILES_MAX)]
 
 
 class DirectWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Changes the set of files that the sender has open for writing with O_DIRECT."""
+    """Changes the set of files that the sender has open for writing with O_DIRECT, or is busy writing."""
 
     opened: Files
     closed: Files
@@ -97,7 +97,6 @@ class DirectWriters:
         self._send: Final = send
         self._glimpses: Glimpses | None = None
         self._round: Round | None = None  # the round that has finished; None during a recovery
-        self._checked = False  # the features of this round's mounts are known, or are being queried
         self._listeners: list[MemberId] = []  # the other mounts, once it is known that all have the feature
         self._announced: Final[set[int]] = set()
         self._retracting: Timer | None = None
@@ -112,8 +111,10 @@ class DirectWriters:
     # --- rounds ------------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        self._round, self._checked, self._listeners = None, False, []
+        self._round, self._listeners = None, []
         self._announced.clear()
+        if self._glimpses is not None:
+            self._glimpses.drop_idle(every=True)  # The next writes announce them again.
         if self._retracting is not None:
             self._retracting.cancel()
             self._retracting = None
@@ -123,13 +124,8 @@ class DirectWriters:
 
     def finish(self, round: Round) -> None:
         self._round = round
-        if self._glimpses is not None and self._glimpses.written_here:
-            self._check(self._glimpses, round)
-
-    def _check(self, glimpses: Glimpses, round: Round) -> None:
-        if not self._checked:
-            self._checked = True
-            glimpses.volume.world.spawn(self._begin(glimpses, round), "gfs: announce direct writes")
+        if self._glimpses is not None and len(round.members) > 1:
+            self._glimpses.volume.world.spawn(self._begin(self._glimpses, round), "gfs: announce direct writes")
 
     async def _begin(self, glimpses: Glimpses, round: Round) -> None:
         """Makes the first announcement of a round, if all its mounts have the feature."""
@@ -140,10 +136,10 @@ class DirectWriters:
 
     # --- announcements -----------------------------------------------------------------------------------------------
 
-    def announce(self, number: int, /) -> None:
-        if self._glimpses is not None and self._round is not None:
-            self._check(self._glimpses, self._round)
+    def announce(self, number: int, /) -> bool:
+        if self._glimpses is not None:
             self._add(self._glimpses, [number])
+        return number in self._announced
 
     def _add(self, glimpses: Glimpses, numbers: list[int]) -> None:
         new = [number for number in numbers if number not in self._announced][: FILES_MAX - len(self._announced)]
@@ -159,11 +155,12 @@ class DirectWriters:
 
     def _retract_due(self, glimpses: Glimpses) -> None:
         self._retracting = None
+        glimpses.drop_idle()
         self._retract(glimpses)
         self._retract_later(glimpses)
 
     def _retract(self, glimpses: Glimpses) -> None:
-        if closed := sorted(self._announced.difference(glimpses.written_here)):
+        if closed := sorted(number for number in self._announced if not glimpses.is_written_here(number)):
             self._announced.difference_update(closed)
             self._tell(DirectWrites([], closed))
 
@@ -200,7 +197,7 @@ class DirectWriters:
 
     def _answer(self, question: Glimpse) -> Glimpsed | NotGlimpsed:
         glimpses = self._glimpses
-        if glimpses is not None and question.file in self._announced and question.file not in glimpses.written_here:
+        if glimpses is not None and question.file in self._announced and not glimpses.is_written_here(question.file):
             self._retract(glimpses)  # Otherwise a listing would ask in vain for each closed file, and prefetch none.
         seen = None if glimpses is None else glimpses.answer(question.file, question.formal)
         if seen is None:

@@ -62,6 +62,7 @@ from corral.participant.lockspace import NativeLockspace
 from corral.participant.misfits import OtherValueSize
 from corral.participant.mountanswers import MountAnswers
 from corral.participant.mountlocks import MountLocks
+from corral.participant.parcels import Parcels
 from corral.participant.participant import Participant
 from corral.participant.recordwaits import RecordWaits
 from corral.participant.restarting import Restarting
@@ -175,6 +176,7 @@ class NativeMount:
         self._features: Features
         self._sights: DeviceSights
         self._writers: DirectWriters
+        self._parcels: Parcels
         self._lockspace: _Unclosed
         self._ownership: Ownership
         self._proof: DiskProof | None = None
@@ -221,6 +223,7 @@ class NativeMount:
             Device(self._world, self._disk), self._participant.me, send, lambda: 2 * self._recover_ns()
         )
         self._writers = DirectWriters(self._participant.me, send, self._detect_ns)
+        self._parcels = Parcels(send, self._participant.queued_bytes)
         self.keeper = GraceKeeper(self._world, self._participant.me, self._features, send)
         try:
             await self._admit()
@@ -392,11 +395,13 @@ class NativeMount:
         self._sights.stop()
         self.keeper.stop()
         self._writers.stop()
+        self._parcels.stop()
         if self.filesystem is not None:
             self.filesystem.stop()
 
     async def start(self, round: Round) -> None:
         self._writers.stop()  # announcements of the last round may have come since `stop`
+        self._parcels.stop()
         self.keeper.begin(round)
         self._participant.round_begun(round.group, round.id)
         if self._mounting is None:
@@ -431,6 +436,7 @@ class NativeMount:
             self._attached.volume.features = self._features
             self._attached.superblocks.peers = self._sights
             self._writers.attach(self._attached.glimpses)
+            self._parcels.attach(self._attached.volume)
             self._attached.volume.graces.awaits_kernel = self._succeeds
             self.keeper.attach(self._attached.volume.graces, self._attached.resuming.look_for_unlinked)
             await begin(self._attached, self._ownership)
@@ -465,12 +471,14 @@ class NativeMount:
         self._joined = True
         self._sights.finish(round)
         self._writers.finish(round)
+        self._parcels.finish(round)
         self.keeper.finish()
         self.filesystem.finish(round)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        """Receives the messages about direct writes, devices, graces and record locks. Glocks communicate all
+        """Receives the messages about parcels, glimpses, devices, graces and record locks. Glocks communicate all
         else."""
+        payloads = self._parcels.deliver(peer, payloads)
         payloads = self.keeper.deliver(peer, self._sights.deliver(peer, self._writers.deliver(peer, payloads)))
         if self._waits is not None:
             self._waits.deliver(peer, payloads)

@@ -27,6 +27,7 @@ from corral.sim import harness
 from corral.sim.disk import SimDevice as SharedDisk
 from corral.sim.process import Process
 from corral.sim.simulation import Simulation
+from tests.support.gfs.passed import check_passed_blocks
 from tests.support.nodes.files import CALLER, DEVICE, SIZE
 from tests.support.nodes.nodes import PATHS, Cluster
 
@@ -36,13 +37,14 @@ Body = Callable[["MountsByHand"], Awaitable[None]]
 
 def without_admission(member: Any) -> None:
     """The mount neither proves its disk nor looks at the owner record, and its journal does not name it. It
-    waits for no graces, because the other mounts send none to an earlier version."""
+    waits for no graces, because the other mounts send none to an earlier version. It leaves all value blocks alone."""
 
     async def no_graces(_round: object) -> None:
         pass
 
     async def admit() -> None:
         member.keeper.start = no_graces
+        member._parcels.attach = lambda _volume: None
         await hold_identity(member._world, member._backend.submit, member.superblock)
         member._ownership = Ownership(member._world, member._disk, member.superblock.uuid, UNNAMED, member._lease)
         member._ownership._judge = lambda _record: None
@@ -89,6 +91,7 @@ class MountsByHand(Cluster):
             disk = await world.disk(self.devices.get(number, DEVICE))
             options = VolumeOptions(withdrawn=withdraw, read_only=number in self.read_only)
             member = NativeMount(world, participant, disk, options)
+            check_passed_blocks(member, self.sim.disks[self.devices.get(number, DEVICE)])
             if number in self.earlier:
                 without_admission(member)
             self.members[number] = member

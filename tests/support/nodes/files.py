@@ -41,6 +41,7 @@ from corral.sim.disk import Flushed, Landed
 from corral.sim.faults import Pause, Scope, Timed, draw_outages, draw_plan, inject
 from corral.sim.simulation import Simulation
 from tests.support.gfs.discards import check_discards, discards_in
+from tests.support.gfs.passed import check_passed_blocks
 from tests.support.models.registers import Operation, complaint
 from tests.support.nodes.nodes import DETECT, DISK_TIMEOUT, PATHS, RECOVER, Cluster, Violation, survivable
 
@@ -131,6 +132,7 @@ class FileCluster(Cluster):
         options = VolumeOptions(withdrawn=withdrawn.set_result, discard=discards_in(self.sim.seed))
         member = NativeMount(world, participant, disk, options)
         check_discards(disk, lambda: member.filesystem.volume)
+        check_passed_blocks(member, self.sim.disks[DEVICE])
         return member
 
     async def use(self, world: World, participant: Participant, member: NativeMount, number: NodeId) -> str:

@@ -51,6 +51,7 @@ class Guest(Application):
     """Keeps the image open also while another node runs the guest, so several mounts announce it."""
 
     suffix = ".g"
+    flags = RDWR | os.O_DIRECT
     think_ns = 60 * MILLISECOND
     cluster: "ImageCluster"
     file: tuple[str, OpenFile] | None = None
@@ -68,7 +69,7 @@ class Guest(Application):
         if self.file is None or self.file[0] != path_of(place):
             if self.file is not None:
                 await calls.close(self.file[1])
-            self.file = path_of(place), await calls.open(path_of(place), RDWR | os.O_DIRECT)
+            self.file = path_of(place), await calls.open(path_of(place), self.flags)
             await calls.fsync_directory("/")
         await calls.pwrite(self.file[1], record(place), end_of(place) - RECORD)
         if missed:

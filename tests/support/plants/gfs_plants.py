@@ -209,14 +209,14 @@ def hand_over_nothing(patch: pytest.MonkeyPatch) -> None:
 def hand_over_without_data(patch: pytest.MonkeyPatch) -> None:
     """A glock leaves EX before the file data written under it is on the device."""
 
-    right = Journal.handover
+    right = Demotion._leave_exclusive
 
-    async def lose(self: Journal, glock: Glock) -> None:
+    async def lose(self: Demotion, glock: Glock, target: int) -> None:
         if isinstance(glock.cached, Inode) and glock.cached.data is not None:
             glock.cached.data.cut(0)
-        await right(self, glock)
+        await right(self, glock, target)
 
-    patch.setattr(Journal, "handover", lose)
+    patch.setattr(Demotion, "_leave_exclusive", lose)
 
 
 def hand_over_without_revokes(patch: pytest.MonkeyPatch) -> None:

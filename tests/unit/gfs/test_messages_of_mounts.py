@@ -10,16 +10,16 @@ import pytest
 from corral.base.ids import MemberId
 from corral.gfs.locking.posix import wire
 from corral.gfs.restart.state import KeptRange
-from corral.participant import devicesights, directwriters, gracekeeper
+from corral.participant import devicesights, directwriters, gracekeeper, parcels
 from corral.wire.codec import Codec
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
 TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
 TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
-TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange"}
+TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange", list[bytes]: "array of bytes"}
 
-MODULES = (wire, devicesights, directwriters, gracekeeper)
+MODULES = (wire, devicesights, directwriters, gracekeeper, parcels)
 CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
@@ -37,6 +37,8 @@ VERSION_1 = [
     (gracekeeper.Kept(1), "920a 01"),
     (gracekeeper.Release(1), "920b 01"),
     (gracekeeper.AllKept(), "910c"),
+    (parcels.WantBlocks(2, 3), "930d 0203"),
+    (parcels.Blocks(2, 3, 4, [], [5], [bytes(4096)]), "970e 020304 90 9105 91c51000" + "00" * 4096),
 ]
 
 

@@ -38,6 +38,7 @@ class Inode(ExtentOwner):
         "atime_ns",
         "blocks",
         "btime_ns",
+        "busy_from",
         "content_version",
         "ctime_ns",
         "data",
@@ -115,6 +116,7 @@ class Inode(ExtentOwner):
         self.truncated_in = 0  # the newest transaction that cut off a part of a block
         self.content_version = 0  # rises with every change of the content; a read-ahead under way is then dropped
         self.version_at_grant = 0  # the version when this node got the glock
+        self.busy_from = 0  # A write after this time of the wall clock is reported to ops/glimpses.py.
         self.wrote_last_time = False  # this node changed the content when it had the glock the last time
 
     # --- bytes -------------------------------------------------------------------------------------------------------

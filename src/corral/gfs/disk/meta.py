@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeAlias
 
-from corral.gfs.disk.format import seal
+from corral.gfs.disk.format import checksum_of, seal
 from corral.gfs.locking.glock import Glock
 
 Read: TypeAlias = Callable[[int], Awaitable[bytearray]]  # returns the block with this number
@@ -17,7 +17,7 @@ class Meta:
     is authoritative; its bytes are made when a commit takes its snapshot, once for each commit.
     """
 
-    __slots__ = ("dirty", "freed", "generation", "glock", "number")
+    __slots__ = ("checksum", "dirty", "freed", "generation", "glock", "number")
 
     kind = 0
 
@@ -25,6 +25,7 @@ class Meta:
         self.number = number
         self.glock = glock
         self.generation = 0
+        self.checksum = 0  # of the newest image, if that is known
         self.dirty = False
         self.freed = False
 
@@ -34,7 +35,9 @@ class Meta:
 
     def seal(self) -> bytes:
         self.generation += 1
-        return seal(self.pack(), self.kind, self.number, self.generation)
+        image = seal(self.pack(), self.kind, self.number, self.generation)
+        self.checksum = checksum_of(image)
+        return image
 
 
 class BlockSource(Protocol):

@@ -6,18 +6,20 @@ flushes the file data, then writes header, descriptors, revokes and images in on
 (docs/format/disk.md, section 7). If programs have only overwritten data, the commit contains nothing but new times of
 their files, so the second flush is enough.
 
-One task serves all jobs (commit, checkpoint, hand-over, sign), one after the other, and callers with jobs of the same
+One task serves all jobs (commits, checkpoints, hand-overs), one after the other, and callers with jobs of the same
 kind share one round. Because it is a task of its own, a cancelled fsync does not interrupt a commit.
 
     running --commit--> durable, images pending --checkpoint / hand-over--> in place --tail moves--> forgotten
 
 Invariants:
-  GFS-4  an image is written in place only after its commit is durable.
+  GFS-4  an image is written in place only after its commit is durable. sector.py has the one exception.
   GFS-5  a freed block is given out again only after the commit that freed (and revoked) it is durable.
   GFS-6  data is written and flushed before a commit that changes more than times is written.
   GFS-7  ring space is reused only after a durable header has moved the tail past it.
-  GFS-8  when a glock leaves EX no image of its blocks can be replayed from here: all in place, and revoked or
-         behind the tail.
+  GFS-8  when a glock leaves EX its blocks are in place. When it is given up, no image of them can be replayed from
+         here: all are revoked or behind the tail.
+  GFS-75 when a glock leaves EX, the changes under it are durable. That takes one flush if only times have changed, and
+         at most two for a reader or for a change of one sector.
 """
 
 from collections.abc import Callable, Iterable
@@ -29,14 +31,19 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.meta import Meta
 from corral.gfs.journal import logblocks
+from corral.gfs.journal.known import KnownBlocks
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.ring import Ring
+from corral.gfs.journal.sector import SectorChange
 from corral.gfs.locking.glock import Glock
 
 COMMIT: Final = 0
 CHECKPOINT: Final = 1
 HANDOVER: Final = 2
 SIGN: Final = 3
+SHARE: Final = 4
+BYPASS: Final = 5
+FLUSH: Final = 6
 
 IN_FLIGHT: Final = 1 << 63  # in `logged`: the commit has no sequence number yet
 SPARE: Final = 2  # ring blocks kept for the empty commit that moves the tail
@@ -72,11 +79,12 @@ class Commit:
 class PendingImage:
     """The newest committed image of a block that is not in place yet."""
 
-    __slots__ = ("commit", "image", "pinned")
+    __slots__ = ("commit", "image", "is_visible", "pinned")
 
     def __init__(self, image: bytes, commit: Commit) -> None:
         self.image = image
         self.commit = commit
+        self.is_visible = False  # Other nodes find it in its place, where it may not be durable.
         self.pinned = True
         commit.pins += 1
 
@@ -134,12 +142,13 @@ class Transaction:
 
 @final
 class Job:
-    __slots__ = ("future", "glock", "kind", "number")
+    __slots__ = ("change", "future", "glock", "kind", "number")
 
-    def __init__(self, kind: int, number: int, glock: Glock | None, future: Any) -> None:
+    def __init__(self, kind: int, number: int, glock: Glock | None, change: SectorChange | None, future: Any) -> None:
         self.kind = kind
         self.number = number
         self.glock = glock
+        self.change = change
         self.future = future
 
 
@@ -185,6 +194,7 @@ class Journal:
         self.logged: dict[int, tuple[int, Glock]] = {}  # block -> (newest sequence with its image, its glock)
         self.pending: dict[int, PendingImage] = {}
         self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "handovers": 0, "revokes": 0}
+        self.known = KnownBlocks()
         self.broken: OSError | None = None
         self.in_flight: dict[int, bytes] = {}  # images of the commit being written
         self.freed_dinodes: set[int] = set()  # dinodes freed by a transaction that is not durable yet
@@ -193,6 +203,7 @@ class Journal:
         self._failed = failed
         self._jobs: list[Job] = []
         self._serving = False
+        self._had_data = False  # The last commit has written file data.
 
     # --- called by operations, without waiting -----------------------------------------------------------------------
 
@@ -203,9 +214,8 @@ class Journal:
         if not meta.dirty:
             if not self.running.metas:
                 self._begun()
-            if meta.glock.arrived:
-                meta.glock.arrived = False
-                self.running.flush_first = self.device.flushes + 1
+            if meta.glock.flush_first > self.running.flush_first:
+                self.running.flush_first = meta.glock.flush_first
             meta.dirty = True
             meta.glock.dirty += 1
             self.running.metas.append(meta)
@@ -216,6 +226,7 @@ class Journal:
         if meta is not None:
             self.add(meta)  # has no image, but keeps the glock here until the commit that frees the block
             meta.freed = True
+        self.known.forget(number)
         entry = self.logged.pop(number, None)
         if entry is not None:
             entry[1].logged.discard(number)
@@ -253,15 +264,33 @@ class Journal:
         return self.durable >= self.running.number - 1 and not self.running
 
     def newest_image(self, number: int) -> bytes | None:
-        """The image of a block that was committed, or is being committed, and is not in its place yet. None if the
+        """The newest image of a block that was committed or is being committed, if it is in memory. Otherwise the
         device has the newest content."""
         if number in self.freed_dinodes:
             return fmt.ZERO_BLOCK
         image = self.in_flight.get(number)
         if image is None:
             entry = self.pending.get(number)
-            image = entry.image if entry is not None else None
+            image = entry.image if entry is not None else self.known.get(number)
         return image
+
+    def may_bypass(self, dinode: Meta, *, times_only: bool) -> bool:
+        """Returns whether the changes of a dinode can be durable without any other block (GFS-74)."""
+        glock, running = dinode.glock, self.running
+        if not dinode.dirty or dinode.freed or glock.dirty > 1 or glock.logged:
+            return False
+        return times_only or (len(running.metas) == 1 and not running.revokes and not running.when_durable)
+
+    @property
+    def leaves_a_flush(self) -> bool:
+        """True after a hand-over whose header is not flushed and whose commit had no file data. If the next holder does
+        the same work, that header is the only reason for the first flush of its commit."""
+        return self.device.unflushed and not self._had_data
+
+    def flush_ahead(self) -> None:
+        """Begins the flush with which the next commit would begin, so that a hand-over need not wait for it."""
+        if self.broken is None and not any(job.kind == FLUSH for job in self._jobs):
+            self._enqueue(FLUSH, None, None)
 
     # --- jobs, for which the caller waits ----------------------------------------------------------------------------
 
@@ -290,6 +319,18 @@ class Journal:
         if glock.dirty or glock.logged or self._serving:
             await self._request(HANDOVER, glock)
 
+    async def share(self, glock: Glock) -> None:
+        """Prepares a glock for readers on other nodes. On return, its blocks are committed and in place. Their images
+        can still be replayed, which changes nothing while this node has the glock in SH. `handover` must follow before
+        the glock is given up."""
+        if glock.dirty or self._serving or self._invisible(glock.logged):
+            await self._request(SHARE, glock)
+
+    async def bypass(self, change: SectorChange) -> None:
+        """Writes a dinode to its place without a commit, together with the dirty data, and makes both durable. It does
+        nothing if that is not allowed any more, or if there is a commit anyway."""
+        await self._request(BYPASS, None, change)
+
     async def open(self) -> None:
         """Writes a header before the first operation. From now until `close`, the newest header is without the mark
         UNMOUNT, which shows every machine that the journal has an owner (tools/inuse.py)."""
@@ -312,16 +353,17 @@ class Journal:
         self._add_log(writes, [], [], flags, flush=flush)
         await writes.carry_out()
 
-    async def _request(self, kind: int, glock: Glock | None) -> None:
-        if self.broken is not None:
+    async def _request(self, kind: int, glock: Glock | None, change: SectorChange | None = None) -> None:
+        if self.broken is not None or await self._enqueue(kind, glock, change).future is not None:
             raise self._error()
-        job = Job(kind, self.newest, glock, self.world.future())
+
+    def _enqueue(self, kind: int, glock: Glock | None, change: SectorChange | None) -> Job:
+        job = Job(kind, self.newest, glock, change, self.world.future())
         self._jobs.append(job)
         if not self._serving:
             self._serving = True
             self.world.spawn(self._serve(), "gfs: journal")
-        if await job.future is not None:
-            raise self._error()
+        return job
 
     def _error(self) -> OSError:
         return OSError(EIO, f"the journal of slot {self.slot} cannot be written: this mount has withdrawn")
@@ -345,12 +387,19 @@ class Journal:
 
     async def _serve_batch(self, jobs: list[Job]) -> None:
         writes = OrderedWrites(self.device)
-        glocks = [job.glock for job in jobs if job.glock is not None]
+        glocks = [job.glock for job in jobs if job.kind == HANDOVER and job.glock is not None]
+        shared = [job.glock for job in jobs if job.kind == SHARE and job.glock is not None]
         wanted = max((job.number for job in jobs if job.kind == COMMIT), default=0)
-        if wanted > self.durable or any(glock.dirty for glock in glocks):
+        if wanted > self.durable or any(glock.dirty for glock in glocks + shared):
             await self._commit(writes)
+        elif changes := [job.change for job in jobs if job.change is not None and self._is_allowed(job.change)]:
+            await self._bypass(writes, changes)
+        elif any(job.kind == FLUSH for job in jobs):
+            writes.flush()
         if glocks:
             await self._hand_over(writes, glocks)
+        if shared:
+            await self._share(writes, shared)
         if any(job.kind == CHECKPOINT for job in jobs) or self.used > self.ring.blocks // 2:
             await self._checkpoint(writes)
         await writes.carry_out()
@@ -387,6 +436,8 @@ class Journal:
                 # Entered now, not when it is written, so that a block that is freed in between is revoked.
                 self.logged[meta.number] = (IN_FLIGHT, meta.glock)
         self.in_flight = {meta.number: image for meta, image in images}
+        for meta, image in images:
+            self.known.put(meta.glock, meta.number, image)
         await self._add_data(writes, transaction)
         if images or transaction.revokes:
             await self._make_room(writes, logblocks.length(len(images), len(transaction.revokes)))
@@ -405,6 +456,7 @@ class Journal:
         """Writes all dirty data before the commit (GFS-6). Otherwise a crash could lose an older write and keep a newer
         one."""
         runs = self._data.take()
+        self._had_data = runs is None or bool(runs)
         if runs is None:
             await self._data.write_all()
         else:
@@ -414,6 +466,31 @@ class Journal:
             runs or self.device.unflushed or self.device.flushed < transaction.flush_first
         ):
             writes.flush()
+
+    def _is_allowed(self, change: SectorChange) -> bool:
+        meta = change.meta
+        return meta.generation == change.generation and self.may_bypass(meta, times_only=change.times_only)
+
+    async def _bypass(self, writes: OrderedWrites, changes: list[SectorChange]) -> None:
+        """Takes dinodes out of the running transaction and writes them. If nothing is left, it ends as by a commit."""
+        transaction = self.running
+        for change in changes:
+            meta = change.meta
+            transaction.metas.remove(meta)
+            meta.dirty = False
+            meta.glock.dirty -= 1
+            meta.generation += 1
+            meta.checksum = fmt.checksum_of(change.image)
+            self.known.put(meta.glock, meta.number, change.image)
+        ends = not transaction
+        if ends:
+            self.running = Transaction(transaction.number + 1)
+        times_only = all(change.times_only for change in changes)
+        await self._add_data(writes, Transaction(0) if times_only else transaction)
+        await writes.add_runs(sorted((change.meta.number, change.image) for change in changes))
+        writes.flush()
+        if ends:
+            writes.then(lambda: self._committed(transaction))
 
     def _committed(self, transaction: Transaction) -> None:
         self.freed_dinodes.difference_update(transaction.freed_dinodes)
@@ -522,6 +599,22 @@ class Journal:
                     del self.pending[number]
 
         writes.then(in_place)
+
+    def _invisible(self, numbers: Iterable[int]) -> list[int]:
+        """Returns those of these blocks whose newest images have yet to be written to their places."""
+        entries = [(number, self.pending.get(number)) for number in sorted(numbers)]
+        return [number for number, entry in entries if entry is not None and entry.pinned and not entry.is_visible]
+
+    async def _share(self, writes: OrderedWrites, glocks: list[Glock]) -> None:
+        """Writes images to their places without a flush, so the tail stays. A checkpoint writes them again."""
+        self.counts["handovers"] += len(glocks)
+        numbers = self._invisible(set().union(*(glock.logged for glock in glocks)))
+        if numbers and len(self.pending) <= HANDOVER_ALL:
+            numbers = self._invisible(self.pending)  # The next hand-overs then have nothing to wait for.
+        entries = [self.pending[number] for number in numbers]
+        await writes.add_runs((number, entry.image) for number, entry in zip(numbers, entries, strict=True))
+        for entry in entries:
+            entry.is_visible = True
 
     async def _hand_over(self, writes: OrderedWrites, glocks: list[Glock]) -> None:
         self.counts["handovers"] += len(glocks)

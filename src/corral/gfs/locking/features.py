@@ -22,6 +22,7 @@ from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.base.view import Round
 from corral.base.world import World
 
+BLOCKS: Final = "blocks"
 CLONES: Final = "clones"
 FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
@@ -32,7 +33,7 @@ RESTART: Final = "restart"
 UNWRITTEN: Final = "unwritten"
 XATTRS: Final = "xattrs"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, RANGES, RESTART, UNWRITTEN, XATTRS)
+SUPPORTED: Final = (BLOCKS, CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, RANGES, RESTART, UNWRITTEN, XATTRS)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.

@@ -81,6 +81,8 @@ EAGAIN: Final = -11
 EDEADLK: Final = -35
 MIN_HOLD_NS: Final = 2 * MILLISECOND
 MAX_HOLD_NS: Final = 20 * MILLISECOND
+STREAM_HOLD_NS: Final = 200 * MILLISECOND  # A reader of a long file keeps a mode for at most this long.
+STREAM_PAUSE_NS: Final = 10 * MILLISECOND  # It loses the mode after a pause of this length.
 KEEP: Final = 4  # a mode is kept this many times as long as it took to give it up
 COST_SHARE: Final = 8  # the cost of one demotion changes the average by one part in so many
 
@@ -104,7 +106,6 @@ class Glock:
     """The lock of one object, and what this node knows of its use."""
 
     __slots__ = (
-        "arrived",
         "blocked",
         "cached",
         "contended",
@@ -112,18 +113,23 @@ class Glock:
         "demoted_at",
         "dirty",
         "drop",
+        "flush_first",
         "forgotten",
         "gated",
         "handle",
+        "hold_limit",
         "hold_until",
         "holders",
+        "images",
         "io_served",
         "kind",
         "logged",
+        "losses",
         "number",
         "phase",
         "queue",
         "request_flags",
+        "requested_at",
         "reused",
         "state",
         "target",
@@ -145,6 +151,7 @@ class Glock:
         self.handle = 0  # the handle of the lock in the lock manager; 0: it has none
         self.target = UN  # the mode that is being requested, or to which the glock is being lowered
         self.request_flags = 0  # the flags of the holder for which the mode is requested
+        self.requested_at: Instant = 0
         self.contended = False  # it was not granted at once, so it is taken in NL next, and converted
         self.gated = False  # the mode was obtained while the gate was closed, so it is not used yet
         # A demotion.
@@ -156,16 +163,19 @@ class Glock:
         self.io_served = 0  # reads and writes served during invalidations
         # How long a new mode is kept.
         self.hold_until: Instant = 0
+        self.hold_limit: Instant = 0  # A reader of a long file may keep the mode until then.
+        self.losses = 0  # Other nodes have taken the lock away so often.
         self.uses = 0  # how often it was held without waiting
         self.uses_when_asked = 0  # the value of `uses` when another node requested the lock
         self.reused = True  # this node used it, or needed it again, when another node last waited for it
         # The object that it protects.
         self.cached: Any = None
+        self.images: dict[int, bytes] | None = None  # journal/known.py keeps these blocks.
         self.value: bytes | None = None  # the value block that came with the mode; None: this lock has none
         self.value_valid = True
         self.value_to_write: bytes | None = None  # the value block to write when EX is given up
         # For the journal.
-        self.arrived = False  # it came in EX, perhaps from another node, and nothing has been changed under it yet
+        self.flush_first = 0  # This is the number of the first flush of the device since the glock came in EX.
         self.dirty = 0  # objects in the running transaction
         self.logged: set[int] = set()  # blocks with images at or after the tail
 
@@ -349,9 +359,9 @@ class GlockTable:
                 glock.demote = EX
                 glock.blocked = False
             return
-        glock.arrived = glock.state == EX
         glock.gated = self.gate_closed and not glock.request_flags & NOEXP
         glock.hold_until = now + self._hold_ns(glock)
+        glock.hold_limit = now + min(max(now - glock.requested_at, MAX_HOLD_NS), STREAM_HOLD_NS)
         if glock.demote < EX:
             # Another node requested the lock before it arrived here. The holder that it was requested for goes first.
             glock.uses_when_asked = glock.uses
@@ -368,6 +378,12 @@ class GlockTable:
         if not self.min_hold_ns or glock.kind not in (INODE, RGRP):
             return self.min_hold_ns
         return max(self.min_hold_ns, min(KEEP * self.cost_ns, MAX_HOLD_NS))
+
+    def prolong(self, now: Instant, glock: Glock) -> None:
+        """Keeps the mode a little longer, for a program that goes on reading. In all, it keeps the mode for as long as
+        it has waited for it. Otherwise a busy writer on another node would leave it one read in each turn (GFS-76)."""
+        if self.min_hold_ns:
+            glock.hold_until = max(glock.hold_until, min(now + STREAM_PAUSE_NS, glock.hold_limit))
 
     def _refused(self, glock: Glock, status: int) -> None:
         """Handles a refused request: NOQUEUE failed, another conversion waits for ours, or the lock manager gave up."""
@@ -498,7 +514,7 @@ class GlockTable:
             if glock.gated and not head.flags & NOEXP:
                 return
             if not COVERS[glock.state][head.state]:
-                self._promote(glock, head)
+                self._promote(now, glock, head)
                 if not self.local or glock.phase != IDLE or not COVERS[glock.state][head.state]:
                     return
             if glock.holders < 0 or (head.state == EX and glock.holders):
@@ -513,6 +529,7 @@ class GlockTable:
         self.kept_for_now.pop((glock.kind, glock.number), None)
         glock.phase = INVALIDATING
         glock.demoted_at = now
+        glock.losses += not glock.drop
         glock.target = glock.demote
         self.demotions.append((glock, glock.demote))
         self._serve_io(glock)
@@ -536,7 +553,7 @@ class GlockTable:
             self.finished.append(holder)
         glock.queue[:] = waiting
 
-    def _promote(self, glock: Glock, head: GlockHolder) -> None:
+    def _promote(self, now: Instant, glock: Glock, head: GlockHolder) -> None:
         if glock.holders:
             return  # a mode that is in use is not converted: the holders finish first
         if self.local:
@@ -561,6 +578,7 @@ class GlockTable:
             flags |= VALBLK
         glock.contended = False
         glock.request_flags = head.flags
+        glock.requested_at = now
         glock.phase = REQUEST
         self.counts["requests"] += 1
         op = "convert" if glock.handle else "lock"

@@ -29,6 +29,10 @@ from corral.gfs.locking.glock import (
 Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
 
 
+def _ignore(_glock: Glock, _message: object) -> None:
+    pass
+
+
 @final
 class Glocks:
     """The glocks of a mount. `lockspace` None: no other node can mount the filesystem, so every mode is granted at once
@@ -43,8 +47,10 @@ class Glocks:
         "_pumping",
         "_timer",
         "demote",
+        "granted",
         "recovering",
         "removed",
+        "requesting",
         "stopped",
         "table",
         "try_hold",
@@ -59,6 +65,8 @@ class Glocks:
         self.try_hold: Final = self.table.try_hold  # at once from the cached mode, or not at all
         self.try_hold_io: Final = self.table.try_hold_io
         self.demote: Demote
+        self.requesting: Callable[[Glock, Request], None] = _ignore  # This may add a value block to a request.
+        self.granted: Callable[[Glock, Completion], None] = _ignore  # This is called before a higher mode is used.
         self.removed: Callable[[int], None]  # another node wants to free this inode, which is in use here
         self.withdraw: Callable[[str], None]
         self.stopped = False  # the mount has withdrawn or ended: no lock is requested or given up any more
@@ -221,6 +229,8 @@ class Glocks:
 
     def _submit(self, requests: Sequence[tuple[Glock, Any]]) -> None:
         assert self._lockspace is not None
+        for glock, request in requests:
+            self.requesting(glock, request)
         try:
             handles = self._lockspace.submit([request for _, request in requests], self._completed, self._blocking)
         except LockLost:
@@ -244,6 +254,8 @@ class Glocks:
         if completion.status != 0 and (fresh or (glock.drop and glock.target == UN)):
             glock.handle = 0
             del self._by_handle[handle]
+        if completion.status == 0 and glock.target > glock.state:
+            self.granted(glock, completion)
         self.table.completed(self.world.now(), glock, completion)
         self.pump()
 

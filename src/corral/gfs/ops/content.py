@@ -20,6 +20,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, INVALIDATING, IO, SH
 from corral.gfs.ops.freeing import Freeing
+from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.reading import Reading
 from corral.gfs.ops.sharing import Sharing
@@ -42,7 +43,9 @@ S_IXGRP: Final = 0o010
 class Content:
     """Moves bytes between requests, the data cache and the blocks of files."""
 
-    def __init__(self, volume: Volume, allocation: Allocation, handles: Handles, superblocks: Superblocks) -> None:
+    def __init__(
+        self, volume: Volume, allocation: Allocation, handles: Handles, superblocks: Superblocks, glimpses: Glimpses
+    ) -> None:
         self.volume: Final = volume
         self.allocation: Final = allocation
         self.handles: Final = handles
@@ -55,6 +58,7 @@ class Content:
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
         # Bound once, because every write uses them.
+        self._written: Final = glimpses.written
         self._handle: Final = handles.by_number.get
         self._try_hold_io: Final = volume.locks.try_hold_io
         self._drop: Final = volume.locks.drop
@@ -143,6 +147,8 @@ class Content:
             if kill_suidgid:
                 clear_suidgid(inode)
             volume.touch(inode, times_only=not kill_suidgid)
+            if inode.busy_from <= inode.mtime_ns:
+                self._written(inode)
         except OSError as error:
             failure = error
             if not direct:

@@ -1,8 +1,9 @@
-"""Attributes of a file that another node writes directly, without a hand-over of its glock (docs/design/gfs.md).
+"""Attributes of a file that another node is writing, without a hand-over of its glock (docs/design/gfs.md).
 
-A mount tells the others which files it has open for writing with O_DIRECT. For such a file, LOOKUP and GETATTR ask that
-mount, which answers only while it has the glock in EX. The kernel may not keep the answer. Without an answer, the
-operation takes the glock, as for any other file.
+A mount tells the others which files it has open for writing with O_DIRECT, and which are *busy*: programs have written
+them for some time, and have not stopped. For such a file, LOOKUP and GETATTR ask that mount, which answers only while
+it has the glock in EX. The kernel may not keep the answer. Without an answer, the operation takes the glock, as for any
+other file.
 
 A file that is open on this node is never glimpsed. Its reads need the kernel's size to be right, and only a node with
 the glock can correct that size (kernel/caches.py). For the same reason, OPEN makes the replies of earlier glimpses
@@ -19,12 +20,17 @@ from collections.abc import Callable
 from typing import Final, Protocol, final
 
 from corral.api.gfs import O_DIRECT, Attributes, Entry
-from corral.base.time import Nanoseconds
+from corral.base.time import FOREVER, MILLISECOND, SECOND, Nanoseconds
 from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, UN, Glock
 from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.volume import Volume
+
+# A file is busy after two writes that lie between BUSY_AFTER and IDLE_AFTER apart. So a file that is written in one go
+# causes no message.
+BUSY_AFTER: Final = 20 * MILLISECOND
+IDLE_AFTER: Final = SECOND
 
 
 class Writers(Protocol):
@@ -33,8 +39,9 @@ class Writers(Protocol):
     @property
     def limit_ns(self) -> Callable[[], Nanoseconds]: ...
 
-    def announce(self, number: int, /) -> None:
-        """Tells the other mounts that this one writes the file directly, until it has left `Glimpses.written_here`."""
+    def announce(self, number: int, /) -> bool:
+        """Tells the other mounts that this one writes the file, for as long as `Glimpses.is_written_here`. Returns
+        False if that is not possible now. Otherwise `Glimpses.drop_idle` is called after each IDLE_AFTER."""
 
     def has(self, number: int, /) -> bool:
         """Returns whether another mount has announced the file."""
@@ -51,6 +58,7 @@ class Glimpses:
         self.volume: Final = volume
         self.writers: Writers | None = None
         self.written_here: Final[dict[int, int]] = {}  # the number of handles that write directly, by inode
+        self._busy: Final[dict[int, tuple[Inode, int]]] = {}  # Each file has its `content_version` of the last look.
 
     # --- the mount that writes ---------------------------------------------------------------------------------------
 
@@ -68,11 +76,32 @@ class Glimpses:
             if not self.written_here[number]:
                 del self.written_here[number]
 
+    def written(self, inode: Inode) -> None:
+        """Notes a write through the cache that has come after `inode.busy_from`."""
+        now = inode.mtime_ns
+        if now - inode.busy_from > IDLE_AFTER or self.writers is None or not self.writers.announce(inode.number):
+            inode.busy_from = now + BUSY_AFTER
+        else:
+            inode.busy_from = FOREVER
+            self._busy[inode.number] = (inode, -1)
+
+    def is_written_here(self, number: int) -> bool:
+        return number in self.written_here or number in self._busy
+
+    def drop_idle(self, *, every: bool = False) -> None:
+        """Ends the busy state of the files that have not changed since the last call, or of `every` file."""
+        for number, (inode, version) in list(self._busy.items()):
+            if every or inode.content_version == version:
+                inode.busy_from = 0
+                del self._busy[number]
+            else:
+                self._busy[number] = (inode, inode.content_version)
+
     def answer(self, number: int, formal: int) -> Attributes | None:
-        """Returns the attributes of a file that has a name and is written directly here, if no other node can have a
+        """Returns the attributes of a file that has a name and is being written here, if no other node can have a
         newer state. This takes no hold, so it does not wait for a write, and no write waits for it."""
         inode = self.volume.inodes.by_number.get(number)
-        if inode is None or number not in self.written_here or not self._is_newest(inode):
+        if inode is None or not self.is_written_here(number) or not self._is_newest(inode):
             return None
         if inode.formal != formal or not inode.nlink:
             return None

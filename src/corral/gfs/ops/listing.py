@@ -47,7 +47,7 @@ class Listing:
         out: list[Listed] = []
         at = after
         while True:
-            listing, at = await directory.listing_at(max(at, after + 1), self.volume.read_block)
+            listing, at = await directory.listing_at(max(at, after + 1), self.volume.reader(directory.glock))
             for one in listing:
                 if one.cookie <= after:
                     continue
@@ -60,7 +60,7 @@ class Listing:
 
     async def _fetch(self, listed: list[Listed]) -> None:
         """Fetches the inodes that are not loaded all together, because the program probably asks for them next. A
-        file that another node writes directly stays out of the table, so that its lookup still counts as the first."""
+        file that another node is writing stays out of the table, so that its lookup still counts as the first."""
         inodes, glimpses = self.volume.inodes, self.names.glimpses
         absent = []
         for one in listed:

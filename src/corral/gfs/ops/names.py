@@ -101,7 +101,7 @@ class Names:
     async def prepare(self, directory: Directory, hashed: int) -> None:
         """Reads the blocks in which a name with this hash is found or added."""
         try:
-            await directory.prepare(hashed, self.volume.read_block)
+            await directory.prepare(hashed, self.volume.reader(directory.glock))
         except BlockDamaged as error:
             raise self.volume.damage(error, f"directory {directory.number}") from None
 
@@ -111,7 +111,7 @@ class Names:
         blocks = directory.growth(name, hashed)
         if blocks:
             try:
-                await directory.prepare_growth(name, hashed, self.volume.read_block)
+                await directory.prepare_growth(name, hashed, self.volume.reader(directory.glock))
             except BlockDamaged as error:
                 raise self.volume.damage(error, f"directory {directory.number}") from None
         return blocks

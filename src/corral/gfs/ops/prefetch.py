@@ -109,7 +109,7 @@ class Prefetch:
             await self.fetch(inodes, state)
 
     async def fetch(self, inodes: list[Inode], state: int = SH) -> None:
-        """Fetches inodes, except those that another node writes directly: nothing may need their glocks at all."""
+        """Fetches inodes, except those that another node is writing: nothing may need their glocks at all."""
         volume, locks = self.volume, self.volume.locks
         inodes = [inode for inode in inodes if not self.glimpses.is_written_elsewhere(inode.number)]
         requested = [locks.fetch(volume.glock_of(inode), state) for inode in inodes]
@@ -119,14 +119,16 @@ class Prefetch:
                 await granted
         held = [inode for inode in sorted(inodes, key=_number) if locks.try_hold(inode.glock, SH)]
         try:
-            await self._read_clusters([inode for inode in held if not inode.loaded])
+            await self._read_clusters([inode for inode in held if not inode.loaded and not self._is_in_memory(inode)])
         finally:
             for inode in held:
                 volume.drop(inode, SH)
 
+    def _is_in_memory(self, inode: Inode) -> bool:
+        return self.volume.journal.newest_image(inode.number) is not None
+
     async def _read_clusters(self, inodes: list[Inode]) -> None:
         """Reads neighbouring dinodes together. `inodes` are held, and sorted by number."""
-        journal = self.volume.journal
         at = 0
         while at < len(inodes):
             first = inodes[at].number
@@ -140,7 +142,7 @@ class Prefetch:
             count = inodes[upto - 1].number - first + 1
             content = await self.volume.device.read(first, count) if count > 1 else bytearray()
             for inode in inodes[at:upto]:
-                if count > 1 and not inode.loaded and journal.newest_image(inode.number) is None:
+                if count > 1 and not inode.loaded and not self._is_in_memory(inode):
                     begin = (inode.number - first) * fmt.BLOCK
                     self._load_from(inode, content[begin : begin + fmt.BLOCK])
             at = upto

@@ -12,6 +12,7 @@ from corral.gfs.ops.handles import Handles
 from corral.gfs.volume import Volume
 
 READ_AHEAD: Final = 256  # blocks: 1 MiB
+STREAM_MIN: Final = 64 << 10  # A read of so many bytes before the end of a file is probably followed by another.
 
 _NOTHING: Final[list[memoryview]] = []
 
@@ -63,6 +64,8 @@ class Reading:
                 inode.filled.add(offset, size)
         try:
             end = min(offset + size, inode.size)
+            if size >= STREAM_MIN and glock.state == SH and end < inode.size:
+                self.volume.locks.table.prolong(self.volume.world.now(), glock)
             if offset >= end or offset < 0:
                 parts = _NOTHING
             elif inode.extents is None:
@@ -125,6 +128,8 @@ class Reading:
         device = self.volume.device
         await self.volume.load_extents(extents, missing[0][0], missing[-1][0] + missing[-1][1])
         runs = [run for first, count in missing for run in extents.runs(first, count)]
+        if inode.glock.images is not None:
+            self.volume.handovers.missed(inode.glock)
         content = iter(await device.read_runs([(physical, length) for _, physical, length in runs if physical]))
         for logical, physical, length in runs:
             if physical:

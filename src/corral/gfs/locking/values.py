@@ -1,0 +1,56 @@
+"""The value block of the glock of an inode or a resource group (docs/format/mounts.md).
+
+The value is the dinode or the header of the group. A stamp takes the place of those fields of the block's header that
+follow from the name of the lock. The reader restores them, so the checksum also proves that the value is of this block.
+"""
+
+from typing import Final, final
+
+from corral.gfs.disk import format as fmt
+
+VERSION: Final = 1
+FLUSH_AHEAD: Final = 0x1  # A commit of the next holder probably begins with a flush that it can do earlier.
+
+STAMP: Final = fmt.StructLayout(
+    "stamp",
+    ("version", "B"),
+    ("flags", "B"),
+    ("slot", "H"),
+    ("serial", "I"),
+    ("checksum", "I"),
+    ("lock_round", "I"),
+    ("round", "Q"),
+    ("generation", "Q"),
+)
+
+
+@final
+class Value:
+    """A block as the mount in `slot` has left it. `round` is the round of the filesystem's group, and `lock_round` that
+    of its lockspace. `serial` numbers the hand-overs of that mount."""
+
+    __slots__ = ("flags", "image", "lock_round", "round", "serial", "slot")
+
+    def __init__(self, image: bytes, flags: int, slot: int, serial: int, round: int, lock_round: int) -> None:
+        self.image = image
+        self.flags = flags
+        self.slot = slot
+        self.serial = serial
+        self.round = round
+        self.lock_round = lock_round
+
+    def pack(self) -> bytes:
+        _, _, checksum, _, generation = fmt.HEADER.unpack_from(self.image)
+        stamp = STAMP.pack(
+            VERSION, self.flags, self.slot, self.serial, checksum, self.lock_round, self.round, generation
+        )
+        return stamp + self.image[fmt.HEADER_SIZE :]
+
+
+def unpack(value: bytes, kind: int, number: int) -> Value | None:
+    """Returns None unless `value` has a sound block of this type and number."""
+    if len(value) != fmt.BLOCK or value[0] != VERSION:
+        return None
+    _, flags, slot, serial, checksum, lock_round, round, generation = STAMP.unpack_from(value)
+    image = fmt.seal(bytearray(value), kind, number, generation)
+    return Value(image, flags, slot, serial, round, lock_round) if fmt.checksum_of(image) == checksum else None
