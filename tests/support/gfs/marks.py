@@ -1,5 +1,6 @@
 """Lets the mounts of a `gfs_nodes.Cluster` over real engines use the lock manager's ranges for their record locks."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -56,7 +57,8 @@ class Versions:
         self.earlier.add(node.member)
         records = node.filesystem.records
         alive = records._alive
-        records._alive = lambda parts: {member: _Plain(part) for member, part in alive(parts).items()}  # type: ignore[assignment, method-assign]
+        with suppress(AttributeError):  # A compiled mount waits for the end of a mark instead.
+            records._alive = lambda parts: {member: _Plain(part) for member, part in alive(parts).items()}  # type: ignore[assignment, method-assign]
 
     async def _holders(self, name: bytes) -> set[MemberId]:
         members = set(self._cluster.manager.members)

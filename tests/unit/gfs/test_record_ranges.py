@@ -318,6 +318,7 @@ def test_a_file_has_ten_thousand_ranges(mounts: Mounts) -> None:
     lock_many(mounts, 10_000)
 
 
+@pytest.mark.interpreted
 def test_a_mount_refuses_more_ranges_than_its_limit_but_no_close(
     mounts: Mounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -344,6 +345,7 @@ def test_an_earlier_version_finds_the_true_locks_when_it_joins(mounts: Mounts) -
     assert mounts.marked() == [], "GFS-82"
 
 
+@pytest.mark.interpreted
 def test_an_earlier_version_takes_a_mark_for_a_lock_of_the_whole_file(mounts: Mounts) -> None:
     """No round tells the others of its version here."""
     assert mounts.lock(1, 0, 9) == 0
