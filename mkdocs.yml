@@ -81,6 +81,7 @@ nav:
           - When the disk does not answer: docs/guide/disk-outages.md
           - Faults, measured: docs/guide/san-faults.md
           - Grow a filesystem: docs/guide/grow.md
+      - Quotas: docs/guide/quotas.md
       - Start and stop: docs/guide/start-and-stop.md
       - Upgrade: docs/guide/upgrade.md
       - When a mount restarts or fails: docs/guide/mount-restarts.md
@@ -141,6 +142,7 @@ nav:
           - The identity of a disk: docs/design/disk.md
           - A silent disk: docs/design/disk-health.md
           - The freeze: docs/design/freeze.md
+          - Quotas: docs/design/quotas.md
           - The mount point stays: docs/design/restart.md
       - Formats:
           - Wire: docs/format/wire.md

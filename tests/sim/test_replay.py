@@ -21,6 +21,7 @@ from tests.support.plants import (
     group_plants,
     key_plants,
     node_plants,
+    quota_plants,
     recovery_plants,
 )
 
@@ -59,6 +60,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.direct": (gfs_plants.withdraw_without_a_drain, "GFS-38"),
     "gfs.thin": (gfs_plants.a_flush_is_always_enough, "GFS-52"),
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
+    "gfs.quotas": (quota_plants.a_run_is_never_shortened, "GFS-63"),
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.ranges": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.deadlocks": (gfs_plants.search_record_locks_once, "GFS-19"),

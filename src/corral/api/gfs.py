@@ -391,7 +391,9 @@ class Filesystem(Protocol):
 
     async def releasedir(self, ino: int, handle: int) -> None: ...
     async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None: ...
-    async def statfs(self) -> FilesystemUsage: ...
+    async def statfs(self, ino: int = ROOT) -> FilesystemUsage:
+        """Returns the totals. Inside a directory with a quota, they show its limits."""
+
     async def add_journals(self, count: int) -> int:
         """Add journals, so that `count` more nodes can mount. Returns the new number of journals."""
 

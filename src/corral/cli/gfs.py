@@ -18,6 +18,7 @@ from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.local import Size
 from corral.cli.openers import openers
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
+from corral.cli.quota import quota
 from corral.cli.signals import killed_by_ctrl_c
 from corral.cli.trim import trim
 from corral.cli.tune import tune
@@ -37,6 +38,7 @@ gfs.add_command(check_device)
 gfs.add_command(clone)
 gfs.add_command(grow)
 gfs.add_command(trim)
+gfs.add_command(quota)
 gfs.add_command(openers)
 gfs.add_command(tune)
 gfs.add_command(freeze)

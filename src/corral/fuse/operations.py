@@ -30,7 +30,7 @@ from corral.api.gfs import (
     is_direct,
 )
 from corral.base.world import Buffer
-from corral.fuse import cloning, fileflags, freezing, growing, replies, trimming
+from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
@@ -214,7 +214,7 @@ class FuseOperations:
         return replies.attributes_out(attributes, valid_ns if self.dated_setattr else 0)
 
     async def statfs(self, node: int, head: p.Head, body: Body) -> Payload:
-        return replies.statfs_out(await self.filesystem.statfs())
+        return replies.statfs_out(await self.filesystem.statfs(node))
 
     # --- files ---------------------------------------------------------------------------------------------------
 
@@ -347,6 +347,8 @@ class FuseOperations:
             return replies.ioctl_out(0) + reply
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
+        if command == quotas.COMMAND:
+            return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
         if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND, trimming.COMMAND):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:

@@ -3,12 +3,12 @@
 Each slot fills the resource groups in an order of its own (`placement.py`), so that nodes seldom need the same group.
 
 Blocks taken or freed are journaled and counted in the same step. A freed block is given out again only after the commit
-that freed it is durable (GFS-5).
+that freed it is durable (GFS-5). With quotas, a step gets a ticket before its groups, and `HeldGroups.done` charges it.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from errno import EIO, ENOSPC
+from errno import EDQUOT, EIO, ENOSPC
 from typing import Final, final
 
 from corral.base.time import SECOND
@@ -18,9 +18,13 @@ from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.placement import GroupOrder
+from corral.gfs.quota.admission import NO_INTENTS, Admission
+from corral.gfs.quota.table import Table
+from corral.gfs.quota.tickets import Intent, Ticket
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
+NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
 FREEING_WAIT: Final = SECOND  # how long a full filesystem waits for files that are being freed
 RUN_TRIES: Final = 8  # groups that one search for a long run examines
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
@@ -34,6 +38,7 @@ class Allocation:
     def __init__(self, volume: Volume, totals: Totals) -> None:
         self.volume: Final = volume
         self.totals: Final = totals
+        self.quotas: Final = Admission(volume, Table(volume, self._space))
         self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
         self._order = GroupOrder(0, 1, 0)
         self._full = 0  # number of groups at the start of this order that were full in the last search
@@ -174,9 +179,20 @@ class Allocation:
             return False
         return True
 
-    async def space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
+    async def space(
+        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS
+    ) -> "HeldGroups":
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
-        blocks. Raises ENOSPC if there is no such group."""
+        blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
+        `Admission.admit`."""
+        ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space(need, goal, inode)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
         volume = self.volume
         journal = volume.journal
         if need > journal.step_max:
@@ -205,10 +221,37 @@ class Allocation:
             raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")
         raise OSError(ENOSPC, "no space left in the filesystem")
 
+    async def space_for_shared(self, nodes: int, shared: int, goal: int, inode: Inode) -> "HeldGroups":
+        """Does what `space` does, for a step that also gives the file `shared` blocks of another one. They count for
+        its quotas, but need no group."""
+        ticket = await self.quotas.admit(inode, nodes + shared, NO_INTENTS) if self.volume.has_quotas else None
+        try:
+            return (await (self._space(nodes, goal, inode) if nodes else self._space_of([], inode))).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
     async def space_for_run(self, count: int, spare: int, goal: int, inode: Inode) -> "HeldGroups | None":
         """Holds a group with a free run of `count` blocks and `spare` more blocks. Returns None if the next few groups
-        have no such run."""
-        volume, need, tries = self.volume, count + spare, RUN_TRIES
+        have no such run, or if a quota has no room for it."""
+        try:
+            ticket = await self.quotas.admit(inode, count + spare, NO_INTENTS) if self.volume.has_quotas else None
+        except OSError as error:
+            if error.errno != EDQUOT:
+                raise
+            return None
+        rgrp = None
+        try:
+            rgrp = await self._hold_run(count, count + spare, goal)
+        finally:
+            if rgrp is None:
+                _cancel(ticket)
+        if ticket is not None:
+            ticket.run = count
+        return None if rgrp is None else HeldGroups(self.volume, self, [rgrp], inode).under(ticket)
+
+    async def _hold_run(self, count: int, need: int, goal: int) -> Rgrp | None:
+        volume, tries = self.volume, RUN_TRIES
         if not volume.knows_size:
             await volume.learn_size()
         for rgrp in self._candidates(goal):
@@ -217,15 +260,25 @@ class Allocation:
                 continue
             if await self.hold_sound(rgrp):
                 if rgrp.available >= need and rgrp.has_run(count):
-                    return HeldGroups(volume, self, [rgrp], inode)
+                    return rgrp
                 volume.locks.drop(rgrp.glock, EX)
             tries -= 1
             if not tries:
                 break
         return None
 
-    async def space_of(self, numbers: Sequence[int], inode: Inode | None) -> "HeldGroups":
-        """Holds the groups of these blocks, to free them or to change their state."""
+    async def space_of(
+        self, numbers: Sequence[int], inode: Inode | None, intents: list[Intent] = NO_INTENTS
+    ) -> "HeldGroups":
+        """Holds the groups of these blocks, to free them or to change their state. Only `intents` can meet a limit."""
+        ticket = await self.quotas.admit(inode, 0, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space_of(numbers, inode)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space_of(self, numbers: Sequence[int], inode: Inode | None) -> "HeldGroups":
         volume = self.volume
         rgrps: list[Rgrp] = []
         try:
@@ -240,15 +293,23 @@ class Allocation:
             raise
         return HeldGroups(volume, self, rgrps, inode)
 
-    async def space_with(self, need: int, goal: int, inode: Inode, number: int) -> "HeldGroups":
+    async def space_with(self, need: int, goal: int, inode: Inode, number: int, intents: list[Intent]) -> "HeldGroups":
         """Holds a group as `space` does, and also the group of block `number`, unless that is 0."""
+        ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space_with(need, goal, inode, number)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space_with(self, need: int, goal: int, inode: Inode, number: int) -> "HeldGroups":
         while True:
-            space = await self.space(need, goal, inode)
+            space = await self._space(need, goal, inode)
             rgrp = space.rgrp
             if not number or rgrp.contains(number):
                 return space
             space.done()  # Two groups are held in the order of their indexes.
-            space = await self.space_of([rgrp.data0, number], inode)
+            space = await self._space_of([rgrp.data0, number], inode)
             if rgrp.available >= need:
                 space.rgrp = rgrp
                 return space
@@ -291,6 +352,11 @@ class Allocation:
             self.freed(rgrp, number, count)
 
 
+def _cancel(ticket: Ticket | None) -> None:
+    if ticket is not None:
+        ticket.cancel()
+
+
 def _is_ready(rgrp: Rgrp) -> bool:
     return bool(rgrp.damaged) or (rgrp.loaded and rgrp.glock.state == EX)
 
@@ -300,15 +366,21 @@ class HeldGroups:
     """Resource groups held in EX for one step of an operation, which takes blocks from the first group and can free
     blocks of all of them. Ends with `done`."""
 
-    __slots__ = ("_allocation", "_inode", "_volume", "rgrp", "rgrps")
+    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "rgrp", "rgrps")
 
     def __init__(self, volume: Volume, allocation: Allocation, rgrps: list[Rgrp], inode: Inode | None) -> None:
         self._volume = volume
+        self._ticket: Ticket | None = None
         self._allocation = allocation
         self._inode = inode  # its `blocks` counts the blocks taken and freed
         self.rgrps = rgrps
         if rgrps:
             self.rgrp = rgrps[0]
+
+    def under(self, ticket: Ticket | None) -> "HeldGroups":
+        """Makes `done` end this ticket too."""
+        self._ticket = ticket
+        return self
 
     def for_inode(self, inode: Inode) -> "HeldGroups":
         """Returns the same holds for the blocks of another inode. The result needs no `done`."""
@@ -321,11 +393,15 @@ class HeldGroups:
 
     def allocate(self, want: int, goal: int) -> tuple[int, int]:
         """One run of data blocks, as long as possible up to `want`: its first block and its length. Raises ENOSPC if
-        the group is full."""
+        the group is full. A quota may shorten the run."""
+        if self._ticket is not None:
+            want = self._ticket.shorten(want)
         return self._record(*self.rgrp.allocate(want, goal))
 
     def allocate_unit(self, want: int, goal: int, window: int) -> tuple[int, int]:
         """Does the same with the placement of `Rgrp.allocate_unit`."""
+        if self._ticket is not None:
+            want = self._ticket.shorten(want)
         return self._record(*self.rgrp.allocate_unit(want, goal, window))
 
     def _record(self, number: int, count: int) -> tuple[int, int]:
@@ -355,6 +431,13 @@ class HeldGroups:
         if self._inode is not None:
             self._inode.blocks -= count
 
+    def created(self, inode: Inode) -> None:
+        """Names the new inode of a step that was admitted with the intent `creating`."""
+        if self._ticket is not None:
+            self._ticket.add_new(inode)
+
     def done(self) -> None:
+        if self._ticket is not None:
+            self._ticket.end()
         for rgrp in self.rgrps:
             self._volume.locks.drop(rgrp.glock, EX)

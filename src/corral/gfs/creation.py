@@ -148,6 +148,7 @@ class Creation:
         inode.size = len(target)
         inode.nlink = 1
         inode.goal_data = 0
+        inode.quota_directory = parent.quota_directory
         inode.xattr = inode.xattr_inline = 0
         inode.freed = False
         inode.extents = inode.directory = inode.data = None

@@ -179,9 +179,10 @@ class Families:
         return await self.allocation.space(nodes, goal, inode) if nodes else None
 
     async def space_of(self, numbers: list[int], inode: Inode | None) -> HeldGroups | None:
-        """Waits for room in the transaction, and holds the groups of these blocks, if any."""
+        """Waits for room in the transaction, and holds the groups of these blocks, if any. A file that gives up shared
+        blocks frees none, but its quotas change."""
         await self.volume.journal.wait_for_room()
-        return await self.allocation.space_of(numbers, inode) if numbers else None
+        return await self.allocation.space_of(numbers, inode) if numbers or inode is not None else None
 
     def for_extents(self, space: HeldGroups | None) -> BlockSource:
         if space is None:

@@ -11,6 +11,7 @@ Which part does what:
     volume       the locks, journal and caches that all parts use, and the inodes held under them
     totals       free blocks and dinodes for statfs; `commits` publishes them with its periodic commit
     allocation   chooses resource groups and gives out their blocks
+    quotas       the commands for quotas; `allocation.quotas` admits and charges each step
     creation     formal numbers and free blocks for new inodes; `making` adds what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
@@ -78,6 +79,7 @@ from corral.gfs.ops.references import References
 from corral.gfs.ops.renames import Renames
 from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.ops.xattrs import Xattrs
+from corral.gfs.quota.commands import QuotaCommands
 from corral.gfs.recovery import JournalRecovery
 from corral.gfs.restart.pausing import Pausing
 from corral.gfs.restart.resuming import Resuming
@@ -124,6 +126,7 @@ class GfsFilesystem:
         self.flocks = Flocks(world, lockspace, volume.graces)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
+        self.quotas = QuotaCommands(self.renames, self.superblocks)
         self.grower = Grower(self.superblocks)
         self.discards = Discards(volume, self.allocation)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
@@ -169,7 +172,13 @@ class GfsFilesystem:
         self.readdir = self.listing.readdir
         self.releasedir = self.files.releasedir
         self.fsyncdir = self.files.fsyncdir
-        self.statfs = self.totals.usage
+        self.statfs = self.quotas.statfs
+        self.quota_state = self.quotas.state
+        self.switch_quotas = self.quotas.switch
+        self.set_quota = self.quotas.set_limits
+        self.clear_quota = self.quotas.clear
+        self.get_quota = self.quotas.get
+        self.list_quotas = self.quotas.list_after
         self.add_journals = self.journals.add
         self.grow = self.grower.grow
         self.trim = self.discards.trim

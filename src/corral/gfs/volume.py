@@ -4,8 +4,8 @@ An operation has this shape. It passes `changes`, awaits the glocks that it need
 groups), reads what is missing and holds space. Then it changes everything in one step that does not await, so that all
 its changes are in one transaction.
 
-Lock order: rename glock, inode glocks (parents first; renames.py has the rest of the order), iopen, resource groups,
-the glock of the size.
+Lock order: rename glock, inode glocks (parents first; renames.py has the rest of the order), iopen, the quota table,
+the tallies of quotas, resource groups, the glock of the size.
 """
 
 from collections.abc import Callable, Sequence
@@ -103,6 +103,8 @@ class Volume:
         self.options = options
         self.slot = slot
         self.root = superblock.root
+        self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
+        self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
         self.handovers = HandOvers(device, slot)
@@ -244,6 +246,7 @@ class Volume:
         """Uses this superblock from now on, unless a newer one was adopted while it was being read."""
         if not superblock.is_older_than(self.superblock):
             self.superblock = superblock
+            self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)
             self.rgrps.grown = superblock.grown
             self.inodes.blocks = max(self.inodes.blocks, superblock.blocks)
 
@@ -454,6 +457,8 @@ class Volume:
         inode.transaction = journal.running.number
         if not times_only:
             inode.metadata_transaction = inode.transaction
+            if inode.quota_epoch and inode.quota_blocks != inode.blocks:
+                self.uncharged(inode)
 
     def touch_group(self, rgrp: Rgrp) -> None:
         """Adds a group that this step has changed to the running transaction, with its changed bitmaps (GFS-48)."""

@@ -310,7 +310,7 @@ class MemoryFilesystem:
             if node.mode & stat.S_IXGRP:
                 node.mode &= ~stat.S_ISGID
 
-    async def statfs(self) -> FilesystemUsage:
+    async def statfs(self, ino: int = ROOT) -> FilesystemUsage:
         return FilesystemUsage(4096, 1000, 600, 500, 400, 300)
 
     async def add_journals(self, count: int) -> int:

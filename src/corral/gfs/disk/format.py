@@ -39,6 +39,7 @@ CLAIM: Final = 14
 OWNER: Final = 15
 CANDIDATE: Final = 16
 PROOF: Final = 17
+QUOTA_BLOCK: Final = 18
 FAMILY: Final = 20
 COUNT_NODE: Final = 21
 TYPE_NAMES: Final = {
@@ -59,6 +60,7 @@ TYPE_NAMES: Final = {
     OWNER: "owner record",
     CANDIDATE: "candidate",
     PROOF: "proof",
+    QUOTA_BLOCK: "quota block",
     FAMILY: "family",
     COUNT_NODE: "count node",
 }
@@ -84,6 +86,7 @@ APPEND_ONLY: Final = 0x40
 PROTECTED: Final = IMMUTABLE | APPEND_ONLY
 NODUMP: Final = 0x80
 NOATIME: Final = 0x100
+QUOTA_TOP: Final = 0x200
 ACCESS_ACL: Final = 0x1000
 DEFAULT_ACL: Final = 0x2000
 CAPABLE: Final = 0x4000
@@ -111,6 +114,7 @@ UNWRITTEN_EXTENTS: Final = 0x10  # INCOMPATIBLE: extents may have the flag UNWRI
 LARGE_GROUPS: Final = 0x20  # INCOMPATIBLE: resource groups may have several bitmaps (rgrp.py)
 EXTENDED_ATTRIBUTES: Final = 0x40  # INCOMPATIBLE: dinodes may have a chain of attributes (xattrs.py)
 PROTECTED_FILES: Final = 0x80  # INCOMPATIBLE: dinodes may be IMMUTABLE or APPEND_ONLY
+QUOTAS: Final = 0x200  # INCOMPATIBLE: quotas are on, or have been (quota.py)
 CLONES: Final = 0x400  # INCOMPATIBLE: files may share blocks (family.py)
 FEATURES_KNOWN: Final = (
     FEATURES_INCOMPATIBLE
@@ -120,6 +124,7 @@ FEATURES_KNOWN: Final = (
     | LARGE_GROUPS
     | EXTENDED_ATTRIBUTES
     | PROTECTED_FILES
+    | QUOTAS
     | CLONES
 )
 
@@ -255,10 +260,12 @@ DINODE_HEAD: Final = StructLayout(
     ("xattr", "Q"),
     ("goal_data", "Q"),
     ("goal_dinode", "Q"),
-    ("reserved", "8x"),
+    ("quota_directory", "I"),
+    ("quota_epoch", "I"),
     ("family", "Q"),
     ("family_formal", "Q"),
-    ("reserved", "64x"),
+    ("quota_blocks", "Q"),
+    ("reserved", "56x"),
 )
 PAYLOAD_AT: Final = 256
 PAYLOAD: Final = BLOCK - PAYLOAD_AT  # 3840
@@ -350,8 +357,50 @@ STATFS: Final = StructLayout("statfs", ("total", "q"), ("free", "q"), ("dinodes"
 INUM: Final = StructLayout("inum", ("next", "Q"))
 INUM_RANGE: Final = StructLayout("inum range", ("next", "Q"), ("end", "Q"))
 INUM_RANGE_LENGTH: Final = 1 << 20
-QUOTA: Final = StructLayout("quota", ("limit", "Q"), ("warn", "Q"), ("value", "q"), ("reserved", "8x"))
-QUOTA_CHANGE: Final = StructLayout("quota change", ("change", "q"), ("flags", "I"), ("id", "I"))
+QUOTA_HEAD: Final = StructLayout(
+    "quota head",
+    ("state", "I"),
+    ("epoch", "I"),
+    ("last_directory", "I"),
+    ("walk", "I"),
+    ("walk_directory", "I"),
+    ("reserved", "44x"),
+)
+QUOTA_BLOCK_HEAD: Final = StructLayout(
+    "quota block", ("count", "H"), ("bucket", "H"), ("epoch", "I"), ("next", "Q"), ("reserved", "16x")
+)
+QUOTA: Final = StructLayout(
+    "quota",
+    ("kind", "I"),
+    ("id", "I"),
+    ("limit_blocks", "Q"),
+    ("limit_files", "Q"),
+    ("blocks", "q"),
+    ("files", "q"),
+    ("promised_blocks", "Q"),
+    ("promised_files", "Q"),
+    ("slots", "16s"),
+    ("top", "Q"),
+    ("top_formal", "Q"),
+)
+QUOTA_TALLY: Final = StructLayout(
+    "quota tally",
+    ("count", "I"),
+    ("state", "I"),
+    ("epoch", "I"),
+    ("watched", "I"),
+    ("moved", "I"),
+    ("reserved", "20x"),
+)
+QUOTA_CHANGE: Final = StructLayout(
+    "quota change",
+    ("kind", "I"),
+    ("id", "I"),
+    ("blocks", "q"),
+    ("files", "q"),
+    ("room_blocks", "q"),
+    ("room_files", "q"),
+)
 
 # The value block of a file's record locks: holders with their spans, up to a node of 0 or the end.
 LOCK_HOLDER: Final = StructLayout(
@@ -393,7 +442,10 @@ LAYOUTS: Final = (
     STATFS,
     INUM,
     INUM_RANGE,
+    QUOTA_HEAD,
+    QUOTA_BLOCK_HEAD,
     QUOTA,
+    QUOTA_TALLY,
     QUOTA_CHANGE,
     LOCK_HOLDER,
     LOCK_SPAN,

@@ -66,6 +66,9 @@ class Inode(ExtentOwner):
         "parent",
         "parent_formal",
         "payload",
+        "quota_blocks",
+        "quota_directory",
+        "quota_epoch",
         "rdev",
         "recent",
         "size",
@@ -94,6 +97,7 @@ class Inode(ExtentOwner):
         self.xattr = self.xattr_inline = 0
         self.xattrs: XattrChain | None = None  # This is loaded when it is first needed (xattrstore.py).
         self.goal_data = self.goal_dinode = 0
+        self.quota_directory = self.quota_epoch = self.quota_blocks = 0
         self.payload = bytearray()  # stuffed content of a file, link or system file
         self.directory: Directory | None = None
         self.data: FileData | None = None
@@ -160,8 +164,11 @@ class Inode(ExtentOwner):
             self.xattr,
             self.goal_data,
             self.goal_dinode,
+            self.quota_directory,
+            self.quota_epoch,
             self.family,
             self.family_formal,
+            self.quota_blocks,
         )
         if payload:
             block[fmt.PAYLOAD_AT : fmt.PAYLOAD_AT + len(payload)] = payload
@@ -213,7 +220,7 @@ class Inode(ExtentOwner):
         self.atime_ns, self.mtime_ns, self.ctime_ns, self.btime_ns, self.rdev, self.flags = values[7:13]
         self.xattr_inline = values[16]
         self.parent, self.parent_formal, self.xattr, self.goal_data, self.goal_dinode = values[18:23]
-        self.family, self.family_formal = values[-2:]
+        self.quota_directory, self.quota_epoch, self.family, self.family_formal, self.quota_blocks = values[23:28]
 
     def forget_content(self) -> None:
         """The glock is about to be given up, so the cached content becomes invalid."""

@@ -28,12 +28,13 @@ FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
 PROTECTION: Final = "protection"
+QUOTAS: Final = "quotas"
 RANGES: Final = "ranges"
 RESTART: Final = "restart"
 UNWRITTEN: Final = "unwritten"
 XATTRS: Final = "xattrs"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (BLOCKS, CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, RANGES, RESTART, UNWRITTEN, XATTRS)
+SUPPORTED: Final = (BLOCKS, CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, QUOTAS, RANGES, RESTART, UNWRITTEN, XATTRS)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.

@@ -46,6 +46,7 @@ RGRP: Final = 3
 IOPEN: Final = 5
 FLOCK: Final = 6
 PLOCK: Final = 7
+QUOTA: Final = 8
 JOURNAL: Final = 9
 FAMILY: Final = 10
 RANGES: Final = 12

@@ -18,6 +18,7 @@ from corral.gfs.locking.glock import (
     JOURNAL,
     NOEXP,
     REQUEST,
+    SH,
     TRY,
     UN,
     Glock,
@@ -143,6 +144,12 @@ class Glocks:
             if drained is not None and not drained.done():
                 drained.set_result(None)
         self.pump()
+
+    def share(self, glock: Glock) -> None:
+        """Turns a hold in EX into one in SH, without a gap. The mount keeps its mode."""
+        assert glock.holders == -1, "GFS-1"
+        glock.holders = 2
+        self.drop(glock, SH)
 
     async def wait_drained(self, glock: Glock) -> None:
         """Waits until the reads and writes that are served during an invalidation have ended."""

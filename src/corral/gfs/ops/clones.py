@@ -207,7 +207,9 @@ class Clones:
         await families.run_of(family, number)
         count = family.counts.span_from(number, number + count) - number
         await volume.load_extents(extents, first, first + 1)
-        space = await families.space_for(extents.cost(first, 1), target.goal_data or target.number, target)
+        await volume.journal.wait_for_room()
+        goal = target.goal_data or target.number
+        space = await families.allocation.space_for_shared(extents.cost(first, 1), count, goal, target)
         try:
             family.counts.change(families.no_blocks, number, number + count, 1)
             extents.insert_shared(families.for_extents(space), first, number, count)

@@ -12,7 +12,7 @@ from typing import Final, final
 
 from corral.api.gfs import O_SYNC
 from corral.base.world import Buffer
-from corral.gfs.allocation import Allocation
+from corral.gfs.allocation import NO_ROOM, Allocation
 from corral.gfs.data import FileData
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
@@ -57,6 +57,7 @@ class Content:
         self.sharing: Final = Sharing(allocation)
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
+        self._shortage = ENOSPC  # This is the reason why the last short write has ended.
         # Bound once, because every write uses them.
         self._written: Final = glimpses.written
         self._handle: Final = handles.by_number.get
@@ -138,7 +139,7 @@ class Content:
                     # The kernel makes EIO of a short write by io_uring or libaio, and cuts the file as below.
                     raises = True
                     if not append and written < len(fitting):
-                        failure = OSError(ENOSPC, "no space left for the rest")
+                        failure = OSError(self._shortage, "no space left for the rest")
                 elif written < len(data):
                     outdated = offset + written if outdated < 0 else min(outdated, offset + written)
                 if failure is None and written:
@@ -203,12 +204,12 @@ class Content:
         if start + length > inode.size and inode.view.too_large(inode.size):
             data = memoryview(data)[: max(0, inode.size - start)]
         if len(data) and await self.write_held(inode, start, data) < len(data):
-            raise OSError(ENOSPC, "no space left for the holes behind a mapping")
+            raise OSError(self._shortage, "no space left for the holes behind a mapping")
         return length
 
     async def write_held(self, inode: Inode, start: int, data: Buffer) -> int:
         """Writes the bytes in as many steps as there are runs of blocks. Returns how many were written: fewer than
-        `data` has if the filesystem is full after the first step."""
+        `data` has if the filesystem or a quota is full after the first step."""
         if not inode.is_regular:
             raise OSError(EINVAL, "not a regular file")
         await self.before_change(inode)
@@ -245,8 +246,9 @@ class Content:
                 cache.put(at, view[at - start : upto - start], dirty=True)
                 at = upto
         except OSError as error:
-            if error.errno != ENOSPC or at == start:
+            if error.errno not in NO_ROOM or at == start:
                 raise
+            self._shortage = error.errno
         finally:
             # The size changes after the last step, so that a commit between two steps contains no part of an append.
             if at > max(start, inode.size):

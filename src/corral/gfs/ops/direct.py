@@ -17,6 +17,7 @@ from typing import Any, Final, final
 
 from corral.api.gfs import O_DIRECT, O_SYNC
 from corral.base.world import Buffer
+from corral.gfs.allocation import NO_ROOM
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK, CAPABLE, PROTECTED, TRUNCATING
 from corral.gfs.disk.inode import Inode
@@ -248,7 +249,7 @@ class Direct:
         try:
             return await thin.fill(inode, first, end)
         except OSError as error:
-            if error.errno != ENOSPC:
+            if error.errno not in NO_ROOM:
                 raise
             return []
 
@@ -305,7 +306,7 @@ class Direct:
                 volume.touch(inode)
                 volume.journal.running.flush_first = volume.device.flushes + 1  # GFS-6
         except OSError as error:
-            if error.errno != ENOSPC:
+            if error.errno not in NO_ROOM:
                 raise
             return Outcome.NOT_COVERED
         finally:

@@ -201,9 +201,9 @@ class FileOperations:
             raise OSError(EINVAL, "an owner or group is a number from 0 to 4294967295")
         inode, paged = self._inode_of(ino, handle), changes.size is not None
         with await self.volume.changes.enter(inode.number, paged=paged, urgent=paged and is_awaited(inode)):
-            return await self._setattr(inode, changes)
+            return await self._setattr(inode, changes, caller)
 
-    async def _setattr(self, inode: Inode, changes: Changes) -> tuple[Attributes, int]:
+    async def _setattr(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
         volume, kernel = self.volume, self._kernel
         if changes.size is not None:
             await self.content.set_size(inode, changes.size)
@@ -222,6 +222,8 @@ class FileOperations:
         try:
             if changes.size is None:  # `set_size` has checked the flags.
                 refuse_change(inode, adds=_is_touch(changes))
+            if volume.has_quotas:
+                await self.names.allocation.quotas.change_owner(inode, changes.uid, changes.gid, caller)
             _apply(inode, changes, volume.world.wall_ns())
             volume.touch(inode)
             return inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)

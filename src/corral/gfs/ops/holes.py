@@ -10,10 +10,10 @@ Invariants:
   GFS-54  A punch frees blocks outside its range only if they are unwritten, and fallocate has not reserved them.
 """
 
-from errno import EINVAL, ENOSPC
+from errno import EINVAL
 from typing import Final, final
 
-from corral.gfs.allocation import HeldGroups
+from corral.gfs.allocation import NO_ROOM, HeldGroups
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK, RESERVED
 from corral.gfs.disk.inode import Inode
@@ -136,7 +136,7 @@ async def _divide(content: Content, inode: Inode, extents: ExtentTree, first: in
     try:
         nodes = await content.thin.space_for_nodes(inode, cost)
     except OSError as error:
-        if error.errno != ENOSPC or cost > end - first:
+        if error.errno not in NO_ROOM or cost > end - first:
             raise
         return False
     try:
@@ -166,7 +166,7 @@ async def _free_units(content: Content, inode: Inode, extents: ExtentTree, first
                     await volume.walk_to(extents, logical)
                     await _free(content, inode, extents, logical, logical + count)
             except OSError as error:
-                if error.errno != ENOSPC:  # Without a block for a node, the unit stays inside its extent.
+                if error.errno not in NO_ROOM:  # Without a block for a node, the unit stays inside its extent.
                     raise
 
 

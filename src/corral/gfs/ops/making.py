@@ -15,6 +15,8 @@ from corral.gfs.disk.inode import S_IFDIR, S_IFLNK, S_IFMT, Inode
 from corral.gfs.disk.xattrs import LINK_REST, blocks_for
 from corral.gfs.locking.glock import EX, Glock
 from corral.gfs.ops.superblocks import FeatureSwitch
+from corral.gfs.quota.admission import NO_INTENTS, creating
+from corral.gfs.quota.tickets import Intent
 from corral.gfs.xattrstore import load_xattrs, put_xattrs
 
 BUSY_PAUSE: Final = MILLISECOND
@@ -48,9 +50,18 @@ class Making:
         self.creation: Final = creation
         self.xattrs: Final = xattrs
 
-    async def hold_block(self, new: NewFile, parent: Inode, growth: int, other: int = 0) -> None:
-        """Holds a free block for the dinode until `done`, in a group that also has `growth` blocks for a directory.
-        The group of the block `other` is held too, unless that is 0."""
+    async def hold_block(
+        self,
+        new: NewFile,
+        parent: Inode,
+        growth: int,
+        other: int = 0,
+        grown: Inode | None = None,
+        intents: list[Intent] = NO_INTENTS,
+    ) -> None:
+        """Holds a free block for the dinode until `done`, in a group that also has `growth` blocks for the directory
+        `grown`, or for the parent. The group of the block `other` is held too, unless that is 0. `intents` are those
+        of the rest of the step."""
         world = self.volume.world
         if new.mode & S_IFMT == S_IFLNK:
             if len(new.target) > fmt.PAYLOAD:
@@ -59,9 +70,11 @@ class Making:
             _inherit(new, default)
         else:
             new.mode &= ~(new.caller.umask & 0o777)
-        need = 1 + growth + (blocks_for(new.xattrs) if new.xattrs else 0)
+        blocks, goal = 1 + (blocks_for(new.xattrs) if new.xattrs else 0), parent.goal_dinode or parent.number
+        if self.volume.has_quotas:
+            intents = [*intents, creating(parent, new.caller, blocks)]
         while True:
-            space = await self.allocation.space_with(need, parent.goal_dinode or parent.number, parent, other)
+            space = await self.allocation.space_with(blocks + growth, goal, grown or parent, other, intents)
             try:
                 glock = await self.creation.find_free(space.rgrp, parent.goal_dinode)
             except BaseException:
@@ -86,6 +99,7 @@ class Making:
         if new.xattrs:
             del fresh.payload[fmt.PAYLOAD :]
             put_xattrs(new.space.for_inode(fresh), fresh, new.xattrs)
+        new.space.created(fresh)
         parent.goal_dinode = number
         volume.touch(fresh)
         creation.fetch_next(rgrp, number)

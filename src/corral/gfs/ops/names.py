@@ -485,12 +485,14 @@ class Names:
             raise OSError(ENOENT, "the file was removed")
         refuse_protected(inode)
         growth = await self.growth(directory, name, hashed)
-        space = await self.allocation.space_with(growth, target.number, target, 0 if inode.nlink else inode.number)
+        unnamed, intents = 0 if inode.nlink else inode.number, self.allocation.quotas.linking(inode, target)
+        space = await self.allocation.space_with(growth, target.number, target, unnamed, intents)
         try:
             directory.add(space, name, hashed, inode.formal, inode.number, inode.mode >> 12)
             if not inode.nlink:
                 self._count_first_name(inode)
             inode.nlink += 1
+            inode.quota_directory = target.quota_directory
             inode.ctime_ns = self.volume.world.wall_ns()
             self.volume.touch(inode)
             self.directory_changed(target, directory)

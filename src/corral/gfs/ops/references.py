@@ -234,7 +234,7 @@ class References:
         await self.freeing.free_blocks(inode)
         if inode.xattr:
             await free_xattrs(self.allocation, inode)
-        space = await self.allocation.space_of([inode.number], None)
+        space = await self.allocation.space_of([inode.number], inode)
         try:
             rgrp = space.rgrp
             if rgrp.state(inode.number) != fmt.UNLINKED:

@@ -19,6 +19,7 @@ from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
 from corral.gfs.ops.making import NewFile
 from corral.gfs.ops.names import Names, check_kind, check_name, removed
 from corral.gfs.protection import refuse_change, refuse_protected
+from corral.gfs.quota.admission import quota_in
 
 
 @final
@@ -45,6 +46,7 @@ class Renames:
         self.names: Final = names
         self.volume: Final = names.volume
         self.allocation: Final = names.allocation
+        self._moving: Final = names.allocation.quotas.moving
         self._kept: Final = names.volume.kernel.names
 
     async def rename(
@@ -174,24 +176,24 @@ class Renames:
         assert target.directory is not None
         hashed = name_hash(move.new_name)
         growth = await self.names.growth(target.directory, move.new_name, hashed)
-        space = await self._hold_space(move, growth, 0)
+        space = await self._hold_space(move, child, growth, 0)
         try:
-            grown = space.for_inode(target)
-            target.directory.add(grown, move.new_name, hashed, child.formal, child.number, child.mode >> 12)
+            target.directory.add(space, move.new_name, hashed, child.formal, child.number, child.mode >> 12)
             self._vacate(move, space)
             self._moved(child, source, target, move.new_name)
             self._parents_changed(move)
         finally:
             self._drop_space(move, space)
 
-    async def _hold_space(self, move: Move, growth: int, victim: int) -> HeldGroups:
+    async def _hold_space(self, move: Move, child: Inode, growth: int, victim: int) -> HeldGroups:
         """Holds `growth` free blocks or the group of the dinode `victim`, and the block of the whiteout."""
+        intents = self._moving(child, move.source, move.target)
         if move.whiteout is not None:
-            await self.names.making.hold_block(move.whiteout, move.source, growth, victim)
+            await self.names.making.hold_block(move.whiteout, move.source, growth, victim, move.target, intents)
             return move.whiteout.space
         if victim:
-            return await self.allocation.space_of([victim], None)
-        return await self.allocation.space(growth, move.target.number, move.target)
+            return await self.allocation.space_of([victim], None, intents)
+        return await self.allocation.space(growth, move.target.number, move.target, intents)
 
     def _drop_space(self, move: Move, space: HeldGroups) -> None:
         if move.whiteout is not None:
@@ -213,7 +215,7 @@ class Renames:
             check_kind(victim, directory_wanted=True)
         elif victim.is_directory:
             raise OSError(EISDIR, "is a directory")
-        space = await self._hold_space(move, 0, victim.number)
+        space = await self._hold_space(move, child, 0, victim.number)
         try:
             _replace(target, space, move.new_name, child)
             self._vacate(move, space)
@@ -227,7 +229,8 @@ class Renames:
 
     async def _exchange(self, move: Move, child: Inode, other: Inode) -> None:
         source, target = move.source, move.target
-        space = await self.allocation.space(0, target.number, None)
+        intents = self._moving(child, source, target) + self._moving(other, target, source)
+        space = await self.allocation.space(0, target.number, None, intents)
         try:
             _replace(target, space, move.new_name, child)
             _replace(source, space, move.name, other)
@@ -249,6 +252,7 @@ class Renames:
             child.parent, child.parent_formal = target.number, target.formal
             source.nlink -= 1
             target.nlink += 1
+        child.quota_directory = quota_in(target, child)
         child.ctime_ns = self.volume.world.wall_ns()
         self.volume.touch(child)
 

@@ -13,6 +13,7 @@ from contextlib import nullcontext
 from errno import EINVAL, ENOSPC
 from typing import Final, NamedTuple
 
+from corral.gfs.allocation import NO_ROOM
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
@@ -32,6 +33,7 @@ class _Before(NamedTuple):
     size: int
     blocks: int
     version: int
+    holes: int  # So many blocks of the range are not allocated.
 
 
 async def reserve(
@@ -44,7 +46,7 @@ async def reserve(
     gated: bool = False,
     unwritten: bool = False,
 ) -> None:
-    """Allocates the bytes [offset, end) of a file. Raises OSError(ENOSPC). With `gated`, each step is a separate
+    """Allocates the bytes [offset, end) of a file. Raises ENOSPC or EDQUOT. With `gated`, each step is a separate
     change, so a freeze need not wait for the whole call. Otherwise the caller has passed the gate."""
     volume = content.volume
     before = await _look(content, inode, offset, end)
@@ -57,12 +59,14 @@ async def reserve(
             try:
                 refuse_immutable(inode)
                 undo = undo and inode.content_version == version
+                if volume.has_quotas and at == offset and undo and before.holes:
+                    await content.allocation.quotas.require(inode, before.holes)
                 at = await _step(content, inode, at, end, keep_size=keep_size, unwritten=unwritten)
                 version = inode.content_version
                 if at >= end and not keep_size:
                     inode.view.extension_sent(before.size if undo else inode.size, inode.size, end)
             except OSError as error:
-                if error.errno == ENOSPC and undo:
+                if error.errno in NO_ROOM and undo:
                     await _give_back(content, inode, before)
                 raise
             finally:
@@ -80,11 +84,11 @@ async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Befor
             raise OSError(EINVAL, "not a regular file")
         extents = inode.extents
         last = await volume.last_extent(extents) if extents is not None else None
-        before = _Before(inode.size, last[0] + last[2] if last is not None else 0, inode.content_version)
         if extents is not None:
             count = await _in_holes(content, extents, first, first + count)
         elif end <= fmt.PAYLOAD:
             count = 0
+        before = _Before(inode.size, last[0] + last[2] if last is not None else 0, inode.content_version, count)
     finally:
         volume.drop(inode, SH)
     usage = await content.allocation.totals.usage()

@@ -6,10 +6,9 @@ file has extents. Each step that changes the tree leaves the file consistent, so
 Invariant GFS-41: a block becomes written only when its content is on the device, or dirty in the cache (GFS-6).
 """
 
-from errno import ENOSPC
 from typing import Final, final
 
-from corral.gfs.allocation import Allocation, HeldGroups
+from corral.gfs.allocation import NO_ROOM, Allocation, HeldGroups
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.extentnode import Extent
@@ -206,7 +205,7 @@ class Thin:
             await self.convert(inode, first, end, True)
             return
         except OSError as error:
-            if error.errno != ENOSPC:
+            if error.errno not in NO_ROOM:
                 raise
         volume, extents = self.volume, inode.extents
         assert extents is not None

@@ -51,7 +51,7 @@ async def master_again(
     for inode in found.values():
         if inode.extents is not None:
             names[b"journal%d" % await _slot_of(device, inode, superblock.uuid)] = inode
-        elif (kind := KINDS.get(inode.size)) is not None:
+        elif (kind := KINDS.get(inode.size % fmt.PAYLOAD)) is not None:  # A tally in use fills the payload.
             names[kind + b"%d" % counts[kind]] = inode
             counts[kind] += 1
     added = range(made, counts[b"quota_change"])

@@ -4,7 +4,7 @@
     2 journals: replayed (repair), or reported and then read as if they had been replayed
     3 every name from the roots down, every inode's blocks    -> the owner of each block, the names of each inode
     4 dinodes that no directory names                         -> lost+found; those without names are freed
-    5 bitmaps, group counts, statfs                           -> as steps 3 and 4 have found them
+    5 bitmaps, counts, statfs, quotas                         -> as steps 3 and 4 have found them
 
 No node may have the device mounted. Repairs are written directly to their places, and may be repeated. During a repair
 the superblock has the mark UNDER_REPAIR, with which no node can mount the filesystem.
@@ -45,6 +45,7 @@ from corral.gfs.tools.fsck.added import is_system, master_again
 from corral.gfs.tools.fsck.bitmap import Bitmaps
 from corral.gfs.tools.fsck.families import FamilyCheck
 from corral.gfs.tools.fsck.lostfound import Orphan, reattach
+from corral.gfs.tools.fsck.quotas import QuotaCheck
 from corral.gfs.tools.fsck.salvage import Salvaged, empty_root, salvage, salvage_xattrs
 
 FINDINGS_MAX: Final = 10_000
@@ -142,6 +143,7 @@ class Checker:
         self.superblock: Superblock
         self.system: dict[bytes, tuple[int, int]] = {}
         self.bitmaps: Bitmaps
+        self.quotas: Final = QuotaCheck(self)
         self.known: dict[int, Known] = {}
         self.bad: set[int] = set()  # inodes that cannot be read
         self.unplaced: int | None = None  # the first slot whose journal cannot be found
@@ -208,6 +210,7 @@ class Checker:
         for meta in self.replaced.values():
             await self.write_meta(meta)
         await self._links()
+        await self.quotas.compare(has_orphans=bool(self.lost))
         await self._compare()
         await self._statfs()
         await self._formal_numbers()
@@ -215,6 +218,7 @@ class Checker:
             await self.device.flush()
             if self.lost:
                 await reattach(self.world, self.device.disk, self.lost)
+            await self.quotas.recount()
             await self._admit_mounts()
         self.note("done", 1, 1)
 
@@ -459,6 +463,7 @@ class Checker:
         if other != number:
             self.found("formal number", number, f"inodes {other} and {number} share the formal number {inode.formal}")
         self.known[number] = known
+        self.quotas.add(inode)
         self.report.inodes += 1
         return known
 

@@ -1,0 +1,1 @@
+"""Quotas for users, groups and directories (docs/design/quotas.md)."""
