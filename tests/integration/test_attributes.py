@@ -1,6 +1,7 @@
 """Extended attributes, ACLs and the flags of chattr on the mounts of three nodes, beside a local filesystem."""
 
 import ctypes
+import fcntl
 import os
 import subprocess
 import sys
@@ -17,6 +18,7 @@ pytestmark = [*needs_fuse, pytest.mark.root]
 
 NAMES = ("a", "b", "d", "d/a", "d/b")
 USERS = (0, 7, 8, 9)
+FS_IOC_SETFLAGS = 0x40086602
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -121,7 +123,13 @@ def test_chattr_on_one_node_protects_a_file_on_all(mounted):
     refused = ["rm -f log", "echo two > log", "echo two >> fixed", "mv fixed moved", "chmod 777 fixed", "chattr +c log"]
     shell("echo two >> log\n" + "\n".join(f"if ({each}); then exit 1; fi" for each in refused), mounted.mount(2))
     assert shell("lsattr log fixed | tr -d -; cat log fixed", mounted.mount(3)) == "a log\nid fixed\none\ntwo\none\n"
-    shell("chattr -ai log fixed; rm log fixed", mounted.mount(2))
+    with open(mounted.mount(2) / "log") as file:
+        before = os.fstat(file.fileno()).st_ctime_ns
+        shell("chattr +d log", mounted.mount(2))
+        before, earlier = os.fstat(file.fileno()).st_ctime_ns, before
+        fcntl.ioctl(file, FS_IOC_SETFLAGS, bytes(8))
+        assert os.fstat(file.fileno()).st_ctime_ns > before > earlier
+    shell("chattr -i fixed; rm log fixed", mounted.mount(2))
 
 
 def test_a_temporary_file_gets_its_name_after_a_restart_of_its_node(mounted):

@@ -58,3 +58,4 @@ class FileFlags:
                 volume.touch(inode)
             finally:
                 volume.drop(inode, EX)
+        await volume.kernel.void_replies(inode)  # The kernel does not expect an ioctl to change the ctime.
