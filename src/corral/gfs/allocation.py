@@ -231,7 +231,7 @@ class Allocation:
             _cancel(ticket)
             raise
 
-    async def space_for_run(self, count: int, spare: int, goal: int, inode: Inode) -> "HeldGroups | None":
+    async def space_for_run(self, count: int, spare: int, goal: int, inode: Inode | None) -> "HeldGroups | None":
         """Holds a group with a free run of `count` blocks and `spare` more blocks. Returns None if the next few groups
         have no such run, or if a quota has no room for it."""
         try:

@@ -1,8 +1,8 @@
 """Files that share blocks, on three mounts, against a model: at each read, after a kill, and after a power loss.
 
 Programs on all mounts clone, write, map, punch, zero, cut and remove five files at the same time. One program uses a
-file at a time, so each file has one history. On every third seed the disk is almost full. One mount is killed. Then the
-log of the device is cut as in `gfs_crash`:
+file at a time, so each file has one history. On every third seed the disk is almost full, and on every fourth the
+files count for quotas. One mount is killed. Then the log of the device is cut as in `gfs_crash`:
 
   * a read returns exactly the model's bytes, so no change of one file shows in another (GFS-67);
   * after a crash or ENOSPC, each byte is that of the version that was synced last, or of a later one (GFS-70, GFS-71);
@@ -200,9 +200,10 @@ class Opened:
 
 
 class Play:
-    def __init__(self, cluster, rng, *, is_full):
+    def __init__(self, cluster, rng, *, is_full, has_quotas):
         self.cluster, self.rng, self.is_full = cluster, rng, is_full
         self.histories = [History(name, cluster.disk.log) for name in NAMES]
+        self.has_quotas = has_quotas
         self.pumps = {}
         self.writes = self.clones = self.refused = self.operations = 0
 
@@ -302,6 +303,8 @@ class Play:
         await cluster.begin()
         for node in cluster.nodes:
             self.prepare(node)
+        if self.has_quotas:
+            await cluster.nodes[0].filesystem.switch_quotas(on=True)
         if self.is_full:
             await self.fill(cluster.nodes[0].filesystem, rng.randrange(30, 90))
         await cluster.nodes[0].filesystem.sync()
@@ -352,7 +355,7 @@ def run(seed, steps=12, cuts=CUTS, story=None):
         base = bytearray(cluster.disk.content)
         cluster.disk.log = log = []
         cluster.story, cluster.story_time = story, log.__len__
-        play = Play(cluster, rng, is_full=seed % 3 == 2)
+        play = Play(cluster, rng, is_full=seed % 3 == 2, has_quotas=seed % 4 == 1)
         try:
             begun = cluster.world.run(play.run(steps))
         except ViolationError as error:

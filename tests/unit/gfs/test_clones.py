@@ -2,13 +2,14 @@
 
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from errno import EBADF, EFBIG, EINVAL, EIO, ENOSPC, EOPNOTSUPP, EPERM, EROFS
+from errno import EBADF, EDQUOT, EFBIG, EINVAL, EIO, ENOSPC, EOPNOTSUPP, EPERM, EROFS
 from itertools import count
 from typing import Any
 
 import msgspec
 import pytest
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted, on_sparse_disk
+from tests.support.gfs.quotas import check_counted
 from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_IMMUTABLE, O_DIRECT, O_DSYNC, Caller, Changes
@@ -168,6 +169,23 @@ def test_a_protected_file_can_be_the_source_and_not_the_target() -> None:
         m.run(m.fs.set_flags(m.ino(name), FLAG_IMMUTABLE, Caller(0, 0, 1)))
     assert errno_of(lambda: m.run(m.fs.clone(reader, 0, writer, 0, MIB, kill_suidgid=False))) == EPERM
     assert clone(m, "a", "c") == len(CONTENT)
+    m.unmount_clean()
+
+
+def test_a_clone_counts_for_its_quota_and_can_be_overwritten_at_the_limit() -> None:
+    m = twins()
+    m.run(m.fs.switch_quotas(on=True))
+    m.touch("c")
+    used = m.run(m.fs.get_quota("user", ME.uid)).used_bytes
+    assert used > 2 * len(CONTENT)
+    m.run(m.fs.set_quota("user", ME.uid, used, 0))
+    assert errno_of(lambda: clone(m, "a", "c")) == EDQUOT
+    m.write("b", b"x" * MIB)
+    m.run(check_counted(m.fs))
+    m.truncate("b", 0)
+    assert clone(m, "a", "c") == len(CONTENT)
+    assert m.run(m.fs.get_quota("user", ME.uid)).used_bytes == used
+    m.run(check_counted(m.fs))
     m.unmount_clean()
 
 

@@ -17,6 +17,8 @@ from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
 from corral.gfs.families import Families, done
+from corral.gfs.quota.admission import NO_INTENTS
+from corral.gfs.quota.tickets import Ticket
 from corral.gfs.volume import Volume
 
 UNIT: Final = 256  # Blocks are copied in aligned units of 1 MiB.
@@ -96,22 +98,27 @@ class Sharing:
         logical, physical, _, _ = extents.find(first)
         shift = physical - logical
         family = await families.hold(inode)
+        ticket: Ticket | None = None
         try:
             start, references, length = await families.run_of(family, first + shift)
             if references == 1:
                 await self._take_over(family, inode, first, start - shift, start + length - shift)
                 return first, first
             low, high = max(low, start - shift), min(high, start + length - shift)
-            spare = extents.cost(first, 2) + family.counts.cost(start, 2)
+            spare = extents.cost(first, 2)
+            if self.volume.has_quotas:  # The file counts its new blocks in place of the old ones, so only nodes add.
+                ticket = await self.allocation.quotas.admit(inode, spare, NO_INTENTS)
+            spare += family.counts.cost(start, 2)
             goal = inode.goal_data or inode.number
-            space = await self.allocation.space_for_run(high - low, spare, goal, inode)
+            space = await self.allocation.space_for_run(high - low, spare, goal, None)
             if space is None:
                 low, high = first, min(end, high)
-                space = await self.allocation.space(1 + spare, goal, inode)
+                space = await self.allocation.space(1 + spare, goal, None)
             try:
-                number, count = space.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
+                own = space.for_inode(inode)
+                number, count = own.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
                 low = min(first, high - count)
-                extents.move(space, low, low + count, number, written)
+                extents.move(own, low, low + count, number, written)
                 family.counts.carve(families.for_counts(space), low + shift, low + count + shift)
                 inode.goal_data = number + count
                 self._lower(family, inode, low + shift, low + count + shift)
@@ -119,6 +126,8 @@ class Sharing:
                 space.done()
             return low, low + count
         finally:
+            if ticket is not None:
+                ticket.end()
             families.drop(family)
 
     def _lower(self, family: Family, inode: Inode, first: int, end: int) -> None:
