@@ -51,10 +51,14 @@ def demotions(mounted, node):
     return glocks["demotions"]
 
 
-def test_ls_and_du_leave_a_file_with_its_direct_writer(mounted):
-    image = mounted.mount(1) / "images/image"
+@pytest.mark.parametrize("labels", [[], ["user.label"]], ids=["plain", "with an attribute"])
+def test_ls_and_du_leave_a_file_with_its_direct_writer(mounted, labels):
+    images = f"images{len(labels)}"
+    image = mounted.mount(1) / images / "image"
     image.parent.mkdir()
     file = os.open(image, os.O_CREAT | os.O_RDWR | os.O_DIRECT)
+    for label in labels:
+        os.setxattr(file, label, b"guest")
     data = mmap.mmap(-1, 1 << 16)
     data.write(b"x" * len(data))
 
@@ -62,9 +66,10 @@ def test_ls_and_du_leave_a_file_with_its_direct_writer(mounted):
         """Returns whether the writer has kept all its locks."""
         os.write(file, data)
         written, before = os.fstat(file), demotions(mounted, 1)
-        for directory in (mounted.mount(node) / "images" for node in (2, 3)):
+        for directory in (mounted.mount(node) / images for node in (2, 3)):
             seen = (directory / "image").stat()
             assert (seen.st_size, seen.st_mtime_ns) == (written.st_size, written.st_mtime_ns), "GFS-46"
+            assert os.listxattr(directory / "image") == labels
             assert f" {written.st_size} " in output("ls", "-l", directory)
             assert int(output("du", "-sB1", directory).split()[0]) >= written.st_size
         return demotions(mounted, 1) == before
@@ -75,7 +80,7 @@ def test_ls_and_du_leave_a_file_with_its_direct_writer(mounted):
     try:
         # The directory is handed over first, and the node also gives up locks for its periodic work.
         until(three_in_a_row, "listings without a hand-over")
-        assert (mounted.mount(2) / "images/image").read_bytes() == b"x" * os.fstat(file).st_size
+        assert (mounted.mount(2) / images / "image").read_bytes() == b"x" * os.fstat(file).st_size
         until(three_in_a_row, "listings without a hand-over, after a read")
     finally:
         os.close(file)

@@ -117,7 +117,7 @@ class GfsFilesystem:
             self.allocation, self.creation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS)
         )
         self.names = Names(self.making, self.references, Prefetch(volume, self.glimpses))
-        self.xattrs = Xattrs(self.allocation, self.making.xattrs)
+        self.xattrs = Xattrs(self.allocation, self.making.xattrs, self.glimpses)
         self.file_flags = FileFlags(volume, FeatureSwitch(self.superblocks, fmt.PROTECTED_FILES, PROTECTION))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)

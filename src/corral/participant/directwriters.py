@@ -24,6 +24,7 @@ from corral.gfs.ops.glimpses import IDLE_AFTER, Glimpses
 from corral.wire.codec import Codec
 
 FILES_MAX: Final = 16384  # A mount announces at most this many files. Further ones are handed over.
+XATTRS_MAX: Final = 32  # An answer has the names of the extended attributes unless there are more.
 RETRACT_PAUSE: Final = IDLE_AFTER  # Files are retracted this often, so a program that reopens a file sends little.
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -60,6 +61,7 @@ class Glimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
     atime_ns: Time
     mtime_ns: Time
     ctime_ns: Time
+    xattrs: Annotated[list[bytes], msgspec.Meta(max_length=XATTRS_MAX)] | None = None
 
 
 class NotGlimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
@@ -175,7 +177,18 @@ class DirectWriters:
     # --- questions ---------------------------------------------------------------------------------------------------
 
     async def ask(self, number: int, formal: int, /) -> Attributes | None:
-        """Implements `Writers.ask`. Two mounts have a file open while a virtual machine migrates, so all are asked."""
+        seen = await self._ask(number, formal)
+        if seen is None:
+            return None
+        mode, times = stat.S_IFREG | seen.permissions, (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
+        return Attributes(number, mode, seen.nlink, seen.uid, seen.gid, 0, seen.size, seen.sectors, *times)
+
+    async def ask_xattrs(self, number: int, formal: int, /) -> list[bytes] | None:
+        seen = await self._ask(number, formal)
+        return None if seen is None else seen.xattrs
+
+    async def _ask(self, number: int, formal: int) -> Glimpsed | None:
+        """Asks all mounts that have announced the file, because two have it open while a virtual machine migrates."""
         writers = sorted(member for member, files in self._files.items() if number in files)
         if not writers or self._round is None or self._glimpses is None:
             return None
@@ -186,24 +199,22 @@ class DirectWriters:
         try:
             for member in writers:
                 self._send(member, CODEC.encode(Glimpse(asked, number, formal)))
-            seen = await question.answer
+            return await question.answer
         finally:
             timer.cancel()
             del self._questions[asked]
-        if seen is None:
-            return None
-        mode, times = stat.S_IFREG | seen.permissions, (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
-        return Attributes(number, mode, seen.nlink, seen.uid, seen.gid, 0, seen.size, seen.sectors, *times)
 
     def _answer(self, question: Glimpse) -> Glimpsed | NotGlimpsed:
         glimpses = self._glimpses
         if glimpses is not None and question.file in self._announced and not glimpses.is_written_here(question.file):
             self._retract(glimpses)  # Otherwise a listing would ask in vain for each closed file, and prefetch none.
         seen = None if glimpses is None else glimpses.answer(question.file, question.formal)
-        if seen is None:
+        if glimpses is None or seen is None:
             return NotGlimpsed(question.number)
+        names = glimpses.xattrs_of(question.file)
+        names = None if names is None or len(names) > XATTRS_MAX else names
         mode, times = stat.S_IMODE(seen.mode), (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
-        return Glimpsed(question.number, mode, seen.nlink, seen.uid, seen.gid, seen.size, seen.blocks, *times)
+        return Glimpsed(question.number, mode, seen.nlink, seen.uid, seen.gid, seen.size, seen.blocks, *times, names)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
         """Handles the messages about direct writes and glimpses, and returns all other payloads."""

@@ -18,6 +18,7 @@ TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[M
 TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
 TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
 TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange", list[bytes]: "array of bytes"}
+TYPES |= {list[bytes] | None: "array of bytes or nil"}
 
 MODULES = (wire, devicesights, directwriters, gracekeeper, parcels)
 CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
@@ -31,7 +32,7 @@ VERSION_1 = [
     (devicesights.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
     (directwriters.DirectWrites([1, 2], [3]), "9305 920102 9103"),
     (directwriters.Glimpse(1, 2, 3), "9406 010203"),
-    (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1), "9b07 0102030405 0607 0809ff"),
+    (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1, [b"a"]), "9c07 0102030405 0607 0809ff 91c40161"),
     (directwriters.NotGlimpsed(1), "9208 01"),
     (gracekeeper.Keep(1, ME, 4, [KeptRange(5, True, 1, 0, 6)]), "9509 01 93010203 04 91 9505c3010006"),
     (gracekeeper.Kept(1), "920a 01"),

@@ -17,6 +17,7 @@ Invariants:
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, Protocol, final
 
 from corral.api.gfs import O_DIRECT, Attributes, Entry
@@ -26,6 +27,7 @@ from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, UN, Glock
 from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.volume import Volume
+from corral.gfs.xattrstore import load_xattrs
 
 # A file is busy after two writes that lie between BUSY_AFTER and IDLE_AFTER apart. So a file that is written in one go
 # causes no message.
@@ -48,6 +50,9 @@ class Writers(Protocol):
 
     async def ask(self, number: int, formal: int, /) -> Attributes | None:
         """Returns the result of `Glimpses.answer` on a mount that has announced the file, or None."""
+
+    async def ask_xattrs(self, number: int, formal: int, /) -> list[bytes] | None:
+        """Returns the result of `Glimpses.xattrs_of` on such a mount, or None."""
 
 
 @final
@@ -110,6 +115,25 @@ class Glimpses:
         attributes.size = inode.size  # a size is hidden only from the kernel of this node
         return attributes
 
+    def xattrs_of(self, number: int) -> list[bytes] | None:
+        """Returns the names of the extended attributes of a file for which `answer` has just succeeded. If they are not
+        in memory, it returns None and loads them, because `ls -l` asks for them after its `stat`."""
+        inode = self.volume.inodes.by_number[number]
+        if inode.xattrs is not None:
+            return list(inode.xattrs.values(inode.flags))
+        if not inode.xattr:
+            return []
+        if self.volume.locks.try_hold(inode.glock, SH):
+            self.volume.world.spawn(self._load_xattrs(inode), "gfs: load extended attributes")
+        return None
+
+    async def _load_xattrs(self, inode: Inode) -> None:
+        try:
+            with suppress(OSError):  # The mount that has asked then reads them itself, and reports the error.
+                await load_xattrs(self.volume, inode)
+        finally:
+            self.volume.drop(inode, SH)
+
     def _is_newest(self, inode: Inode) -> bool:
         """Returns whether no other node can have changed the file (GFS-46). Without a lease, this node may have lost
         its locks and not know it."""
@@ -139,6 +163,13 @@ class Glimpses:
         if attributes is not None:
             inode.view.glimpse_sent(attributes.size)
         return attributes
+
+    async def listxattr(self, inode: Inode) -> list[bytes] | None:
+        """Returns the names of the extended attributes, or None if the glock is needed."""
+        if self.writers is None or not self._is_worth_asking(inode.number):
+            return None
+        names = await self.writers.ask_xattrs(inode.number, inode.formal)
+        return names if self._may_glimpse(inode.number) else None
 
     async def lookup(self, number: int, formal: int, place: Place) -> Entry | None:
         """Returns the reply to a LOOKUP that has found this file, or None if the glock is needed."""

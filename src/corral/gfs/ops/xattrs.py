@@ -14,6 +14,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import S_IFLNK, S_IFMT, Inode
 from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
 from corral.gfs.locking.glock import EX, IO, SH
+from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.superblocks import FeatureSwitch
 from corral.gfs.protection import refuse_protected
 from corral.gfs.xattrstore import load_xattrs, store_xattrs
@@ -27,7 +28,8 @@ ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 class Xattrs:
     """Implements `corral.api.gfs.ExtendedAttributes`. `switch` is set by the first attribute that needs a block."""
 
-    def __init__(self, allocation: Allocation, switch: FeatureSwitch) -> None:
+    def __init__(self, allocation: Allocation, switch: FeatureSwitch, glimpses: Glimpses) -> None:
+        self._glimpses: Final = glimpses
         self._allocation: Final = allocation
         self._volume: Final = allocation.volume
         self._switch: Final = switch
@@ -44,17 +46,18 @@ class Xattrs:
         return [name for name in await self._read(ino, b"", 0) if name != LINK_REST]
 
     async def _read(self, ino: int, name: bytes, flag: int) -> dict[bytes, bytes]:
-        """Returns the attributes, or none of them if the dinode lacks the `flag` of the wanted one."""
+        """Returns attributes, among which is `name` if it exists. `flag` is its flag in the dinode, or 0. An empty
+        `name` asks for all names, whose values may be missing."""
         volume = self._volume
         if not volume.knows_size:
             await volume.learn_size()  # The superblock shows whether any file can have attributes.
         inode = volume.inodes.known(ino)
-        is_glimpsed = inode.view.glimpsed and not inode.loaded
-        if (is_glimpsed or name not in ACLS) and not self._switch.is_on:
+        names = await self._names_without_glock(inode, name)
+        if names is not None and name not in names:
             volume.refuse()
             if name in ACLS:
                 inode.view.acl_sent(glimpsed=True)
-            return {}
+            return dict.fromkeys(names, b"")
         # The kernel asks for the capabilities before a write, which needs EX. It holds its lock of the inode meanwhile,
         # and a demotion may wait for that lock, so the flag IO is needed.
         state = EX if name == CAPABILITY and inode.write_opens else SH
@@ -68,6 +71,14 @@ class Xattrs:
             return values
         finally:
             volume.drop(inode, state)
+
+    async def _names_without_glock(self, inode: Inode, wanted: bytes) -> list[bytes] | None:
+        """Returns the names of the attributes if they can be known without the glock. So `ls -l` takes no file away
+        from a writer on another node. Other questions for an ACL take the glock, so that the kernel can keep it."""
+        is_glimpsed = inode.view.glimpsed and not inode.loaded
+        if not self._switch.is_on:
+            return [] if is_glimpsed or wanted not in ACLS else None
+        return await self._glimpses.listxattr(inode) if is_glimpsed else None
 
     # --- changing ----------------------------------------------------------------------------------------------------
 
