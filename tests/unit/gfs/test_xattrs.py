@@ -11,9 +11,11 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import O_DIRECT, RENAME_WHITEOUT, ROOT, XATTR_CREATE, XATTR_REPLACE, Caller, Changes
+from corral.gfs.changes import CLOSED, OPEN
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.view import KernelView
+from corral.gfs.locking.glock import EX, SH
 
 CAPABILITY = b"security.capability"
 
@@ -224,6 +226,18 @@ def test_a_repair_removes_a_link_whose_target_has_lost_its_end():
     m.mount()
     assert m.ls("") == []
     m.unmount_clean()
+
+
+@pytest.mark.parametrize(("level", "state"), [(OPEN, EX), (CLOSED, SH)])
+def test_the_question_before_a_write_takes_the_lock_for_it_except_in_a_freeze(level, state):
+    """A write that waits for the thaw keeps a page locked, so its node could not give EX up for a reader."""
+    pair = Pair()
+    ino = pair.file(b"")
+    pair.run(pair.one.open(ino, O_RDWR, ME))
+    pair.run(pair.two.setxattr(ino, b"user.a", b"", 0, ME))
+    pair.one.volume.changes.close(level)
+    assert pair.run(pair.one.getxattr(ino, CAPABILITY)) is None
+    assert pair.state(ino) == state
 
 
 def test_an_acl_in_the_kernel_is_dropped_before_another_node_changes_it():

@@ -8,6 +8,7 @@ from typing import Final, final
 
 from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller
 from corral.gfs.allocation import Allocation
+from corral.gfs.changes import OPEN
 from corral.gfs.creation import S_ISGID
 from corral.gfs.disk import acl
 from corral.gfs.disk import format as fmt
@@ -58,9 +59,9 @@ class Xattrs:
             if name in ACLS:
                 inode.view.acl_sent(glimpsed=True)
             return dict.fromkeys(names, b"")
-        # The kernel asks for the capabilities before a write, which needs EX. It holds its lock of the inode meanwhile,
-        # and a demotion may wait for that lock, so the flag IO is needed.
-        state = EX if name == CAPABILITY and inode.write_opens else SH
+        # The kernel asks for the capabilities before a write, which needs EX unless it must wait for a thaw. It holds
+        # its lock of the inode meanwhile, and a demotion may wait for that lock, so the flag IO is needed.
+        state = EX if name == CAPABILITY and inode.write_opens and volume.changes.level == OPEN else SH
         await volume.hold(inode, state, IO)
         try:
             values = await load_xattrs(volume, inode) if inode.xattr and not flag & ~inode.flags else {}
