@@ -89,7 +89,7 @@ RELEASES = {"unlock", "resign", "give_back"}
 
 # By the name of a parameter.
 ARGUMENTS = {
-    **dict.fromkeys(("name", "resource", "topic", "path", "path1", "target", "existing", "key"), "other"),
+    **dict.fromkeys(("name", "resource", "topic", "path", "path1", "source", "target", "existing", "key"), "other"),
     **dict.fromkeys(("new", "path2"), "new"),
     **dict.fromkeys(("data", "value", "old", "job", "group_id", "member_id"), b"data"),
     **dict.fromkeys(("size", "offset", "uid", "gid", "atime_ns", "mtime_ns", "id", "number", "mode"), 1),
