@@ -53,6 +53,12 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
+def is_gfs(request: pytest.FixtureRequest) -> bool:
+    """Only the real filesystem has whiteouts and extended attributes."""
+    return request.node.callspec.params["server"] == GFS
+
+
+@pytest.fixture
 def here(server: Server, request: pytest.FixtureRequest) -> Path:
     """A directory of the mount for this test."""
     path = server.mountpoint / str(request.node.originalname)
@@ -189,13 +195,19 @@ def test_rename_replaces_and_refuses(here: Path) -> None:
     assert os.stat(here / "dir").st_nlink == links - 1
 
 
-def test_rename_flags(here: Path) -> None:
+def test_rename_flags(here: Path, is_gfs: bool) -> None:
     (here / "a").write_bytes(b"a")
     (here / "b").write_bytes(b"b")
     assert _renameat2(here / "a", here / "b", 1) == errno.EEXIST
     assert _renameat2(here / "a", here / "b", 2) == 0
     assert ((here / "a").read_bytes(), (here / "b").read_bytes()) == (b"b", b"a")
-    assert _renameat2(here / "a", here / "b", 4) == errno.EINVAL
+    assert _renameat2(here / "a", here / "b", 6) == errno.EINVAL
+    if is_gfs:
+        assert _renameat2(here / "a", here / "b", 4) == 0
+        assert stat.S_ISCHR((here / "a").stat().st_mode)
+        assert (here / "b").read_bytes() == b"b"
+    else:
+        assert _renameat2(here / "a", here / "b", 4) == errno.EINVAL
 
 
 def _renameat2(old: Path, new: Path, flags: int) -> int:
@@ -438,11 +450,11 @@ def test_offsets_that_no_file_has_are_refused(here: Path) -> None:
         os.close(directory)
 
 
-def test_missing_objects_are_reported(here: Path) -> None:
+def test_missing_objects_are_reported(here: Path, is_gfs: bool) -> None:
     (here / "file").write_bytes(b"copy me")
     with raises(errno.EOPNOTSUPP):
-        os.setxattr(here / "file", "user.x", b"1")
-    with raises(errno.EOPNOTSUPP):
+        os.setxattr(here / "file", "other.x" if is_gfs else "user.x", b"1")
+    with raises(errno.ENODATA if is_gfs else errno.EOPNOTSUPP):
         os.getxattr(here / "file", "user.x")
     with open(here / "file", "rb") as file, open(here / "copy", "wb") as copy:
         with raises(errno.ENOTTY):

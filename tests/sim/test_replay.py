@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from corral.fence.engine import FenceEngine
+from corral.gfs.families import Families
 from tests.sim import replay
 from tests.sim.bodies import BODIES
 from tests.support.plants import (
+    attribute_plants,
     change_plants,
     cman_plants,
     comm_plants,
@@ -41,6 +43,17 @@ def failure_is_success(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FenceEngine, method, bug)
 
 
+def every_file_seems_the_last(patch: pytest.MonkeyPatch) -> None:
+    """A file takes a shared block for its own, although other files still have it."""
+    run_of = Families.run_of
+
+    async def alone(self: Families, *arguments: Any) -> tuple[int, int, int]:
+        start, _, length = await run_of(self, *arguments)
+        return start, 1, length
+
+    patch.setattr(Families, "run_of", alone)
+
+
 PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "cman": (lambda patch: cman_plants.echo_outsiders(patch.setattr), "CMAN-10"),
     "cman.changes": (lambda patch: change_plants.no_node_catches_up(patch.setattr), "CMAN-11"),
@@ -59,6 +72,8 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.busy": (gfs_plants.commit_without_flush, "GFS-6"),
     "gfs.direct": (gfs_plants.withdraw_without_a_drain, "GFS-38"),
     "gfs.thin": (gfs_plants.a_flush_is_always_enough, "GFS-52"),
+    "gfs.attributes": (attribute_plants.keep_attributes_without_the_glock, "GFS-58"),
+    "gfs.clones": (every_file_seems_the_last, "GFS-68"),
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
     "gfs.quotas": (quota_plants.a_run_is_never_shortened, "GFS-63"),
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),

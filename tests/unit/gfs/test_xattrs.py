@@ -7,13 +7,13 @@ import pytest
 from tests.support.engines import gfs_attributes
 from tests.support.gfs.acls import ACCESS, DEFAULT, NO_ID, acl_of, encode, minimal
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted, fails
+from tests.support.plants.attribute_plants import keep_attributes_without_the_glock
 from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import O_DIRECT, RENAME_WHITEOUT, ROOT, XATTR_CREATE, XATTR_REPLACE, Caller, Changes
 from corral.gfs.changes import CLOSED, OPEN
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.view import KernelView
 from corral.gfs.locking.glock import EX, SH
 
@@ -34,14 +34,7 @@ def test_attributes_follow_the_model_on_all_nodes_and_after_each_crash():
 
 @caught_by("GFS-58", test_attributes_follow_the_model_on_all_nodes_and_after_each_crash)
 def test_attributes_outlive_their_glock(monkeypatch):
-    forget = Inode.forget_content
-
-    def keeping(self):
-        kept = self.xattrs
-        forget(self)
-        self.xattrs = kept
-
-    monkeypatch.setattr(Inode, "forget_content", keeping)
+    keep_attributes_without_the_glock(monkeypatch)
 
 
 def test_each_limit_is_reached_and_none_is_exceeded():
