@@ -382,8 +382,8 @@ class HeldGroups:
         self._ticket = ticket
         return self
 
-    def for_inode(self, inode: Inode) -> "HeldGroups":
-        """Returns the same holds for the blocks of another inode. The result needs no `done`."""
+    def for_inode(self, inode: Inode | None) -> "HeldGroups":
+        """Returns the same held groups for the blocks of another inode, or of none. The result needs no `done`."""
         other = HeldGroups(self._volume, self._allocation, self.rgrps, inode)
         other.rgrp = self.rgrp
         return other

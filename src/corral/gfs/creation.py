@@ -134,11 +134,9 @@ class Creation:
         """Sets the first content of a new inode. `target`: the content of a symbolic link or system file."""
         now = self.volume.world.wall_ns()
         kind = mode & S_IFMT
-        inode.uid, inode.gid = caller.uid, caller.gid
-        if parent.mode & S_ISGID:
-            inode.gid = parent.gid
-            if kind == S_IFDIR:
-                mode |= S_ISGID
+        inode.uid, inode.gid = caller.uid, group_in(parent, caller)
+        if kind == S_IFDIR:
+            mode |= parent.mode & S_ISGID
         inode.mode = mode
         inode.rdev = rdev
         inode.blocks = 1
@@ -159,3 +157,8 @@ class Creation:
             inode.directory = Directory(inode)
             inode.payload = bytearray()
         inode.loaded = inode.never_shared = True
+
+
+def group_in(parent: Inode, caller: Caller) -> int:
+    """Returns the group of a file that `caller` creates in the directory `parent`."""
+    return parent.gid if parent.mode & S_ISGID else caller.gid

@@ -25,7 +25,7 @@ SHED_STEP: Final = 2  # So many families are examined for each hold above FAMILI
 
 @final
 class Families:
-    """Each method raises EIO if it needs a damaged block of a family."""
+    """Holds and changes the families of one mount. Each method raises EIO if it needs a damaged block of one."""
 
     def __init__(self, allocation: Allocation) -> None:
         self.volume: Final[Volume] = allocation.volume
@@ -193,7 +193,7 @@ class Families:
         """Returns the source of a family's nodes, which count for no file."""
         if space is None:
             return self.no_blocks
-        return HeldGroups(self.volume, self.allocation, space.rgrps, None)
+        return space.for_inode(None)
 
 
 def done(space: HeldGroups | None) -> None:

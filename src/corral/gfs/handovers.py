@@ -94,8 +94,8 @@ class HandOvers:
     # --- the lock manager --------------------------------------------------------------------------------------------
 
     def requesting(self, glock: Glock, request: Request) -> None:
-        """Completes a request before it is submitted. Only a conversion reads the value, because a new lock is granted
-        only if no other node is in its way. So a node that works alone moves no values."""
+        """Makes a lock request read or write the value block. Only a conversion reads it, because a new lock is
+        granted only if no other node is in its way. So a node that works alone moves no values."""
         if self.post is None or glock.kind not in BLOCK_TYPES:
             return
         if glock.target > glock.state:

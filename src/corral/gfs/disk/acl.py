@@ -55,7 +55,7 @@ def mode_of(acl: bytes) -> int:
 
 
 def with_mode(acl: bytes, mode: int) -> bytes:
-    """Returns the list of a file that has these permission bits."""
+    """Returns `acl` with the entries of the owner, the group class and all others taken from `mode`."""
     entries = _entries(acl)
     for index, shift in ((0, 6), (-2, 3), (-1, 0)):
         entries[index] = entries[index][0], mode >> shift & 7, entries[index][2]

@@ -62,7 +62,7 @@ class XattrChain:
         return self.blocks[0].number if self.blocks else 0
 
     def values(self, flags: int) -> dict[bytes, bytes]:
-        """Returns a copy of the attributes that count in a dinode with these flags."""
+        """Returns a copy of the attributes, without those whose flag is missing from the dinode's `flags`."""
         return {name: value for name, value in self._values.items() if not FLAGGED.get(name, 0) & ~flags}
 
     async def load(self, number: int, read: Read, end: int) -> None:

@@ -42,7 +42,7 @@ class NewFile:
 
 @final
 class Making:
-    """`xattrs` is the feature that long symbolic links need."""
+    """Makes the new inodes of one mount. `xattrs` switches on the feature that long symbolic links need."""
 
     def __init__(self, allocation: Allocation, creation: Creation, xattrs: FeatureSwitch) -> None:
         self.volume: Final = allocation.volume

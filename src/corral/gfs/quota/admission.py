@@ -17,7 +17,7 @@ from typing import Final, final
 
 from corral.api.gfs import Caller
 from corral.base.time import SECOND
-from corral.gfs.creation import S_ISGID
+from corral.gfs.creation import group_in
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.quota import ENTRIES_MAX, OFF, ON, UNKNOWN, UNLIMITED, Entry, Record, Tally, name_key
@@ -224,7 +224,7 @@ class Admission:
 
 def creating(parent: Inode, caller: Caller, blocks: int) -> Intent:
     """Returns the intent of a step that creates an inode of so many blocks in this directory."""
-    intent = Intent(None, caller.uid, parent.gid if parent.mode & S_ISGID else caller.gid, parent.quota_directory)
+    intent = Intent(None, caller.uid, group_in(parent, caller), parent.quota_directory)
     intent.by_root, intent.new_blocks = not caller.uid, blocks
     return intent
 

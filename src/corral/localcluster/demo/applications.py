@@ -65,7 +65,7 @@ class Writers:
                 self._take(key.data, key.fileobj)
 
     def finish(self, names: Collection[str], seconds: float) -> None:
-        """Reads all acknowledgements of these writers. Raises Failed if one has not ended in that time."""
+        """Reads acknowledgements until the writers in `names` have ended. Raises Failed after `seconds`."""
         end = time.monotonic() + seconds
         while running := sorted(key.data for key in self._selector.get_map().values() if key.data in names):
             if time.monotonic() > end:

@@ -67,7 +67,7 @@ class _Nodes:
         raise AssertionError("GFS-10: a growing tree frees no node")
 
     def add(self, meta: Meta) -> None:
-        """Does nothing, because all nodes are written at the end."""
+        """Ignores a changed node of the tree, because the repair writes the whole new family at its end."""
 
 
 @final
