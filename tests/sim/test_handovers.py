@@ -216,6 +216,22 @@ def test_the_locks_with_values_are_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     run(body)
 
 
+def test_files_that_have_stopped_passing_leave_their_values_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(cluster: MountsByHand) -> None:
+        await cluster.mount(1, 2)
+        await cluster.sleep(SECOND // 10)
+        one, two = Program(cluster, 1), Program(cluster, 2)
+        for number in range(12):
+            await (await one.create(b"%d" % number)).close()
+            for program in (two, one) * 3:
+                await (await program.open(b"%d" % number)).close()
+        one, two = await shared_file(cluster, 1, 2)
+        assert used(one)[1]
+
+    monkeypatch.setattr(handovers, "VALUES_MAX", 4)
+    run(body)
+
+
 @pytest.mark.parametrize("victim", [1, 2])
 @pytest.mark.parametrize("moment", ["parcel", "value", "grant"])
 def test_a_node_dies_after_a_parcel_was_sent(victim: int, moment: str) -> None:

@@ -13,6 +13,7 @@ Invariants:
   GFS-73  No value block is written or used, and no parcel is sent, in a round with a mount that lacks the feature.
 """
 
+from collections.abc import Callable
 from typing import Final, Protocol, final
 
 from corral.api.dlm import IVVALBLK, VALBLK, Completion, Request
@@ -28,6 +29,7 @@ from corral.gfs.locking.glock import EX, INODE, RGRP, UN, Glock
 # The lock manager keeps 4 KiB for each lock that has had a value. So this many glocks of a mount use their values, and
 # as many more of those that have come back to it.
 VALUES_MAX: Final = 2048
+SHED_STEP: Final = 2  # So many glocks are examined for each one that finds no room.
 DATA_MAX: Final = 8  # A parcel has at most this many blocks of file data.
 SERIAL_MASK: Final = (1 << 32) - 1
 
@@ -78,16 +80,17 @@ class Visits:
 @final
 class HandOvers:
     """Both sides of a hand-over. Without `post`, the mount does not have the feature and leaves all values alone.
-    `round` is 0 unless the current round has finished and all its mounts have the feature."""
+    `round` is 0 unless the current round has finished and all its mounts have the feature. `give_up` frees a glock."""
 
-    def __init__(self, device: Device, slot: int) -> None:
+    def __init__(self, device: Device, slot: int, give_up: Callable[[Glock], None]) -> None:
         self.journal: Journal
         self.post: Post | None = None
         self.round = 0
         self.counts: Final = {"values_sent": 0, "values_used": 0, "parcels_sent": 0, "parcels_used": 0}
         self._device: Final = device
         self._slot: Final = slot
-        self._visits: Final[dict[Glock, Visits]] = {}
+        self._give_up: Final = give_up
+        self._visits: Final[dict[Glock, Visits]] = {}  # The glock to be examined next comes first.
         self._lock_round = 0  # This is the newest round of the lockspace that a token has shown.
         self._serial = 0
 
@@ -134,10 +137,25 @@ class HandOvers:
         """Returns None if this glock cannot use its value now."""
         if not self.round:
             return None
-        visits = self._visits.get(glock)
-        if visits is None and len(self._visits) < (2 * VALUES_MAX if glock.losses > 1 else VALUES_MAX):
-            visits = self._visits[glock] = Visits()
+        returns = glock.losses > 1
+        visits = self._visits.pop(glock, None)
+        if visits is None and len(self._visits) >= VALUES_MAX:
+            self._shed(cached_too=returns)
+        if visits is None and len(self._visits) < (2 * VALUES_MAX if returns else VALUES_MAX):
+            visits = Visits()
+        if visits is not None:
+            self._visits[glock] = visits
         return visits
+
+    def _shed(self, *, cached_too: bool) -> None:
+        """Unlocks inode glocks that have not passed for the longest time, because only that ends their values."""
+        for _ in range(SHED_STEP):
+            glock = next(iter(self._visits))
+            self._visits[glock] = self._visits.pop(glock)
+            is_unused = glock.kind == INODE and glock.is_idle and not glock.dirty and not glock.logged
+            inode: Inode | None = glock.cached if is_unused else None
+            if is_unused and (inode is None or (not inode.opens and (cached_too or not inode.loaded))):
+                self._give_up(glock)
 
     # --- the mount that receives -------------------------------------------------------------------------------------
 

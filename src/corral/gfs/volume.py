@@ -107,7 +107,7 @@ class Volume:
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
-        self.handovers = HandOvers(device, slot)
+        self.handovers = HandOvers(device, slot, self.locks.give_up)
         self.locks.requesting, self.locks.granted = self.handovers.requesting, self.handovers.granted
         self.features = Features(world)  # a mount of a cluster replaces it
         self.changes = ChangeGate(world)
