@@ -41,6 +41,7 @@ class Demotion:
                 if cached.write_opens:
                     target = UN  # pages of a file that is open for writing are cached under EX only
                 if target == UN:
+                    await volume.kernel.forget_leaving(cached)
                     await volume.show_use(cached)
                     volume.changes.invalidating(cached.number)
                     await volume.kernel.invalidate(cached)

@@ -7,7 +7,7 @@ from tests.unit.gfs.pair import Pair
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
 from corral.gfs.kernel.lingering import PAUSE_MIN
-from corral.gfs.locking.glock import IOPEN
+from corral.gfs.locking.glock import INODE, IOPEN
 from corral.gfs.ops.references import FREEING_MAX, PAUSE_MAX
 
 
@@ -59,6 +59,35 @@ def test_the_kernel_is_asked_to_forget_a_file_that_another_node_has_removed():
     asked = len(site.pruned)
     site.sleep(10 * SECOND)
     assert asked < len(site.pruned) < asked + 8, "again, after pauses that grow"
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_files_that_another_node_removes_together_are_forgotten_before_they_leave(is_used):
+    site = Site()
+    inos = [site.run(site.one.mknod(ROOT, b"%d" % number, 0o100644, 0, ME)).ino for number in range(20)]
+
+    async def prune(numbers):
+        for ino in numbers:
+            if not (is_used and ino == inos[-1]):
+                site.one.forget(ino, 1)
+        return True
+
+    async def leave():
+        """The lock manager of this test delays each callback by itself, where a real one gets them in one message."""
+        locks = site.one.volume.locks
+        for ino in inos:
+            locks.give_up(locks.table.get(INODE, ino))
+
+    site.kernel.forget_unused = prune
+    site.run(leave())
+    for number in range(20):
+        site.run(site.two.unlink(ROOT, b"%d" % number, ME))
+    site.sleep(PAUSE_MIN)
+    assert site.freed == site.two.volume.counts["reclaimed"] == 20 - is_used, "GFS-27"
+    assert set(site.kernel.inodes) & set(inos) == ({inos[-1]} if is_used else set())
+    site.one.forget(inos[-1], 1)
+    site.sleep(PAUSE_MIN)
+    site.unmount_clean()
 
 
 def test_the_name_of_a_new_file_is_not_dropped_for_the_old_one():

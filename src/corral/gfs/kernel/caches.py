@@ -30,11 +30,12 @@ from corral.gfs.locking.glock import EX, INVALIDATING
 from corral.gfs.locking.glocks import Glocks
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
+TOGETHER_MIN: Final = 4  # If so many files leave together, another node is probably removing them.
 REPLY_PAUSE: Final = MILLISECOND  # before the second invalidation of an inode that a reply has just named
 RECEIVED_MAX: Final = 8  # waits for the queued requests of the kernel before a file is given up
 NOTIFYING_MAX: Final = 16384  # Writes are refused while this many notifications are under way.
 PASSES_MAX: Final = 2  # invalidations of a whole file, after which sweeps follow
-SWEPT_SIZE: Final = 1 << 20  # a larger file is swept at once, because busy programs can prolong a single pass
+SWEPT_SIZE: Final = 1 << 20  # A larger busy file is swept at once, because programs can prolong a single pass.
 FOREVER_VALID: Final = 3600 * SECOND  # how long the kernel may use what a cached glock protects
 
 
@@ -55,6 +56,7 @@ class KernelCaches:
         self._waiting: dict[int, list[Any]] = {}  # by inode: futures that complete when a notification of it ends
         self._notifying = 0
         self._unwanted: list[int] = []  # inodes that the kernel is to be asked to forget
+        self._leaving: dict[int, Any] = {}  # These files are about to be given up. The values are futures.
         self._forgets = True  # whether this kernel forgets inodes when it is asked to
 
     @property
@@ -301,6 +303,24 @@ class KernelCaches:
         if len(self._unwanted) >= UNWANTED_MAX:
             unwanted, self._unwanted = self._unwanted, []
             self._world.spawn(self.forget_unused(unwanted), "gfs: ask the kernel to forget files")
+
+    async def forget_leaving(self, inode: Inode) -> None:
+        """Asks the kernel to forget a closed file, if several such files are given up in this turn of the loop. A
+        forgotten file needs no invalidation and no iopen glock, so the node that removes it can free it at once."""
+        if self.notifier is None or not self._forgets or inode.opens or not inode.view.lookups or inode.is_directory:
+            return
+        if not self._leaving:
+            self._world.spawn(self._forget_leaving(), "gfs: ask the kernel to forget files")
+        asked = self._leaving[inode.number] = self._world.future()
+        await asked
+
+    async def _forget_leaving(self) -> None:
+        leaving, self._leaving = self._leaving, {}
+        if len(leaving) >= TOGETHER_MIN:
+            await self.forget_unused(list(leaving))
+        for asked in leaving.values():
+            if not asked.done():
+                asked.set_result(None)
 
     async def forget_unused(self, numbers: list[int]) -> None:
         """Asks the kernel to forget each of these inodes unless it uses it. Before Linux 6.18 this does nothing."""
