@@ -180,7 +180,8 @@ class KernelCaches:
             if notifier is not None and view.caches and inode.in_use():
                 view.invalidation_begun()
                 passes += 1
-                if passes > PASSES_MAX or (view.was_used and inode.size > SWEPT_SIZE) or self.writes_late(inode):
+                is_busy = view.was_used and glock.reused and inode.size > SWEPT_SIZE
+                if passes > PASSES_MAX or is_busy or self.writes_late(inode):
                     known = await self._sweep(inode, notifier)
                 else:
                     known = await notifier.invalidate_inode(self.ino_of(inode.number))

@@ -95,7 +95,8 @@ class Reading:
         data = self.volume.data_of(inode)
         first, last = offset // BLOCK, (end - 1) // BLOCK
         missing = data.missing(first, last - first + 1)
-        sequential = offset == data.next_read
+        # If the file passes between nodes, the first read after a hand-over is often the only one.
+        sequential = offset == data.next_read and (offset > 0 or inode.glock.losses == 0)
         data.next_read = end
         if missing:
             ahead = last - first + 1
