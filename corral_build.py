@@ -105,6 +105,7 @@ COMPILED = (
     "corral/gfs/journal/ordered.py",
     "corral/gfs/journal/ring.py",
     "corral/gfs/journal/sector.py",
+    "corral/gfs/journal/undo.py",
     "corral/gfs/kernel/caches.py",
     "corral/gfs/kernel/filled.py",
     "corral/gfs/kernel/keptnames.py",

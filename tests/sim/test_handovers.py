@@ -93,9 +93,9 @@ def test_the_header_of_a_group_goes_with_its_lock() -> None:
             return int(rgrp.free)
 
         await one.create(b"other", bytes(3 * BLOCK))
-        meter = Meter(cluster)
+        reads = two.fs.volume.device.reads
         assert await two.do(free_blocks(two)) == await one.do(free_blocks(one))
-        assert meter.counts().reads == 0
+        assert two.fs.volume.device.reads == reads
 
     run(body)
 

@@ -414,7 +414,9 @@ class HeldGroups:
         return number, count
 
     def allocate_block(self) -> int:
-        return self.allocate(1, 0)[0]
+        number = self.allocate(1, 0)[0]
+        self._volume.journal.running.taken.add(number)
+        return number
 
     def free_block(self, meta: Meta) -> None:
         """Frees a metadata block that lies in one of the held groups."""

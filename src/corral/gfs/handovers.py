@@ -99,6 +99,8 @@ class HandOvers:
     def requesting(self, glock: Glock, request: Request) -> None:
         """Makes a lock request read or write the value block. Only a conversion reads it, because a new lock is
         granted only if no other node is in its way. So a node that works alone moves no values."""
+        if glock.target == UN and glock.images is not None:
+            self.journal.known.forget_all(glock)
         if self.post is None or glock.kind not in BLOCK_TYPES:
             return
         if glock.target > glock.state:
@@ -112,8 +114,6 @@ class HandOvers:
             request.flags |= IVVALBLK if request.value is None else VALBLK
         if visits is not None:
             visits.value, visits.source, visits.data = None, -1, {}
-        if glock.target == UN and glock.images is not None:
-            self.journal.known.forget_all(glock)
 
     def granted(self, glock: Glock, completion: Completion) -> None:
         """Takes what has come with a higher mode. The glock still has its former state."""
@@ -174,8 +174,6 @@ class HandOvers:
                     known.put(glock, fmt.HEADER.unpack_from(image)[3], image)
         elif visits.count > 1 and value.slot != self._slot:
             visits.source = value.slot
-        if value.flags & values.FLUSH_AHEAD and glock.target == EX and visits.count > 1:
-            self.journal.flush_ahead()
 
     def take_data(self, inode: Inode) -> dict[int, bytes]:
         """Returns the blocks of a file that have come with its glock, once. Its inode has just been loaded."""
@@ -221,8 +219,7 @@ class HandOvers:
         if image is None or visits is None:
             return
         self._serial = serial = self._serial + 1 & SERIAL_MASK
-        flags = values.FLUSH_AHEAD if self.journal.leaves_a_flush else 0
-        visits.value = values.Value(image, flags, self._slot, serial, self.round, self._lock_round).pack()
+        visits.value = values.Value(image, self._slot, serial, self.round, self._lock_round).pack()
         self.counts["values_sent"] += 1
         if self.post.is_wanted(glock.kind, glock.number):
             images = [each for number, each in (glock.images or {}).items() if number != glock.number]

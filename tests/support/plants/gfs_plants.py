@@ -84,8 +84,8 @@ def clean_before_durable(patch: pytest.MonkeyPatch) -> None:
 def data_after_commit(patch: pytest.MonkeyPatch) -> None:
     """File data is left to later: the commit that makes it reachable does not wait for it."""
 
-    async def later(self: Journal, writes: OrderedWrites, transaction: Transaction) -> None:
-        return
+    async def later(self: Journal, writes: OrderedWrites, transaction: Transaction) -> bool:
+        return False
 
     patch.setattr(Journal, "_add_data", later)
 
@@ -133,12 +133,12 @@ def half_an_operation(patch: pytest.MonkeyPatch) -> None:
     """The first object of each transaction is left out of its commit."""
     real = Journal._commit
 
-    async def careless(self: Journal, writes: OrderedWrites) -> None:
+    async def careless(self: Journal, writes: OrderedWrites, *, hands_over: bool) -> None:
         if len(self.running.metas) > 2:
             meta = self.running.metas.pop(0)
             meta.dirty = False
             meta.glock.dirty -= 1
-        await real(self, writes)
+        await real(self, writes, hands_over=hands_over)
 
     patch.setattr(Journal, "_commit", careless)
 

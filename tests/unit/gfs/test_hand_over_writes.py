@@ -11,12 +11,15 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import O_RDONLY, O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
+from corral.base.time import SECOND
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.journal import sector
 from corral.gfs.journal.journal import Journal
+from corral.gfs.journal.known import KnownBlocks
 from corral.gfs.journal.ordered import OrderedWrites
+from corral.gfs.journal.undo import Undo
 from corral.gfs.locking import values
 from corral.gfs.locking.glock import SH, UN, Glock
 
@@ -67,8 +70,8 @@ class Recorded(Pair):
         pytest.param(LARGE, 0, (1, 0), (1, 0), id="overwrite"),
         pytest.param(LARGE, len(LARGE), (2, 0), (2, 0), id="append within a block"),
         pytest.param(b"small", 0, (2, 0), (2, 0), id="content in the first sector"),
-        pytest.param(b"s" * 3000, 2000, (2, 1), (3, 1), id="content behind it"),
-        pytest.param(LARGE, 5 * BLOCK, (2, 1), (3, 1), id="new block"),
+        pytest.param(b"s" * 3000, 2000, (2, 1), (2, 1), id="content behind it"),
+        pytest.param(LARGE, 5 * BLOCK, (2, 1), (2, 1), id="new block"),
     ],
 )
 def test_the_flushes_and_commits_of_a_hand_over(content: bytes, offset: int, for_reader: Any, for_writer: Any) -> None:
@@ -139,6 +142,50 @@ def test_a_loss_of_power_tears_no_dinode() -> None:
     cut_everywhere(b"s" * 3000, [(0, b"1", O_RDWR), (400, b"2" * 2500, O_RDWR), (1, b"3", O_RDONLY)], 8)
 
 
+def names_in_turn(pair: Recorded) -> list[int]:
+    """The nodes replace files in turn. Returns the length of the log when each has got the directory."""
+    marks = []
+    for turn in range(3):
+        filesystem = (pair.one, pair.two)[turn % 2]
+        entry, opened = pair.run(filesystem.create(ROOT, b"new%d" % turn, 0o644, O_RDWR, ME))
+        marks.append(len(pair.log))
+        pair.run(pair.write(filesystem, opened.handle, LARGE))
+        pair.run(filesystem.release(entry.ino, opened.handle, None))
+        filesystem.forget(entry.ino, 1)
+        if turn:
+            pair.run(filesystem.unlink(ROOT, b"new%d" % (turn - 1), ME))
+            pair.run(filesystem.volume.wait_freed(SECOND))
+    return marks
+
+
+def test_a_loss_of_power_undoes_the_blocks_of_a_torn_commit() -> None:
+    pair = Recorded(LARGE)
+    marks = names_in_turn(pair)
+    for cut in [at for at, entry in enumerate(pair.log[: marks[-1]]) if entry[0] == "flush"]:
+        for seed in range(3):
+            _, contents = survey(crash_image(pair.base, pair.log, cut, Random(cut + seed)), seed % 2)
+            assert contents[b"/file"] == LARGE, "GFS-84"
+            assert cut < marks[1] or {b"/new0", b"/new1"} & set(contents), "GFS-75"
+
+
+def test_an_undo_commit_does_not_read_the_blocks_that_stay_on_the_node() -> None:
+    """These mounts exchange no value blocks, so the dinode is read."""
+    pair = Recorded(LARGE)
+    for turn in range(8):
+        writer, other = (pair.two, pair.one) if turn % 2 else (pair.one, pair.two)
+        pair.change(writer, (3 + turn) * BLOCK, b"new")
+        reads = writer.volume.device.reads
+        assert pair.take(other, O_RDWR) == (2, 1), "GFS-75"
+    assert writer.volume.device.reads == reads + 1
+
+
+def test_a_block_with_file_data_waits_for_its_commit() -> None:
+    pair = Recorded(LARGE)
+    number = pair.one.volume.inodes.by_number[pair.ino].extents.last[1]
+    assert pair.run(Undo([pair.ino], KnownBlocks()).images(pair.one.volume.device)) is not None
+    assert pair.run(Undo([pair.ino, number], KnownBlocks()).images(pair.one.volume.device)) is None, "GFS-84"
+
+
 def test_a_reader_leaves_images_in_the_journal_only_until_a_writer_comes() -> None:
     pair = Recorded(LARGE)
     pair.change(pair.one, 4 * BLOCK, b"one")
@@ -154,10 +201,10 @@ def test_a_reader_leaves_images_in_the_journal_only_until_a_writer_comes() -> No
 
 def test_a_value_has_the_whole_block_and_fits_no_other() -> None:
     image = fmt.seal(bytearray(Random(1).randbytes(BLOCK)), fmt.DINODE, 77, 5)
-    packed = values.Value(image, values.FLUSH_AHEAD, 2, 3, 4, 6).pack()
+    packed = values.Value(image, 2, 3, 4, 6).pack()
     value = values.unpack(packed, fmt.DINODE, 77)
-    assert packed[:8] + packed[12:32] == bytes.fromhex("0101 0200 03000000 06000000 04" + "00" * 7 + "05" + "00" * 7)
-    assert (value.image, value.flags, value.slot, value.serial, value.round, value.lock_round) == (image, 1, 2, 3, 4, 6)
+    assert packed[:8] + packed[12:32] == bytes.fromhex("0100 0200 03000000 06000000 04" + "00" * 7 + "05" + "00" * 7)
+    assert (value.image, value.slot, value.serial, value.round, value.lock_round) == (image, 2, 3, 4, 6)
     assert values.unpack(packed, fmt.DINODE, 78) is None
     assert values.unpack(packed, fmt.RGRP, 77) is None
     for wrong in (b"", bytes(32), bytes(BLOCK), b"\2" + packed[1:], packed[:-1] + bytes([packed[-1] ^ 1])):
@@ -183,6 +230,14 @@ def test_plant_a_dinode_passes_without_a_flush(patch: pytest.MonkeyPatch) -> Non
         writes._writes[-1] = writes._writes[-1]._replace(flush=False)
 
     patch.setattr(Journal, "_bypass", bypass)
+
+
+@caught_by("GFS-84", test_a_loss_of_power_undoes_the_blocks_of_a_torn_commit)
+def test_plant_a_hand_over_has_no_undo_commit(patch: pytest.MonkeyPatch) -> None:
+    async def images(_undo: Undo, _device: Any) -> list[Any]:
+        return []
+
+    patch.setattr(Undo, "images", images)
 
 
 @caught_by("GFS-8", test_a_reader_leaves_images_in_the_journal_only_until_a_writer_comes)

@@ -12,14 +12,14 @@ kind share one round. Because it is a task of its own, a cancelled fsync does no
     running --commit--> durable, images pending --checkpoint / hand-over--> in place --tail moves--> forgotten
 
 Invariants:
-  GFS-4  an image is written in place only after its commit is durable. sector.py has the one exception.
+  GFS-4  an image is written in place only after its commit is durable. sector.py and undo.py have the exceptions.
   GFS-5  a freed block is given out again only after the commit that freed (and revoked) it is durable.
   GFS-6  data is written and flushed before a commit that changes more than times is written.
   GFS-7  ring space is reused only after a durable header has moved the tail past it.
   GFS-8  when a glock leaves EX its blocks are in place. When it is given up, no image of them can be replayed from
          here: all are revoked or behind the tail.
   GFS-75 when a glock leaves EX, the changes under it are durable. That takes one flush if only times have changed, and
-         at most two for a reader or for a change of one sector.
+         otherwise at most two, unless an undo commit is not possible (undo.py).
 """
 
 from collections.abc import Callable, Iterable
@@ -35,6 +35,7 @@ from corral.gfs.journal.known import KnownBlocks
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.ring import Ring
 from corral.gfs.journal.sector import SectorChange
+from corral.gfs.journal.undo import UNDO_MAX, Undo
 from corral.gfs.locking.glock import Glock
 
 COMMIT: Final = 0
@@ -43,7 +44,6 @@ HANDOVER: Final = 2
 SIGN: Final = 3
 SHARE: Final = 4
 BYPASS: Final = 5
-FLUSH: Final = 6
 
 IN_FLIGHT: Final = 1 << 63  # in `logged`: the commit has no sequence number yet
 SPARE: Final = 2  # ring blocks kept for the empty commit that moves the tail
@@ -114,10 +114,12 @@ class Transaction:
         "flush_first",
         "freed_dinodes",
         "freed_images",
+        "is_read_without_lock",
         "metas",
         "number",
         "reserved",
         "revokes",
+        "taken",
         "times_only",
         "to_zero",
         "when_durable",
@@ -128,6 +130,8 @@ class Transaction:
         self.metas: list[Meta] = []
         self.reserved = 0  # This counts the further bitmaps of the groups in `metas`, which stay in memory with them.
         self.revokes: set[int] = set()  # blocks whose older images a replay must not write
+        self.taken: set[int] = set()  # These metadata blocks were free before.
+        self.is_read_without_lock = False  # Other mounts may read a changed block, so no change may be undone.
         self.freed_images: list[int] = []  # freed blocks with a committed image, which is not written in place any more
         self.freed_dinodes: list[int] = []
         self.to_zero: list[int] = []  # the freed dinodes that are overwritten with zeros
@@ -203,7 +207,6 @@ class Journal:
         self._failed = failed
         self._jobs: list[Job] = []
         self._serving = False
-        self._had_data = False  # The last commit has written file data.
 
     # --- called by operations, without waiting -----------------------------------------------------------------------
 
@@ -281,17 +284,6 @@ class Journal:
             return False
         return times_only or (len(running.metas) == 1 and not running.revokes and not running.when_durable)
 
-    @property
-    def leaves_a_flush(self) -> bool:
-        """True after a hand-over whose header is not flushed and whose commit had no file data. If the next holder does
-        the same work, that header is the only reason for the first flush of its commit."""
-        return self.device.unflushed and not self._had_data
-
-    def flush_ahead(self) -> None:
-        """Begins the flush with which the next commit would begin, so that a hand-over need not wait for it."""
-        if self.broken is None and not any(job.kind == FLUSH for job in self._jobs):
-            self._enqueue(FLUSH, None, None)
-
     # --- jobs, for which the caller waits ----------------------------------------------------------------------------
 
     async def commit(self) -> None:
@@ -354,16 +346,15 @@ class Journal:
         await writes.carry_out()
 
     async def _request(self, kind: int, glock: Glock | None, change: SectorChange | None = None) -> None:
-        if self.broken is not None or await self._enqueue(kind, glock, change).future is not None:
+        if self.broken is not None:
             raise self._error()
-
-    def _enqueue(self, kind: int, glock: Glock | None, change: SectorChange | None) -> Job:
         job = Job(kind, self.newest, glock, change, self.world.future())
         self._jobs.append(job)
         if not self._serving:
             self._serving = True
             self.world.spawn(self._serve(), "gfs: journal")
-        return job
+        if await job.future is not None:
+            raise self._error()
 
     def _error(self) -> OSError:
         return OSError(EIO, f"the journal of slot {self.slot} cannot be written: this mount has withdrawn")
@@ -391,11 +382,9 @@ class Journal:
         shared = [job.glock for job in jobs if job.kind == SHARE and job.glock is not None]
         wanted = max((job.number for job in jobs if job.kind == COMMIT), default=0)
         if wanted > self.durable or any(glock.dirty for glock in glocks + shared):
-            await self._commit(writes)
+            await self._commit(writes, hands_over=any(glock.dirty or glock.logged for glock in glocks))
         elif changes := [job.change for job in jobs if job.change is not None and self._is_allowed(job.change)]:
             await self._bypass(writes, changes)
-        elif any(job.kind == FLUSH for job in jobs):
-            writes.flush()
         if glocks:
             await self._hand_over(writes, glocks)
         if shared:
@@ -420,9 +409,50 @@ class Journal:
             return  # nothing is missing on the disk, and it may work again when the next header is due
         _release(self._enter(log, [], durable=True))
 
-    async def _commit(self, writes: OrderedWrites) -> None:
+    async def _commit(self, writes: OrderedWrites, *, hands_over: bool) -> None:
         transaction = self.running
         self.running = Transaction(transaction.number + 1)
+        undo = self._plan_undo(transaction) if hands_over else None
+        images, freed = self._snapshot(transaction)
+        former = None
+        if await self._add_data(writes, transaction):
+            former = None if undo is None else await undo.images(self.device)
+            if former:
+                self._add_commit(writes, self._log(former, [], 0), [], flush=True)
+            writes.flush()
+        if images or transaction.revokes:
+            await self._make_room(writes, logblocks.length(len(images), len(transaction.revokes)))
+            self._add_log(writes, images, sorted(transaction.revokes), 0, flush=former is None)
+        self.in_flight = {}
+        for number in transaction.freed_images:
+            entry = self.pending.pop(number, None)
+            if entry is not None:
+                entry.unpin()
+        if transaction.to_zero:
+            await writes.add_runs((number, fmt.ZERO_BLOCK) for number in sorted(transaction.to_zero))
+        if former is not None:
+            await self._put_in_place(writes, sorted(self.pending))
+            writes.flush()
+        writes.then(lambda: _release(freed))
+        writes.then(lambda: self._committed(transaction))
+
+    def _plan_undo(self, transaction: Transaction) -> Undo | None:
+        """Returns None if the blocks of a transaction must wait for its commit before they are written in place."""
+        metas = transaction.metas
+        if transaction.times_only or transaction.is_read_without_lock or len(self.pending) + len(metas) > HANDOVER_ALL:
+            return None
+        changed = [meta.number for meta in metas if not meta.freed] + transaction.to_zero
+        numbers = [number for number in changed if number not in transaction.taken and number not in self.pending]
+        length = logblocks.length(len(numbers), 0) + logblocks.length(len(metas), len(transaction.revokes))
+        if len(numbers) > UNDO_MAX or length + SPARE > self.ring.blocks - self.used:
+            return None
+        for meta in metas:
+            if not meta.freed and meta.number not in transaction.taken:
+                self.known.follow(meta.glock)  # The next hand-over probably changes the same blocks.
+        return Undo(numbers, self.known)
+
+    def _snapshot(self, transaction: Transaction) -> tuple[list[tuple[Meta, bytes]], list[tuple[int, Glock]]]:
+        """Returns the images of a transaction, and the blocks that it has freed."""
         images: list[tuple[Meta, bytes]] = []
         freed: list[tuple[int, Glock]] = []
         for meta in transaction.metas:
@@ -438,34 +468,20 @@ class Journal:
         self.in_flight = {meta.number: image for meta, image in images}
         for meta, image in images:
             self.known.put(meta.glock, meta.number, image)
-        await self._add_data(writes, transaction)
-        if images or transaction.revokes:
-            await self._make_room(writes, logblocks.length(len(images), len(transaction.revokes)))
-            self._add_log(writes, images, sorted(transaction.revokes), 0)
-        self.in_flight = {}
-        for number in transaction.freed_images:
-            entry = self.pending.pop(number, None)
-            if entry is not None:
-                entry.unpin()
-        if transaction.to_zero:
-            await writes.add_runs((number, fmt.ZERO_BLOCK) for number in sorted(transaction.to_zero))
-        writes.then(lambda: _release(freed))
-        writes.then(lambda: self._committed(transaction))
+        return images, freed
 
-    async def _add_data(self, writes: OrderedWrites, transaction: Transaction) -> None:
+    async def _add_data(self, writes: OrderedWrites, transaction: Transaction) -> bool:
         """Writes all dirty data before the commit (GFS-6). Otherwise a crash could lose an older write and keep a newer
-        one."""
+        one. Returns whether a flush must come before the commit."""
         runs = self._data.take()
-        self._had_data = runs is None or bool(runs)
         if runs is None:
             await self._data.write_all()
         else:
             await writes.add_runs(runs)
             writes.then(self._data.taken_ended)
-        if not transaction.times_only and (
-            runs or self.device.unflushed or self.device.flushed < transaction.flush_first
-        ):
-            writes.flush()
+        return not transaction.times_only and (
+            bool(runs) or self.device.unflushed or self.device.flushed < transaction.flush_first
+        )
 
     def _is_allowed(self, change: SectorChange) -> bool:
         meta = change.meta
@@ -486,7 +502,8 @@ class Journal:
         if ends:
             self.running = Transaction(transaction.number + 1)
         times_only = all(change.times_only for change in changes)
-        await self._add_data(writes, Transaction(0) if times_only else transaction)
+        if await self._add_data(writes, Transaction(0) if times_only else transaction):
+            writes.flush()
         await writes.add_runs(sorted((change.meta.number, change.image) for change in changes))
         writes.flush()
         if ends:
@@ -515,7 +532,13 @@ class Journal:
     ) -> None:
         """Adds the writes of one commit, which moves the tail as far as possible. An empty commit needs no `flush` if
         its space is not needed yet."""
-        log = self._log(images, revokes, flags)
+        log = self._log([(meta.number, image) for meta, image in images], revokes, flags)
+        self._add_commit(writes, log, images, flush=flush)
+
+    def _add_commit(
+        self, writes: OrderedWrites, log: CommitBlocks, images: list[tuple[Meta, bytes]], *, flush: bool
+    ) -> None:
+        """Adds the blocks of `log`. `images` are those of its images that have to be written in place later."""
         at = 0
         for number, count in self.ring.runs(self.position, len(log.blocks)):
             writes.add(number, log.blocks[at : at + count])
@@ -525,7 +548,7 @@ class Journal:
         passed = self._enter(log, images, durable=flush)
         writes.then(lambda: _release(passed))
 
-    def _log(self, images: list[tuple[Meta, bytes]], revokes: list[int], flags: int) -> CommitBlocks:
+    def _log(self, images: list[tuple[int, bytes]], revokes: list[int], flags: int) -> CommitBlocks:
         assert logblocks.length(len(images), len(revokes)) <= self.ring.blocks - self.used, "GFS-7"
         passed = 0
         while passed < len(self.commits) and self.commits[passed].pins == 0:
@@ -534,9 +557,7 @@ class Journal:
         place = self.position, self.sequence
         tail = (oldest.position, oldest.sequence) if oldest else place
         head = logblocks.Head(self.slot, self.uuid, flags, self.world.wall_ns())
-        blocks = logblocks.blocks(
-            self.ring, place, tail, head, [(meta.number, image) for meta, image in images], revokes
-        )
+        blocks = logblocks.blocks(self.ring, place, tail, head, images, revokes)
         self.counts["revokes"] += len(revokes)
         return CommitBlocks(blocks, passed)
 

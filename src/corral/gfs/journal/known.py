@@ -14,7 +14,7 @@ IMAGES_MAX: Final = 32  # This is the number of blocks of one glock.
 
 @final
 class KnownBlocks:
-    """The images lie in `Glock.images`, which is None for a glock that no other node has had."""
+    """The images lie in `Glock.images`, which is None for a glock that has had no part in a hand-over."""
 
     __slots__ = ("_glocks",)
 
@@ -24,6 +24,11 @@ class KnownBlocks:
     def get(self, number: int) -> bytes | None:
         glock = self._glocks.get(number)
         return None if glock is None or glock.images is None else glock.images[number]
+
+    def follow(self, glock: Glock) -> None:
+        """Keeps the blocks of a glock from now on, although no other node has had it."""
+        if glock.images is None and glock.handle:
+            glock.images = {}
 
     def put(self, glock: Glock, number: int, image: bytes) -> None:
         """Replaces what is known of a block that this glock protects."""

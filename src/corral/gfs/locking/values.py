@@ -9,12 +9,11 @@ from typing import Final, final
 from corral.gfs.disk import format as fmt
 
 VERSION: Final = 1
-FLUSH_AHEAD: Final = 0x1  # A commit of the next holder probably begins with a flush that it can do earlier.
 
 STAMP: Final = fmt.StructLayout(
     "stamp",
     ("version", "B"),
-    ("flags", "B"),
+    ("reserved", "B"),
     ("slot", "H"),
     ("serial", "I"),
     ("checksum", "I"),
@@ -29,11 +28,10 @@ class Value:
     """A block as the mount in `slot` has left it. `round` is the round of the filesystem's group, and `lock_round` that
     of its lockspace. `serial` numbers the hand-overs of that mount."""
 
-    __slots__ = ("flags", "image", "lock_round", "round", "serial", "slot")
+    __slots__ = ("image", "lock_round", "round", "serial", "slot")
 
-    def __init__(self, image: bytes, flags: int, slot: int, serial: int, round: int, lock_round: int) -> None:
+    def __init__(self, image: bytes, slot: int, serial: int, round: int, lock_round: int) -> None:
         self.image = image
-        self.flags = flags
         self.slot = slot
         self.serial = serial
         self.round = round
@@ -41,9 +39,7 @@ class Value:
 
     def pack(self) -> bytes:
         _, _, checksum, _, generation = fmt.HEADER.unpack_from(self.image)
-        stamp = STAMP.pack(
-            VERSION, self.flags, self.slot, self.serial, checksum, self.lock_round, self.round, generation
-        )
+        stamp = STAMP.pack(VERSION, 0, self.slot, self.serial, checksum, self.lock_round, self.round, generation)
         return stamp + self.image[fmt.HEADER_SIZE :]
 
 
@@ -51,6 +47,6 @@ def unpack(value: bytes, kind: int, number: int) -> Value | None:
     """Returns None unless `value` has a sound block of this type and number."""
     if len(value) != fmt.BLOCK or value[0] != VERSION:
         return None
-    _, flags, slot, serial, checksum, lock_round, round, generation = STAMP.unpack_from(value)
+    _, _, slot, serial, checksum, lock_round, round, generation = STAMP.unpack_from(value)
     image = fmt.seal(bytearray(value), kind, number, generation)
-    return Value(image, flags, slot, serial, round, lock_round) if fmt.checksum_of(image) == checksum else None
+    return Value(image, slot, serial, round, lock_round) if fmt.checksum_of(image) == checksum else None

@@ -29,7 +29,7 @@ STEP_EXTENTS: Final = 128  # extents and holes that one hold of the glock passes
 @final
 class _PunchedBlocks:
     """The `BlockSource` that makes nodes of the blocks that a punch removes in the same step. A crash cannot damage
-    their former data, because a node is written to its place only after its commit is durable (GFS-4)."""
+    their former data, because a node is written to its place only after its commit is durable (GFS-84)."""
 
     def __init__(self, space: HeldGroups, first: int) -> None:
         self._space: Final = space

@@ -254,6 +254,7 @@ class Journals:
         """Links the files. It does not await, so all its changes are in one transaction."""
         volume, directory = self.volume, parent.directory
         assert directory is not None
+        volume.journal.running.is_read_without_lock = True  # GFS-15
         for inode in files:
             rgrp = volume.rgrp_of(inode.number)
             rgrp.link_dinode(inode.number)

@@ -93,6 +93,7 @@ class Making:
         creation.save_range()
         fresh = volume.inodes.add_new(number, new.formal)
         rgrp.take_dinode(number)
+        volume.journal.running.taken.add(number)
         volume.touch_group(rgrp)
         self.allocation.totals.count(-1, 1)
         creation.fill(fresh, parent, new.mode, new.caller, new.rdev, new.target)
