@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from errno import EDQUOT, EIO, ENOSPC
 from typing import Final, final
 
-from corral.base.time import SECOND
 from corral.gfs.disk.format import CLUSTER, BlockDamaged
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import Meta
@@ -25,7 +24,6 @@ from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
 NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
-FREEING_WAIT: Final = SECOND  # how long a full filesystem waits for files that are being freed
 RUN_TRIES: Final = 8  # groups that one search for a long run examines
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
 AHEAD_MAX: Final = BITMAPS_MAX // 4  # bitmaps that are loaded together before they are needed
@@ -211,7 +209,9 @@ class Allocation:
                     return HeldGroups(volume, self, [rgrp], inode)
                 volume.locks.drop(rgrp.glock, EX)
             if attempt == 0:
-                await volume.wait_freed(FREEING_WAIT)
+                if await volume.wait_for_space():
+                    await journal.commit()
+                    continue
                 if not journal.running.when_durable and durable == journal.running.number - 1:
                     break
                 volume.counts["commits_forced"] += 1

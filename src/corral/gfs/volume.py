@@ -14,7 +14,7 @@ from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
-from corral.base.time import MILLISECOND, SECOND
+from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.changes import ChangeGate
 from corral.gfs.data import DataCache, FileData
@@ -125,6 +125,7 @@ class Volume:
         self.system: dict[bytes, tuple[int, int]] = {}  # name in the master directory -> (formal, number)
         self.kept: list[Inode] = []  # system files that are held in EX until the unmount
         self.freeing: dict[Any, None] = {}  # tasks that free inodes in the background, the oldest first
+        self.freed_elsewhere_by: Instant = 0  # Other nodes probably free the files that were removed here by then.
         self.withdrawn: str | None = None
         self.refusal: str | None = None  # withdrawn or unmounted: the reason why every operation fails
         self.damaged: dict[int, str] = {}  # damaged blocks that were read, by number
@@ -160,6 +161,19 @@ class Volume:
     def refuse(self) -> None:
         if self.refusal is not None:
             raise OSError(EIO, self.refusal)
+
+    @property
+    def expects_space(self) -> bool:
+        """Returns whether removed files are about to give their blocks back."""
+        return bool(self.freeing) or self.world.now() < self.freed_elsewhere_by
+
+    async def wait_for_space(self) -> bool:
+        """Waits briefly for these files. Returns whether another node may have freed one meanwhile."""
+        await self.wait_freed(SECOND)
+        if self.world.now() >= self.freed_elsewhere_by:
+            return False
+        await self.world.sleep_until(self.freed_elsewhere_by)
+        return True
 
     async def wait_freed(self, limit_ns: int) -> None:
         """Waits until the inodes that are being freed in the background now are free, at most until the limit: the

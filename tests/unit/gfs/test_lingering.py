@@ -2,7 +2,7 @@
 
 import pytest
 from tests.support.engines.gfs_nodes import ME
-from tests.unit.gfs.pair import Pair
+from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
@@ -150,3 +150,22 @@ def test_files_that_are_forgotten_together_are_freed_a_limited_number_at_a_time(
     assert len(site.one.volume.freeing) == FREEING_MAX
     site.unmount_clean()
     assert site.freed == len(inos)
+
+
+def test_a_write_at_its_limit_waits_for_a_removed_file_that_another_kernel_still_knows():
+    site = Site()
+    site.run(site.two.switch_quotas(on=True))
+    top = site.run(site.two.mkdir(ROOT, b"top", 0o755, ME)).ino
+    site.run(site.two.set_quota("directory", top, 100_000, 0))
+    ino = site.file(b"x" * 60_000)
+    site.run(site.two.rename(ROOT, b"file", top, b"file", 0, ME))
+
+    async def prune(_inos):
+        await site.world.sleep_until(site.world.now() + PAUSE_MIN // 4)
+        site.one.forget(ino, 1)
+        return True
+
+    site.kernel.forget_unused = prune
+    site.run(site.two.unlink(top, b"file", ME))
+    _, opened = site.run(site.two.create(top, b"next", 0o644, O_RDWR, ME))
+    assert site.run(site.write(site.two, opened.handle, b"y" * 60_000)) == 60_000

@@ -24,7 +24,7 @@ from corral.gfs.changes import OPEN
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
-from corral.gfs.kernel.lingering import Lingering
+from corral.gfs.kernel.lingering import PAUSE_MIN, Lingering
 from corral.gfs.locking.glock import EX, IOPEN, SH, TRY, TRY_CALLBACK
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.volume import Volume
@@ -167,6 +167,7 @@ class References:
             glock = locks.table.get(IOPEN, inode.number)
             if not await locks.hold(glock, EX, TRY | TRY_CALLBACK):
                 if inode.formal not in self._watched:
+                    volume.freed_elsewhere_by = volume.world.now() + 2 * PAUSE_MIN  # if only its kernel has the file
                     self._watch(inode.number, inode.formal, SECOND)
                 return
             try:

@@ -11,7 +11,7 @@ Invariants:
 from errno import ENOSPC
 from typing import Final, final
 
-from corral.gfs.allocation import FREEING_WAIT, Allocation, HeldGroups
+from corral.gfs.allocation import Allocation, HeldGroups
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK
@@ -86,9 +86,9 @@ class Sharing:
         try:
             return await self._try_replace(inode, low, first, end, high, written)
         except OSError as error:
-            if error.errno != ENOSPC or not self.volume.freeing:
+            if error.errno != ENOSPC or not self.volume.expects_space:
                 raise
-        await self.volume.wait_freed(FREEING_WAIT)  # The removal of a clone has perhaps waited for the family.
+        await self.volume.wait_for_space()  # The removal of a clone has perhaps waited for the family.
         return await self._try_replace(inode, low, first, end, high, written)
 
     async def _try_replace(

@@ -16,7 +16,6 @@ from errno import EDQUOT, EXDEV
 from typing import Final, final
 
 from corral.api.gfs import Caller
-from corral.base.time import SECOND
 from corral.gfs.creation import group_in
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import Inode
@@ -26,7 +25,6 @@ from corral.gfs.quota.table import Table
 from corral.gfs.quota.tickets import Demand, Intent, Ticket
 from corral.gfs.volume import Volume
 
-FREEING_WAIT: Final = SECOND  # A step at a limit waits at most this long for files that are being freed.
 OWING_MAX: Final = 4096  # So many inodes wait for a late charge. Any further one is charged with its next step.
 NO_INTENTS: Final[list[Intent]] = []
 
@@ -121,9 +119,9 @@ class Admission:
         try:
             return await self._admit_with_table(inode, need, intents)
         except OSError as error:
-            if error.errno != EDQUOT or not volume.freeing:
+            if error.errno != EDQUOT or not volume.expects_space:
                 raise
-        await volume.wait_freed(FREEING_WAIT)
+        await volume.wait_for_space()
         return await self._admit_with_table(inode, need, intents)
 
     def _pin_nowait(self) -> Tally | None:
