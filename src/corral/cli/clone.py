@@ -14,13 +14,16 @@ from corral.fuse.mounttable import SUBTYPE, mounts
 
 @click.command()
 @click.argument("source", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.argument("target", type=click.Path(path_type=Path))
+@click.argument("name", metavar="TARGET", type=click.Path())
 @json_option
-def clone(source: Path, target: Path, as_json: bool) -> None:
+def clone(source: Path, name: str, as_json: bool) -> None:
     """Copy the file SOURCE to the new file TARGET at once, by sharing its blocks.
 
     A later change of either file leaves the other as it is. `cp` shares blocks too, but copies the bytes if it cannot.
     This command fails then, and names the reason."""
+    if name.endswith("/"):
+        raise ClusterError(f"{name} names a directory; add the name of the new file")
+    target = Path(name)
     if not target.parent.is_dir():
         raise ClusterError(f"{target.parent} is no directory; make it first")
     device = source.stat().st_dev

@@ -2,6 +2,7 @@
 
 import os
 import re
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -43,17 +44,17 @@ else:
 
 
 class Size(IntType):
-    """Bytes with an optional unit: 512M, 1G."""
+    """Bytes with an optional unit: 512M, 1.5G."""
 
     name = "size"
 
     def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        match = re.fullmatch(r"(\d+)([KMGT]?)i?B?", str(value), re.IGNORECASE)
+        match = re.fullmatch(r"(\d{1,30}(?:\.\d{1,9}(?=[KMGT]))?)([KMGT]?)i?B?", str(value), re.IGNORECASE)
         if match is None:
             self.fail(f"{value!r} is not a size such as 512M or 1G", param, context)
-        return int(match[1]) * UNITS[match[2].upper()]
+        return int(Fraction(match[1]) * UNITS[match[2].upper()])
 
 
 def existing(directory: Path) -> LocalCluster:

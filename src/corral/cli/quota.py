@@ -84,7 +84,10 @@ def set_limits(
 @json_option
 def clear(path: Path, user: str | None, group: str | None, directory: bool, as_json: bool) -> None:
     """Remove the limits of a user, a group or a directory, and show the quota that applies then."""
-    _report(path, _ask(path, QuotaRequest("clear", *_one_owner(user, group, directory=directory))), as_json=as_json)
+    reply = _ask(path, QuotaRequest("clear", *_one_owner(user, group, directory=directory)))
+    if directory and reply.quotas and not as_json:
+        print_lines(f"{path} has no quota of its own now, and belongs to that of a directory above it:")
+    _report(path, reply, as_json=as_json)
 
 
 @quota.command()

@@ -482,8 +482,12 @@ def test_a_mapping_over_holes_that_find_no_room_is_an_error(pair: Pair, monkeypa
         return len(data) // 2
 
     monkeypatch.setattr(type(content), "write_held", write_held)
+    pair.world.settle()
+    pair.kernel.inodes.clear()
     with pytest.raises(OSError, match="no space left"):
         pair.run(pair.write(pair.one, opened.handle, bytes(8192), from_cache=True))
+    pair.world.settle()
+    assert len(pair.kernel.inodes) == 1, "the kernel must drop the pages, which it now takes for clean"
 
 
 def write(pair: Pair, ino: int, handle: int) -> Any:

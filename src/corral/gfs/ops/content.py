@@ -162,9 +162,10 @@ class Content:
             # This precedes the notifications, which may wait for the page of a write that waits for a thaw.
             changes.leave()
         drop = raising = None
-        if outdated >= 0 and self._kernel.notifier is not None and not from_cache:
-            first = outdated // BLOCK * BLOCK
-            drop = self._kernel.notify(inode, self._kernel.notifier.invalidate_inode(ino, first))
+        if outdated >= 0 and self._kernel.notifier is not None:
+            # The kernel keeps mapped pages whose write has failed as clean ones, with bytes that no other node sees.
+            first, length = outdated // BLOCK * BLOCK, len(data) if from_cache else 0
+            drop = self._kernel.notify(inode, self._kernel.notifier.invalidate_inode(ino, first, length))
         if raises and inode.size and self._kernel.notifier is not None:
             raising = self._kernel.raise_size(inode, drop)
         if drop is not None and direct:  # otherwise a page with written bytes may be locked until the reply
