@@ -17,6 +17,7 @@ from corral.real.procstates import pid_of
 
 REMEMBERED_S: Final = 1.0  # A thread is examined again after this time, because its number can be used again.
 ANCESTORS_MAX: Final = 64
+PF_WQ_WORKER: Final = 0x20
 TICKS: Final = os.sysconf("SC_CLK_TCK")
 
 # The body of these requests begins with a handle.
@@ -36,6 +37,11 @@ def process_of(thread: int) -> Process | None:
     pid = pid_of(thread)
     fields = fields_of(pid) if pid else None
     return Process(pid, int(fields[1]), int(fields[19])) if fields else None
+
+
+def _is_kernel_worker(pid: int) -> bool:
+    fields = fields_of(pid)
+    return bool(fields) and bool(int(fields[6]) & PF_WQ_WORKER)
 
 
 def ticks_now() -> int:
@@ -68,9 +74,9 @@ class Barred:
 
     def bar(self, thread: int, since: int) -> None:
         """Bars the process of a thread, and the processes that it starts from the tick `since` on. The first process of
-        the machine is left out, because it starts all others."""
+        the machine is left out, because it starts all others. So are the kernel's workers, which serve any process."""
         process = process_of(thread) if thread else None
-        if process is None or process.pid in (1, os.getpid()):
+        if process is None or process.pid in (1, os.getpid()) or _is_kernel_worker(process.pid):
             return
         known = self._ledger.barred.get(process.pid)
         if known is None or known[0] != process.start:
