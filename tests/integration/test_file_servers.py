@@ -122,8 +122,10 @@ def test_a_writable_layer_continues_on_another_node(mounted, tmp_path):
         return shell(f"{mounting}; cd merged; {script}; cd ..; umount merged", tmp_path, "--mount")
 
     shell("mkdir -p image/old merged; cd image; for f in changed removed moved old/a; do echo $f >$f; done", tmp_path)
+    shell("cd image; touch tool; chgrp 5 tool; chmod 6755 tool; setcap cap_net_raw=p tool", tmp_path)
     shell("mkdir upper work", mounted.mount(1))
+    assert in_layer(1, "touch tool; stat -c %a tool; getcap tool; rm tool").split() == ["6755", "tool", "cap_net_raw=p"]
     in_layer(1, "echo again >> changed; rm removed; mv moved renamed; rm -r old; mkdir old; touch old/b")
     found = in_layer(2, "find . -type f | sort; cat changed renamed changed").split()
     assert found == ["./changed", "./old/b", "./renamed", "changed", "again", "moved", "changed", "again"]
-    assert sorted(os.listdir(tmp_path / "image")) == ["changed", "moved", "old", "removed"]
+    assert sorted(os.listdir(tmp_path / "image")) == ["changed", "moved", "old", "removed", "tool"]

@@ -47,7 +47,7 @@ def test_the_documented_limits_are_those_of_the_code():
         "the value of a parameter": limits.PARAMETER_MAX,
         "a filesystem": TABLE_SIZE - 1,
         "a file": disk.NAME_MAX,
-        "the target of a symbolic link": disk.PAYLOAD,
+        "the target of a symbolic link": disk.TARGET_MAX,
         "a path in `corral.files`": limits.PATH_MAX,
         "a service group": limits.SERVICE_GROUP_MAX,
         "the address of a participant": limits.ADDRESS_MAX,

@@ -183,7 +183,7 @@ class ExtendedAttributes(Protocol):
         """Sets an attribute in one step. `flags`: XATTR_CREATE or XATTR_REPLACE. An access ACL also sets the permission
         bits. With `kill_sgid` it clears the setgid bit, unless the file has the caller's group."""
 
-    async def removexattr(self, ino: int, name: bytes) -> None: ...
+    async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None: ...
 
 
 @runtime_checkable

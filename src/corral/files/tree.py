@@ -205,7 +205,7 @@ class Tree:
 
     async def removexattr(self, path: Path, name: str | bytes, *, follow: bool) -> None:
         async with self._at(path, follow=follow) as ino:
-            await self._xattrs.removexattr(ino, os.fsencode(name))
+            await self._xattrs.removexattr(ino, os.fsencode(name), self._caller)
 
     # -- from a path to a file
 

@@ -45,7 +45,7 @@ class XattrOperations:
         return b""
 
     async def _remove(self, node: int, head: p.Head, body: tuple[Any, ...]) -> bytes:
-        await self._filesystem.removexattr(node, body[0])
+        await self._filesystem.removexattr(node, body[0], Caller(head[4], head[5], head[6]))
         self._writers.note_change(head[6])
         return b""
 

@@ -57,7 +57,9 @@ class VolumeOptions:
     It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
     keep the names of much used directories for a moment (kernel/keptnames.py). `damaged(description)` is called once
     for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
-    `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py)."""
+    `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
+    `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
+    the reply is not outdated."""
 
     def __init__(
         self,
@@ -71,6 +73,7 @@ class VolumeOptions:
         discard: bool = False,
         discard_failed: Callable[[str], None] | None = None,
         relatime: bool = False,
+        dirsync: bool = False,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -81,6 +84,7 @@ class VolumeOptions:
         self.discard = discard
         self.discard_failed = discard_failed
         self.relatime = relatime
+        self.dirsync = dirsync
 
 
 @final

@@ -24,6 +24,7 @@ SWITCHES: Final = {
     "nokeepnames": ("keep_names", False),
     "discard": ("discard", True),
     "nodiscard": ("discard", False),
+    "dirsync": ("dirsync", True),
     "relatime": ("relatime", True),
     "norelatime": ("relatime", False),
     "noatime": ("relatime", False),
@@ -65,12 +66,13 @@ class MountOptions(NamedTuple):
     kills: bool = False  # after a failure, the programs that may have lost data or a lock are killed
     grace: int = GRACE  # for so many seconds, the other mounts keep its locks during a restart
     relatime: bool = False  # an open for reading sets the access time after a change, and once a day
+    dirsync: bool = False  # changes of names and attributes are durable when their calls return
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
         own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
         own |= {NO_RETURN: not self.returns, "discard": self.discard, "relatime": self.relatime}
-        own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE}
+        own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE, "dirsync": self.dirsync}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 
     @property

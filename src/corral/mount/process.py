@@ -170,6 +170,7 @@ def _volume_options(
         read_only=options.read_only,
         keep_names=options.keep_names,
         relatime=options.relatime,
+        dirsync=options.dirsync,
         discard=options.discard,
         discard_failed=discard_failed,
     )

@@ -16,7 +16,7 @@ from corral.mount.options import SWITCHES, MountOptions, parse
 
 NAME: Final = "corral-options:"
 # These are fields of MountOptions.
-FIXED: Final = frozenset({"local", "recovery", "keep_names", "returns", "discard", "kills", "grace"})
+FIXED: Final = frozenset({"local", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync"})
 
 
 def show_options(options: MountOptions) -> None:

@@ -21,6 +21,7 @@ from tests.support.gfs.acls import ACCESS, DEFAULT, acl_of
 from tests.support.gfs.world import MemoryDisk, World
 
 ME = Caller(1000, 1000, 1, 0o027)
+SUPERUSER = Caller(0, 0, 1)
 DIRECTORIES = (b"one", b"two")
 NAMES = (b"user.a", b"user.b/c", b"trusted." + b"t" * 247, b"security.capability")
 SIZES = (0, 1, 100, 4000, 4024, 9000, 30_000)
@@ -123,41 +124,41 @@ class Operations:
 
     async def unlink(self) -> None:
         if (path := self._any_name()) in self.state:
-            await self.fs.unlink(await self._ino(path[:1]), path[1], ME)
+            await self.fs.unlink(await self._ino(path[:1]), path[1], SUPERUSER)
             del self.state[path]
 
     async def chmod(self) -> None:
         path, bits = self._with_attributes(), self.rng.randrange(0o1000)
-        await self.fs.setattr(await self._ino(path), Changes(mode=bits), None, ME)
+        await self.fs.setattr(await self._ino(path), Changes(mode=bits), None, SUPERUSER)
         self._set_mode(path, bits)
 
     async def chown(self) -> None:
         path = self._with_attributes()
-        await self.fs.setattr(await self._ino(path), Changes(uid=5), None, ME)
+        await self.fs.setattr(await self._ino(path), Changes(uid=5), None, SUPERUSER)
         if len(path) > 1:
             self._set(path, b"security.capability", None)
 
     async def acl(self) -> None:
         path, bits = self._with_attributes(), self.rng.randrange(0o1000)
-        await self.fs.setxattr(await self._ino(path), ACCESS, acl_of(bits), 0, ME)
+        await self.fs.setxattr(await self._ino(path), ACCESS, acl_of(bits), 0, SUPERUSER)
         self._set(path, ACCESS, b"")
         self._set_mode(path, bits)
 
     async def default(self) -> None:
         path, value = (self.rng.choice(DIRECTORIES),), acl_of(self.rng.randrange(0o1000))
-        await self.fs.setxattr(await self._ino(path), DEFAULT, value, 0, ME)
+        await self.fs.setxattr(await self._ino(path), DEFAULT, value, 0, SUPERUSER)
         self._set(path, DEFAULT, value)
 
     async def put(self) -> None:
         path, name = self._with_attributes(), self.rng.choice(NAMES)
         value = self.rng.randbytes(self.rng.choice(SIZES))
-        await self.fs.setxattr(await self._ino(path), name, value, 0, ME)
+        await self.fs.setxattr(await self._ino(path), name, value, 0, SUPERUSER)
         self._set(path, name, value)
 
     async def remove(self) -> None:
         path = self._with_attributes()
         if names := sorted(self.state[path].xattrs):
-            await self.fs.removexattr(await self._ino(path), name := self.rng.choice(names))
+            await self.fs.removexattr(await self._ino(path), name := self.rng.choice(names), SUPERUSER)
             self._set(path, name, None)
 
 

@@ -63,7 +63,7 @@ def destructive(m, ino, handle):
         lambda: m.put(handle, 8192, b"b"),
         lambda: m.run(m.fs.write(ino, handle, 0, b"b", append=False, from_cache=True, kill_suidgid=False)),
         lambda: m.run(m.fs.fallocate(ino, handle, 0, 4096, 3)),
-        lambda: m.run(m.fs.fallocate(ino, handle, 0, 4096, 16)),
+        lambda: m.run(m.fs.fallocate(ino, handle, 0, 16384, 16)),
         lambda: m.open("file"),
         lambda: m.open("file", O_RDWR | O_APPEND | os.O_TRUNC),
         lambda: m.truncate("file", 0),

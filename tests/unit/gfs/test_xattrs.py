@@ -101,7 +101,7 @@ def test_a_minimal_acl_is_a_chmod_and_switches_nothing_on():
     m = Mounted()
     ino = m.touch("file")
     put(m, ino, ACCESS, minimal(0o751))
-    m.run(m.fs.removexattr(ROOT, DEFAULT))
+    m.run(m.fs.removexattr(ROOT, DEFAULT, ME))
     assert (m.stat("file").mode, m.stat("file").blocks, get(m, ino, ACCESS)) == (0o100751, 8, None)
     assert not m.volume.superblock.incompatible & fmt.EXTENDED_ATTRIBUTES
 

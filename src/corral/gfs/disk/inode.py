@@ -209,6 +209,8 @@ class Inode(ExtentOwner):
             extents = ExtentTree(self.number, self.glock)
             extents.take(payload, height, items, blocks)
         self.generation = generation
+        if self.mode and (self.uid != values[2] or self.gid != values[3]):
+            self.view.given_away()
         self._take_head(values)
         self.payload = payload if flags & fmt.STUFFED and directory is None else bytearray()
         self.extents, self.directory = extents, directory

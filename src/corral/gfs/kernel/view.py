@@ -56,6 +56,8 @@ class KernelView:
         "lease_from",
         "lookups",
         "notifying",
+        "owner_changed",
+        "owner_unknown",
         "raising",
         "reader",
         "replied",
@@ -87,6 +89,8 @@ class KernelView:
         self.earlier_replies = False  # callers may still apply replies with an earlier size
         self.glimpsed = False  # callers may still apply replies that were made without the glock
         self.acl_glimpsed = False  # The kernel may keep an ACL from such a reply, until it next asks for attributes.
+        self.owner_changed = False  # Another node has changed the owner or group since the kernel knows the file.
+        self.owner_unknown = False  # Only an earlier process has named the file to the kernel.
         self.has_pages = False  # the kernel may have cached the last page since an append dropped it
         self.reader = 0  # the handle that has read pages since this node got the glock, or SEVERAL
         self.first_write = True  # no write has come since this node got the glock
@@ -144,6 +148,10 @@ class KernelView:
         """Another node may have truncated the file, and any reply can now lower the kernel's size."""
         self._may_fall(size)
 
+    def given_away(self) -> None:
+        """The file has come back with another owner or group."""
+        self.owner_changed = True
+
     def glock_left(self, size: int) -> None:
         self._may_rise(size)
         self.size_enough = self.size_min
@@ -158,11 +166,14 @@ class KernelView:
         """A reply names the file. `attributes_sent` follows."""
         if not self.lookups:
             self.size_min = self.size_enough = self.size_next = size
+            self.owner_changed = False
+        self.owner_unknown = False
         self.lookups += 1
 
     def inherited(self, lookups: int, size_min: int, size_max: int) -> None:
         """An earlier process has named the file, and callers may still apply its replies."""
         self.lookups = lookups
+        self.owner_unknown = True
         self.size_min = self.size_enough = self.size_next = size_min
         self.size_max = self.size_max_next = size_max
         self.earlier_replies = True

@@ -404,8 +404,11 @@ class Content:
             refuse_protected(inode)
             before = inode.size
             inode.view.truncation_begun()  # without waiting since the loop above
+            flags = inode.flags
             await self.before_change(inode)
             if size == inode.size:
+                if flags & fmt.LINKABLE:  # overlayfs sets the size of a copy after its capabilities.
+                    inode.flags |= flags & fmt.CAPABLE
                 await self.free_behind(inode, (size + BLOCK - 1) // BLOCK)
             elif inode.extents is None and size <= fmt.PAYLOAD:
                 del inode.payload[size:]

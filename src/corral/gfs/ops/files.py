@@ -20,19 +20,19 @@ from corral.api.gfs import (
     Entry,
     Opened,
 )
-from corral.base.time import SECOND
+from corral.base.time import FOREVER, SECOND
 from corral.gfs.changes import OPEN
 from corral.gfs.disk.directory import Directory
-from corral.gfs.disk.format import CAPABLE
+from corral.gfs.disk.format import CAPABLE, LINKABLE
 from corral.gfs.disk.inode import S_IFREG, Inode
 from corral.gfs.freezing import give_up_written
 from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.accesstimes import note_access
-from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
+from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is_awaited
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import reserve
-from corral.gfs.protection import refuse_change
+from corral.gfs.protection import owner_in_doubt, refuse_change, refuse_former_owner, refuse_protected
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
@@ -118,7 +118,9 @@ class FileOperations:
 
     async def tmpfile(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
         inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
-        return self.names.entry(inode), self._add_handle(inode, flags)
+        entry = self.names.entry(inode)
+        entry.entry_valid_ns = FOREVER  # The overlayfs of Linux 6.1 keeps this entry, and no lookup can renew it.
+        return entry, self._add_handle(inode, flags)
 
     async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
         """Prepares for the kernel to look the name up again and open the file, as it does without O_EXCL. Returns False
@@ -222,10 +224,17 @@ class FileOperations:
         try:
             if changes.size is None:  # `set_size` has checked the flags.
                 refuse_change(inode, adds=_is_touch(changes))
+            if not _is_touch(changes):
+                refuse_former_owner(inode, caller.uid)
             if volume.has_quotas:
                 await self.names.allocation.quotas.change_owner(inode, changes.uid, changes.gid, caller)
             _apply(inode, changes, volume.world.wall_ns())
+            is_outsider = caller.gid != inode.gid and owner_in_doubt(inode, caller.uid)
+            if changes.mode is not None and is_outsider and not inode.is_directory:
+                inode.mode &= ~S_ISGID
             volume.touch(inode)
+            if volume.options.dirsync:
+                await volume.journal.commit()
             return inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)
         finally:
             volume.drop(inode, EX)
@@ -255,6 +264,8 @@ class FileOperations:
             return
         if end > SIZE_MAX:
             raise OSError(EFBIG, "file too large")
+        if kind == FALLOC_ZERO_RANGE:
+            await self._refuse_protected(inode)  # The reservation alone would be allowed in an append-only file.
         with await self.volume.changes.enter():
             await self.volume.throttle()
             unwritten = await content.thin.enable()
@@ -263,6 +274,13 @@ class FileOperations:
         await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
         if kind == FALLOC_ZERO_RANGE:
             await clear(content, inode, offset, end, punch=False)
+
+    async def _refuse_protected(self, inode: Inode) -> None:
+        await self.volume.hold(inode, SH)
+        try:
+            refuse_protected(inode)
+        finally:
+            self.volume.drop(inode, SH)
 
 
 def _is_touch(changes: Changes) -> bool:
@@ -277,10 +295,13 @@ def _apply(inode: Inode, changes: Changes, now: int) -> None:
         inode.uid = changes.uid
     if changes.gid is not None:
         inode.gid = changes.gid
-    if changes.kill_suidgid:
-        clear_suidgid(inode)
-    if (changes.uid is not None or changes.gid is not None) and not inode.is_directory:
-        inode.flags &= ~CAPABLE
+    # overlayfs sets the owner of a copy last, while that has no name yet. The kernel sends this like any chown.
+    is_chown = changes.uid is not None or changes.gid is not None
+    if not (is_chown and inode.flags & LINKABLE):
+        if changes.kill_suidgid:
+            clear_suidgid(inode)
+        if is_chown and not inode.is_directory:
+            inode.flags &= ~CAPABLE
     if changes.atime_now:
         inode.atime_ns = now
     elif changes.atime_ns is not None:

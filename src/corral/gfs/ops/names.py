@@ -386,6 +386,12 @@ class Names:
             finally:
                 self.making.done(new)
             volume.inodes.name(made, (parent, name))
+            if volume.options.dirsync:
+                await volume.hold(made, SH)
+                try:
+                    await volume.journal.commit()
+                finally:
+                    volume.drop(made, SH)
             return made
         finally:
             volume.drop(inode, EX)
@@ -466,6 +472,8 @@ class Names:
             await volume.hold(inode, EX)
             try:
                 await self._link(inode, target, directory, name, hashed)
+                if volume.options.dirsync:
+                    await volume.journal.commit()
                 entry = self.entry(inode)
                 if not self._local:
                     # The kernel uses the attributes in a LINK reply even if they were invalidated in the meantime.
@@ -534,6 +542,8 @@ class Names:
                 refuse_protected(child)
                 check_kind(child, directory_wanted)
                 await self._remove_name(inode, directory, name, hashed, child)
+                if volume.options.dirsync:
+                    await volume.journal.commit()
             finally:
                 volume.drop(child, EX)
         finally:

@@ -129,6 +129,8 @@ class Renames:
             else:
                 victim = children[replaced.number]
                 await self._rename_over(move, child, victim)
+            if self.volume.options.dirsync:
+                await self.volume.journal.commit()
             doubted = self._move_kept_names(move, moved, replaced)
         finally:
             for inode in reversed(held):

@@ -17,7 +17,7 @@ from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
 from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.superblocks import FeatureSwitch
-from corral.gfs.protection import refuse_protected
+from corral.gfs.protection import refuse_former_owner, refuse_protected
 from corral.gfs.xattrstore import load_xattrs, store_xattrs
 
 VALUE_MAX: Final = 65536  # This is the limit of Linux.
@@ -92,27 +92,34 @@ class Xattrs:
         if len(value) > VALUE_MAX:
             raise OSError(E2BIG, f"an extended attribute has at most {VALUE_MAX} bytes")
         if name not in ACLS:
-            await self._change(ino, name, value, flags)
+            await self._change(ino, caller, name, value, flags)
         elif acl.is_empty(value):
-            await self.remove(ino, name)
+            await self.remove(ino, name, caller)
         else:
             acl.check(value)
             if name == acl.DEFAULT:
-                await self._change(ino, name, value)
+                await self._change(ino, caller, name, value)
             else:
                 # `cp -p` sets a minimal list for each file. That must not switch the feature on.
                 stored = None if acl.is_minimal(value) else value
-                await self._change(ino, name, stored, 0, acl.mode_of(value), caller.gid if kill_sgid else -1)
+                await self._change(ino, caller, name, stored, 0, acl.mode_of(value), kill_sgid)
 
-    async def remove(self, ino: int, name: bytes) -> None:
+    async def remove(self, ino: int, name: bytes, caller: Caller) -> None:
         _check_name(name)
-        await self._change(ino, name, None, 0 if name in ACLS else XATTR_REPLACE)
+        await self._change(ino, caller, name, None, 0 if name in ACLS else XATTR_REPLACE)
 
     async def _change(
-        self, ino: int, name: bytes, value: bytes | None, flags: int = 0, mode: int = -1, only_group: int = -1
+        self,
+        ino: int,
+        caller: Caller,
+        name: bytes,
+        value: bytes | None,
+        flags: int = 0,
+        mode: int = -1,
+        kill_sgid: bool = False,
     ) -> None:
-        """Sets or removes one attribute. The same step sets the permission bits to `mode`, unless that is -1. If
-        `only_group` is not -1, a file of another group loses its setgid bit."""
+        """Sets or removes one attribute. The same step sets the permission bits to `mode`, unless that is -1. With
+        `kill_sgid`, a file of another group than the caller's loses its setgid bit."""
         volume = self._volume
         inode = volume.inodes.known(ino)
         with await volume.changes.enter():
@@ -122,6 +129,8 @@ class Xattrs:
             await volume.hold(inode, EX)
             try:
                 refuse_protected(inode)
+                if name in ACLS:
+                    refuse_former_owner(inode, caller.uid)
                 values = await load_xattrs(volume, inode)
                 _refuse_impossible(inode, name, value, flags, exists=name in values)
                 if value is not None:
@@ -133,9 +142,11 @@ class Xattrs:
                 await store_xattrs(self._allocation, inode, values)
                 if mode >= 0:
                     inode.mode = inode.mode & ~0o777 | mode
-                if only_group not in (-1, inode.gid):
+                if kill_sgid and caller.gid != inode.gid:
                     inode.mode &= ~S_ISGID
                 inode.ctime_ns = volume.world.wall_ns()
+                if volume.options.dirsync:
+                    await volume.journal.commit()
             finally:
                 volume.drop(inode, EX)
 
