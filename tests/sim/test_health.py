@@ -359,11 +359,15 @@ async def test_a_change_of_the_configuration_changes_the_digest_of_its_part_only
         "[certificates]": {"certificates": replace(config.certificates, revoked_before={1: 1})},
         "[[node]]": {"nodes": config.nodes[1:]},
         "[cman]": {"cman": CmanTable(two_node=True)},
+        "[cman.settings]": {"cman": CmanTable(settings={"port": 1})},
+        "[comm]": {"comm": replace(config.comm, provider="other")},
+        "[lockproto]": {"lockproto": {"other": {"port": 1}}},
     }.items():
         assert [name for name, each in config_digests(replace(config, **change)).items() if each != before[name]] == [
             part
         ]
     covered = {"name", "uuid", "fence", "detect_ns", "recover_ns", "disk_timeout_ns", "poll", "nodes", "cman"}
+    covered |= {"comm", "lockproto"}
     covered |= {"ports", "link_priorities", "certificates", "version", "checksum"}  # Health compares versions itself.
     assert set(config.__struct_fields__) == covered, "a new option needs a digest"
 

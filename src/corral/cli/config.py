@@ -194,15 +194,16 @@ def diff(old: int | None, new: int | None, file: Path | None, directory: Path, a
 @dry_run_option
 @dir_option
 def set_(assignments: Sequence[str], dry_run: bool, directory: Path) -> None:
-    """Change values, all in one step. A parameter of a fence agent without =VALUE is asked for, so that a password
-    stays out of the shell's history. Without a terminal it is the next line of the standard input.
+    """Change values, all in one step. A parameter of a fence agent or a setting of a provider without =VALUE is asked
+    for, so that a password stays out of the shell's history. Without a terminal it is the next line of the standard
+    input.
 
     \b
     corral config set detect=1.5
     corral config set node.beta.address=192.0.2.22:7400
     corral config set fence.devices.pdu.parameters.password"""
     for word in assignments:
-        if "=" not in word and ".parameters." not in word:
+        if "=" not in word and not any(part in word for part in (".parameters.", ".settings.", "lockproto.")):
             raise click.UsageError("Each argument has the form KEY=VALUE, without spaces around the =.")
     cluster = _Cluster(directory)
     words = (word.partition("=") for word in assignments)

@@ -5,7 +5,8 @@ from pathlib import Path
 import click
 
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
-from corral.cli.over import over_option
+from corral.cli.over import lockproto_option, over_option, set_option, transport_option
+from corral.node.config import TCP
 
 
 @click.command()
@@ -20,6 +21,9 @@ from corral.cli.over import over_option
     help="The guest's ROOT/boot/vmlinuz-VERSION, with modules in ROOT/lib/modules. The default is the newest in /boot.",
 )
 @over_option
+@transport_option
+@lockproto_option
+@set_option
 @click.option("--keep-logs", type=click.Path(path_type=Path), help="The directory for the logs if a check fails.")
 def demo(
     as_json: bool,
@@ -29,6 +33,9 @@ def demo(
     vm: bool,
     kernel: Path | None,
     over: str,
+    transport: str,
+    lockproto: str | None,
+    assignments: list[tuple[str, str]],
     keep_logs: Path | None,
 ) -> None:
     """Run a demo with three nodes. It uses one filesystem on this machine, kills one node with -9, and checks every
@@ -51,8 +58,13 @@ def demo(
         raise click.UsageError("--kernel names the kernel of a guest, so it needs --vm")
     if change and (vm or over != "native"):
         raise click.UsageError("--change is a demo of its own, so it cannot be combined with --vm or --over")
+    if lockproto is not None and no_fuse:
+        raise click.UsageError("--lockproto is an option of mounts, so it cannot be combined with --no-fuse")
+    if (change or vm) and (transport != TCP or lockproto is not None or assignments):
+        raise click.UsageError("--transport, --lockproto and --set cannot be combined with --change or --vm")
     options = [option for option, given in (("--no-fuse", no_fuse), ("--quick", quick), ("--change", change)) if given]
-    options.append(f"--over={over}")
+    options += [f"--over={over}", f"--transport={transport}", f"--lockproto={lockproto or ''}"]
+    options += [f"--set={key}={value}" for key, value in assignments]
     if vm:
         options.append(f"--vm={parts.find(kernel).kernel}")
     outcome = run(options, tell, keep_logs)

@@ -13,21 +13,31 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from corral.api.fence_config import RESERVATIONS, FenceConfig, manual_fencing, parse_fencing
+from corral.api.fence_config import RESERVATIONS, manual_fencing
+from corral.api.providers import MEMBERSHIPS
 from corral.base.endpoints import with_port
 from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds
-from corral.base.toml import WrongSetting
 from corral.base.words import count
 from corral.cli.output import ask_secret, print_lines, tell
-from corral.deploy import agents, choice
+from corral.cli.over import Installed, set_option, transport_option
+from corral.deploy import agents, choice, edits
 from corral.deploy import units as unit
 from corral.deploy.archives import make
 from corral.deploy.firewall import default_ports, firewall_lines
 from corral.deploy.host import Action, act
 from corral.deploy.ssh.survey import Asked
-from corral.node.config import PROVIDERS, ClusterConfig, CmanTable, NodeConfig, load, read_document
+from corral.node.config import (
+    PROVIDERS,
+    ClusterConfig,
+    CmanTable,
+    CommTable,
+    NodeConfig,
+    load,
+    read_fencing,
+    require_installed,
+)
 
 PORT: Final = 7400
 PATH: Final = re.compile(r"/[\w./:@%+,=-]+", re.ASCII)
@@ -87,12 +97,16 @@ PATH: Final = re.compile(r"/[\w./:@%+,=-]+", re.ASCII)
 )
 @click.option(
     "--provider",
-    type=click.Choice(PROVIDERS),
+    metavar="NAME",
+    type=Installed(MEMBERSHIPS, PROVIDERS),
     default="native",
     show_default=True,
-    help="The source of the membership: corral's own heartbeats, or another cluster on the same machines.",
+    help="The source of the membership: corral's own heartbeats, another cluster on the same machines, or a package; "
+    "`corral providers` lists them.",
 )
 @click.option("--program", default="", metavar="COMMAND", help="The command that reports it, for --provider program.")
+@transport_option
+@set_option
 @click.option(
     "--prefix",
     default=unit.PACKAGE if sys.prefix == unit.PACKAGE else unit.PIP,
@@ -110,6 +124,8 @@ def init(
     fence_by: str | None,
     provider: str,
     program: str,
+    transport: str,
+    assignments: list[tuple[str, str]],
     prefix: str,
     **options: Any,
 ) -> None:
@@ -128,7 +144,7 @@ def init(
 
     def configure(entries: tuple[NodeConfig, ...]) -> ClusterConfig:
         if fence is not None:
-            devices = _fencing(fence, len(entries))
+            devices = read_fencing(fence, len(entries))
         elif continues:
             devices = load(directory / "cluster.toml").fence  # which may have been edited since
             if wanted and choice.method_of(devices) not in wanted:
@@ -148,8 +164,12 @@ def init(
             CmanTable(provider, _words(program)),
             disk_timeout_ns=None if disk_timeout is None else from_seconds(disk_timeout),
             ports=load(directory / "cluster.toml").ports if continues else default_ports(entries),
+            comm=CommTable(transport),
         )
-        return choice.with_fencing(config, devices)  # This checks the table before any file is created.
+        if assignments:
+            config = edits.assigned(config, assignments)
+        require_installed(config)
+        return choice.with_fencing(config, config.fence)  # This checks the table before any file is created.
 
     entries = tuple(_node(number, text) for number, text in enumerate(nodes, 1))
     if machines:
@@ -295,15 +315,3 @@ def _words(command: str) -> list[str]:
         return shlex.split(command)
     except ValueError as error:
         raise ConfigurationError(f"--program {command}: {error}") from None
-
-
-def _fencing(path: Path, nodes: int) -> FenceConfig:
-    document = read_document(path)
-    if set(document.table) != {"fence"}:
-        raise ConfigurationError(
-            f"{path} may contain only [fence] and tables below it; it has {sorted(document.table)}"
-        )
-    try:
-        return parse_fencing(document.table["fence"], range(1, nodes + 1))
-    except WrongSetting as error:
-        raise document.located(error) from None

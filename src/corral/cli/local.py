@@ -16,13 +16,13 @@ from corral.base.words import count, yes
 from corral.cli import nodestatus
 from corral.cli.nodes import vote_lines
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
-from corral.cli.over import over_option
+from corral.cli.over import lockproto_option, over_option, set_option, transport_option
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.status import LocalStatus
 from corral.monitor.health import waiting_lines
 from corral.monitor.status import mounts_in
-from corral.node.config import ClusterConfig
+from corral.node.config import ClusterConfig, read_fencing
 from corral.real.installation import LocalNode
 
 DIRECTORY: Final = Path("corral-local")
@@ -92,8 +92,26 @@ def _local_config(layout: Layout) -> ClusterConfig:
     help="Seconds until a mount is removed whose disk answers only other nodes.  [default: 60]",
 )
 @over_option
+@transport_option
+@lockproto_option
+@click.option(
+    "--fence",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A TOML file with the [fence] tables. Without it, a node is fenced by killing its processes.",
+)
+@set_option
 def up(
-    nodes: int, directory: Path, mount: bool, size: int, detect: float, disk_timeout: float | None, over: str
+    nodes: int,
+    directory: Path,
+    mount: bool,
+    size: int,
+    detect: float,
+    disk_timeout: float | None,
+    over: str,
+    transport: str,
+    lockproto: str | None,
+    fence: Path | None,
+    assignments: list[tuple[str, str]],
 ) -> None:
     """Start a cluster on this machine in the background. Returns when its services run. May be called again."""
     layout = Layout(directory.absolute())
@@ -101,12 +119,23 @@ def up(
     source = click.get_current_context().get_parameter_source
     if layout.config.exists():
         config = _local_config(layout)
+        if fence is not None or assignments:
+            tell("--fence and --set are for a new cluster; `corral config` changes this one")
     else:
         tell(f"creating a cluster of {count(nodes, 'node')} in {directory}")
         if source("detect") is ParameterSource.DEFAULT:
             # When many nodes start at once, each gets its processor only now and then.
             detect = max(detect, round(nodes / len(os.sched_getaffinity(0)) / 4, 1))
-        config = make(layout, nodes, detect=detect, over=over, disk_timeout=disk_timeout)
+        config = make(
+            layout,
+            nodes,
+            detect=detect,
+            over=over,
+            disk_timeout=disk_timeout,
+            transport=transport,
+            fence=None if fence is None else read_fencing(fence, nodes),
+            assignments=assignments,
+        )
     if source("nodes") is ParameterSource.DEFAULT:
         nodes = len(config.nodes)
     elif len(config.nodes) != nodes:
@@ -117,6 +146,10 @@ def up(
     _report_unused_options(layout, config, size, detect, over)
     if disk_timeout is not None and disk_timeout != (kept := to_seconds(config.disk_limit_ns)):
         tell(f"--disk-timeout is for a new cluster; this one keeps {kept:g}")
+    if source("transport") is ParameterSource.COMMANDLINE and transport != config.comm.provider:
+        tell(f"--transport is for a new cluster; this one keeps {config.comm.provider}")
+    if lockproto is not None:
+        layout.lockproto.write_text(f"{lockproto}\n")
     cluster = LocalCluster(layout, config, tell)
     try:
         cluster.up()

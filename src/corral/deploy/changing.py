@@ -118,7 +118,7 @@ async def configuration_in(world: World, socket: str) -> Configuration:
 
 
 def config_in(configuration: Configuration) -> ClusterConfig:
-    return parse(configuration.text, "the configuration of the cluster")
+    return parse(configuration.text, "the configuration of the cluster", for_node=False)
 
 
 async def change_in(

@@ -23,6 +23,7 @@ from corral.node.revisions.secrets import masked, redactor_for, secrets_of, unma
 from corral.node.revisions.tables import STAMP, Key, Table, differences, dotted, merged, table_of
 
 CERTIFICATES: Final = "certificates"  # Only `corral cert` changes this table, so an old text undoes no revocation.
+OPTIONAL: Final = ("cman", "comm", "lockproto", CERTIFICATES)  # A configuration need not have these tables.
 NOT_HERE: Final = f"[{CERTIFICATES}] is changed by `corral cert`; leave it as it is"
 # These fields take text, even if it looks like a number.
 TEXTS: Final = frozenset({"name", "uuid", "address", "agent", "device", "proof", "action", "provider", "tie_breaker"})
@@ -76,6 +77,8 @@ def _require_known(config: ClusterConfig, key: str) -> None:
     table = table_of(config)
     holder, index = _place(config, table, key, create=False)
     holder[index] = None
+    if key.startswith(("cman.settings.", "comm.settings.", "lockproto.")):
+        return  # Only the provider knows its keys, and this machine need not have it.
     if ".parameters." in key:
         raise ConfigurationError(f"{quoted(key)} is not set; `corral config show` lists the parameters")
     try:
@@ -100,7 +103,7 @@ def _place(config: ClusterConfig, table: Table, key: str, *, create: bool) -> tu
     words = key.split(".")
     if not all(words) or len(words) > TOML_DEPTH_MAX:
         raise ConfigurationError(f"{quoted(key)} is not a key such as detect or node.2.address")
-    if words[0] not in (*table, "cman", CERTIFICATES) and (not words[1:] or words[0] in ClusterTable.__struct_fields__):
+    if words[0] not in (*table, *OPTIONAL) and (not words[1:] or words[0] in ClusterTable.__struct_fields__):
         for name, kind in (("cman", CmanTable), ("fence", FenceConfig)):
             if words[0] in kind.__struct_fields__:
                 raise ConfigurationError(f"{words[0]} is a key of [{name}]; write {name}.{words[0]}")
@@ -147,7 +150,7 @@ def _step(config: ClusterConfig, holder: Any, above: Key, words: list[str], *, c
     if create and words[1:] and above[0] == "fence" and (above == ("fence", "devices") or above[-1] == "methods"):
         holder.append({"name": words[0]})
         return len(holder) - 1, words[1:]
-    shown = "" if above == ("cman", "program") else f"; it has {', '.join(labels) or 'none'}"
+    shown = "" if above[0] in ("cman", "comm", "lockproto") else f"; it has {', '.join(labels) or 'none'}"
     raise ConfigurationError(f"{dotted(above)} has no element {quoted(words[0])}{shown}")
 
 

@@ -53,7 +53,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     for operators. With `answers`, the participant answers Inquire. `kind` is a ParticipantKind, and a mount also sends
     `mount`. With `watches_disk`, it answers HoldWrites, and sends DiskState while it has a filesystem. With
     `follows`, the caller receives Reconfigured. With `restarts`, a mount answers the questions of restart.py.
-    With `leaves`, the participant follows AskToLeave."""
+    With `leaves`, the participant follows AskToLeave. With `transports`, it uses `Attached.transport`."""
 
     version: int
     role: str
@@ -65,6 +65,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     follows: bool = False
     restarts: bool = False
     leaves: bool = False
+    transports: bool = False
 
     def described(self) -> tuple[ParticipantKind, MountRequest | None]:
         """Returns the kind and the mount. An earlier version sends only its purpose, in which a path may be cut."""
@@ -201,6 +202,9 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
     hosts: tuple[str, ...] = ()  # A participant listens at all of these, on the port that it has at `host`.
     # For each node, also this one, these are our host and its host on each link. The link to use is the first.
     links: dict[NodeId, tuple[tuple[str, str], ...]] = {}
+    transport: str = "tcp"
+    transport_settings: dict[str, Any] = {}  # Only a participant receives settings, because they may have secrets.
+    lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
 
 
 class StopGroups(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):

@@ -4,6 +4,7 @@ DIR/cluster.toml   the configuration        DIR/nodeI/corrald.sock  DIR/nodeI/mn
 DIR/pki/           certificates             DIR/nodeI/state/        the state of node I
 DIR/disk.img       the shared disk         DIR/underlay/           another cluster below it (underlay.py)
 DIR/removed/       the directories of removed nodes
+DIR/lockproto      the name of the mounts' lock manager, if one was chosen
 """
 
 import os
@@ -12,28 +13,32 @@ import random
 import shutil
 import socket
 import uuid
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from corral.api.fence_config import process_fencing
+from corral.api.fence_config import FenceConfig, process_fencing
 from corral.base.errors import AccessDenied, ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.time import Seconds, from_seconds
 from corral.deploy.firststate import first_states
-from corral.localcluster.underlay import Underlay
+from corral.localcluster.underlay import KINDS, Underlay
 from corral.mount import processes
 from corral.node.config import (
     DETECT_MAX,
     DETECT_MIN,
     DISK_TIMEOUT_MAX,
     NODES_MAX,
+    TCP,
     ClusterConfig,
     CmanTable,
+    CommTable,
     NodeConfig,
     load,
+    require_installed,
 )
 from corral.node.configtext import write
 from corral.real.process import machine_id
@@ -112,6 +117,10 @@ class Layout(NamedTuple):
     def underlay(self) -> Path:
         return self.root / "underlay"
 
+    @property
+    def lockproto(self) -> Path:
+        return self.root / "lockproto"
+
     def node(self, node: NodeId) -> NodeFiles:
         return NodeFiles(self.root / f"node{node}")
 
@@ -135,7 +144,7 @@ class Layout(NamedTuple):
             raise AccessDenied(
                 f"the cluster in {self.root} belongs to {_name(owner)}; run this command as that user or as root"
             )
-        return load(self.config)
+        return load(self.config, for_node=False)
 
 
 def _name(user: int) -> str:
@@ -178,10 +187,13 @@ def make(
     detect: Seconds = 0.5,
     over: str = "native",
     disk_timeout: Seconds | None = None,
+    transport: str = TCP,
+    fence: FenceConfig | None = None,
+    assignments: Sequence[tuple[str, str]] = (),
 ) -> ClusterConfig:
-    """A new local cluster: configuration, certificates, first state. `over`: the provider of its membership. Raises
-    ConfigurationError or ClusterError."""
-    if over != "native" and (missing := Underlay.missing(over)):
+    """A new local cluster: configuration, certificates, first state. `over`: the provider of its membership.
+    `assignments` are keys and values as in `corral config set`. Raises ConfigurationError or ClusterError."""
+    if over in KINDS and (missing := Underlay.missing(over)):
         raise ClusterError(missing)
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigurationError(f"a cluster has 1 to {NODES_MAX} nodes, not {nodes}")
@@ -191,6 +203,27 @@ def make(
         raise ConfigurationError(
             f"disk_timeout is {10 * detect:g} to {DISK_TIMEOUT_MAX:g} seconds, not {disk_timeout:g}"
         )
+
+    def configure() -> ClusterConfig:
+        from corral.deploy.edits import assigned  # Only a new cluster needs it.
+
+        ids = range(1, nodes + 1)
+        taken: set[int] = set()
+        config = ClusterConfig(
+            name,
+            str(uuid.uuid4()),
+            from_seconds(detect),
+            from_seconds(5 * detect),
+            tuple(NodeConfig(node, f"127.0.0.1:{free_port(taken)}", f"node{node}") for node in ids),
+            fence or process_fencing(ids, machine=machine_id()),
+            CmanTable(over, two_node=nodes == 2),
+            disk_timeout_ns=None if disk_timeout is None else from_seconds(disk_timeout),
+            comm=CommTable(transport),
+        )
+        config = assigned(config, assignments)
+        require_installed(config)
+        return config
+
     try:
         layout.root.mkdir(mode=0o755, parents=True, exist_ok=True)
         with processes.alone(layout.root):
@@ -198,37 +231,24 @@ def make(
                 return layout.load()  # another command created the cluster first
             if any(layout.root.iterdir()):
                 raise ClusterError(f"{layout.root} is not empty and has no cluster; name an empty or new directory")
-            return _fill(layout, nodes, name, detect, over, disk_timeout)
+            return _fill(layout, configure())
     except OSError as error:
         raise ClusterError(f"no cluster can be created in {layout.root}: {error.strerror or error}") from None
 
 
-def _fill(
-    layout: Layout, nodes: int, name: str, detect: Seconds, over: str, disk_timeout: Seconds | None
-) -> ClusterConfig:
+def _fill(layout: Layout, config: ClusterConfig) -> ClusterConfig:
     """Creates all files of a new cluster, or none, because half a cluster would prevent the next attempt."""
     from corral.deploy import authority  # it loads a large library, which no other command for a cluster needs
 
-    taken: set[int] = set()
-    entries = tuple(NodeConfig(node, f"127.0.0.1:{free_port(taken)}", f"node{node}") for node in range(1, nodes + 1))
-    config = ClusterConfig(
-        name,
-        str(uuid.uuid4()),
-        from_seconds(detect),
-        from_seconds(5 * detect),
-        entries,
-        process_fencing(range(1, nodes + 1), machine=machine_id()),
-        CmanTable(over, two_node=nodes == 2),
-        disk_timeout_ns=None if disk_timeout is None else from_seconds(disk_timeout),
-    )
+    entries = config.nodes
     temporary = layout.config.with_suffix(".new")
     try:
-        authority.create_authority(layout.pki, name)
+        authority.create_authority(layout.pki, config.name)
         for entry in entries:
             authority.create_node(layout.pki, entry.id)
             layout.node(entry.id).root.mkdir()
         first_states(config, lambda node: layout.node(node).state)
-        if over != "native":
+        if config.cman.provider in KINDS:
             program = Underlay.of(layout.underlay, config).make()
             config = msgspec.structs.replace(config, cman=msgspec.structs.replace(config.cman, program=program))
         # This file is written last: a directory with cluster.toml has a complete cluster.

@@ -92,9 +92,11 @@ class Mounts:
     def mount(self, node: NodeId) -> None:
         """Mounts the filesystem on a node, or waits if a guardian is bringing the node's mount back. Raises
         ClusterError with the last message of the mount's process."""
-        files = self._layout.node(node)
+        files, chosen = self._layout.node(node), self._layout.lockproto
+        lockproto = f"lockproto={chosen.read_text().strip()}" if chosen.exists() else ""
+        options = ",".join(filter(None, (lockproto, self.options)))
         with processes.alone(files.mount_log):
-            await_waiting(str(files.socket), self._layout.disk, files.mount, self.options, self._progress)
+            await_waiting(str(files.socket), self._layout.disk, files.mount, options, self._progress)
             refuse_waiting(files.mount)
             if self.is_mounted(node) and self.is_served(node):
                 return
@@ -105,7 +107,7 @@ class Mounts:
             start_mount(
                 str(files.socket), self._layout.disk, files.mount,
                 log=files.mount_log, pid_file=files.mount_pid, enter=self._enter(node), progress=self._progress,
-                options=self.options,
+                options=options,
             )  # fmt: skip
 
     def unmount(self, node: NodeId) -> None:

@@ -19,6 +19,7 @@ from corral.node.config import ClusterConfig
 from corral.node.hostmounts import HostMounts
 from corral.node.inquiries import Inquiries
 from corral.node.mounts import KnownMount, MountWatch
+from corral.node.report import without_secrets
 from corral.node.roster import Roster
 from corral.node.supervisor import Supervisor
 
@@ -30,6 +31,7 @@ class Notes(msgspec.Struct, frozen=True):
 
 def config_digests(config: ClusterConfig) -> dict[str, str]:
     """One digest for each part but [fence] (`fencewatch.py`). Files with the same meaning have the same digests."""
+    public = without_secrets(config)  # A digest would let the reader of a report test guesses of a password.
     parts = {
         "[cluster] detect": config.detect_ns,
         "[cluster] recover": config.recover_ns,
@@ -41,6 +43,9 @@ def config_digests(config: ClusterConfig) -> dict[str, str]:
         "[certificates]": config.certificates,
         "[[node]]": [(node.id, node.address, node.name) for node in config.nodes],
         "[cman]": (config.cman.provider, config.cman.program, config.cman.two_node),
+        "[cman.settings]": msgspec.to_builtins(public.cman.settings, order="sorted"),
+        "[comm]": msgspec.to_builtins(public.comm, order="sorted"),
+        "[lockproto]": msgspec.to_builtins(public.lockproto, order="sorted"),
     }
     key = config.uuid.lower().encode()
     return {name: hmac.digest(key, msgspec.json.encode(part), "sha256")[:8].hex() for name, part in parts.items()}

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, final
 import msgspec
 
 from corral.api.fence_config import FenceConfig, parse_fencing
+from corral.api.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.base import endpoints
-from corral.base.errors import ConfigurationError
+from corral.base.errors import ConfigurationError, ProviderError
 from corral.base.ids import NODE_MAX, NodeId
 from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRAM_WORDS_MAX
 from corral.base.settings import convert, setting, wrong
@@ -24,7 +25,7 @@ from corral.base.time import SECOND, Nanoseconds, Seconds, from_seconds
 from corral.base.toml import Document, WrongSetting, decode
 from corral.base.toml import parse as parse_toml
 from corral.cman.quorum import VOTES_MAX
-from corral.node import plugins
+from corral.node.providertables import check_form, check_settings
 
 NODES_MAX: Final = 32
 AUTHORITIES_MAX: Final = NODES_MAX + 8  # Each node that has joined with a token may have its own.
@@ -37,8 +38,10 @@ PORTS_MAX: Final = 1024
 LINKS_MAX: Final = 4
 PRIORITY_MAX: Final = 255
 PROVIDERS: Final = ("native", "corosync", "heartbeat", "tipc", "program")
+TCP: Final = "tcp"
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CLUSTER_NAME_MAX}}}")
+_PROVIDER: Final = re.compile(r"[A-Za-z0-9_.+-]{1,64}")
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/]{4}){1,1024}([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?")
 _UUID: Final = re.compile(r"[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
 
@@ -267,7 +270,7 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         setting(
             "the source of the membership; `native` is corral's own heartbeats ([the others](membership.md))",
             ", ".join(f"`{name}`" for name in PROVIDERS) + ", or [that of an installed package](providers.md)",
-            lambda name: name in PROVIDERS or plugins.is_installed(name),
+            lambda name: name.isprintable() and 0 < len(name.encode()) <= NODE_NAME_MAX,
             example="program",
         ),
     ] = "native"
@@ -309,6 +312,22 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             default="none",
         ),
     ] = ""
+    settings: dict[str, Any] = {}  # The membership of a package checks this table.
+
+
+class CommTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The table `[comm]`, as in the file."""
+
+    provider: Annotated[
+        str,
+        setting(
+            "the transport between the nodes, for corrald and all participants",
+            "`tcp`, or another transport that `corral providers` lists",
+            lambda name: _PROVIDER.fullmatch(name) is not None,
+            example="tcp",
+        ),
+    ] = TCP
+    settings: dict[str, Any] = {}  # The transport checks this table.
 
 
 class CertificatesTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -332,6 +351,8 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cman: CmanTable = CmanTable()
     fence: dict[str, Any] = {}
     certificates: CertificatesTable = CertificatesTable()
+    comm: CommTable = CommTable()
+    lockproto: dict[str, dict[str, Any]] = {}
 
 
 @final
@@ -352,6 +373,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     ports: int | None = None  # None stands for any port.
     certificates: CertificatesTable = CertificatesTable()
     link_priorities: list[int] | None = None
+    comm: CommTable = CommTable()
+    lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
 
     def priority_of(self, link: int) -> int:
         priorities = self.link_priorities or []
@@ -406,13 +429,14 @@ class ClusterConfig(msgspec.Struct, frozen=True):
         return tuple(entry.id for entry in self.nodes)
 
 
-def load(path: Path) -> ClusterConfig:
-    """Reads and checks a file. Raises ConfigurationError with file, line, key, cause and accepted values."""
-    return _of_document(read_document(path))
+def load(path: Path, *, for_node: bool = True) -> ClusterConfig:
+    """Reads and checks a file. Raises ConfigurationError with file, line, key, cause and accepted values. A node needs
+    the packages of its membership and its transport. A tool does not, and passes `for_node=False`."""
+    return _of_document(read_document(path), for_node)
 
 
-def parse(text: str, source: str) -> ClusterConfig:
-    return _of_document(parse_toml(text, source))
+def parse(text: str, source: str, *, for_node: bool = True) -> ClusterConfig:
+    return _of_document(parse_toml(text, source), for_node)
 
 
 def read_document(path: Path) -> Document:
@@ -429,11 +453,44 @@ def read_document(path: Path) -> Document:
     return parse_toml(decode(data, str(path)), str(path))
 
 
-def _of_document(document: Document) -> ClusterConfig:
+def read_fencing(path: Path, nodes: int) -> FenceConfig:
+    """Reads a file that has only the `[fence]` tables of a new cluster. Raises ConfigurationError."""
+    document = read_document(path)
+    if set(document.table) != {"fence"}:
+        raise ConfigurationError(
+            f"{path} may contain only [fence] and tables below it; it has {sorted(document.table)}"
+        )
     try:
-        return of_table(document.table)
+        return parse_fencing(document.table["fence"], range(1, nodes + 1))
     except WrongSetting as error:
         raise document.located(error) from None
+
+
+def _of_document(document: Document, for_node: bool) -> ClusterConfig:
+    try:
+        config = of_table(document.table)
+        if for_node:
+            require_installed(config)
+    except WrongSetting as error:
+        raise document.located(error) from None
+    return config
+
+
+def require_installed(config: ClusterConfig) -> None:
+    """Raises WrongSetting if this machine cannot load a provider that every node needs."""
+    for table, kind, name, own in (
+        ("cman", MEMBERSHIPS, config.cman.provider, PROVIDERS),
+        ("comm", TRANSPORTS, config.comm.provider, (TCP,)),
+    ):
+        if name in own:
+            continue
+        if not kind.is_installed(name):
+            names = ", ".join(f"`{each}`" for each in dict.fromkeys([*own, *sorted(kind.places())]))
+            raise wrong((table, "provider"), f"{names}, or that of an installed package", name)
+        try:
+            kind.load(name)
+        except ProviderError as error:
+            raise WrongSetting((table, "provider"), f"{table}.provider: {error}") from None
 
 
 def of_table(table: dict[str, Any]) -> ClusterConfig:
@@ -449,9 +506,27 @@ def of_table(table: dict[str, Any]) -> ClusterConfig:
     fence = parse_fencing(file.fence, ids, witnesses=witnesses, votes_decide=decided)
     _check_provider(file.cman, fence, nodes)
     config = ClusterConfig(**_in_memory(cluster), nodes=nodes, fence=fence, cman=file.cman)
-    config = msgspec.structs.replace(config, certificates=file.certificates)
+    lockproto = {name: settings for name, settings in file.lockproto.items() if settings}
+    config = msgspec.structs.replace(config, certificates=file.certificates, comm=file.comm, lockproto=lockproto)
     _check_votes(config)
+    check_form(table)
+    _check_settings(config)
     return config
+
+
+def _check_settings(config: ClusterConfig) -> None:
+    cman, comm = config.cman, config.comm
+    if cman.provider not in PROVIDERS and not cman.program:
+        check_settings(MEMBERSHIPS, cman.provider, cman.settings, ("cman", "settings"))
+    elif cman.settings:
+        sentence = "cman.settings: only the membership of a package has settings; remove this table"
+        raise WrongSetting(("cman", "settings"), sentence)
+    if comm != CommTable():
+        check_settings(TRANSPORTS, comm.provider, comm.settings, ("comm", "settings"))
+    for name, settings in config.lockproto.items():
+        if not _PROVIDER.fullmatch(name):
+            raise wrong(("lockproto", name), "the name of a lock manager that `corral providers` lists", name)
+        check_settings(LOCK_MANAGERS, name, settings, ("lockproto", name))
 
 
 def _check_votes(config: ClusterConfig) -> None:

@@ -12,7 +12,15 @@ import msgspec
 from corral.base.time import to_seconds
 from corral.base.toml import parse as parse_toml
 from corral.base.tomlwrite import text_of
-from corral.node.config import CertificatesTable, ClusterConfig, ClusterTable, CmanTable, NodeConfig, of_table
+from corral.node.config import (
+    CertificatesTable,
+    ClusterConfig,
+    ClusterTable,
+    CmanTable,
+    CommTable,
+    NodeConfig,
+    of_table,
+)
 
 _NODE_DEFAULTS: Final = msgspec.to_builtins(NodeConfig(-1, "\0"))  # These two values are in no configuration.
 
@@ -26,6 +34,10 @@ def tables_in_file(config: ClusterConfig) -> dict[str, Any]:
     tables = {"cluster": msgspec.to_builtins(_cluster_table(config)), "node": nodes}
     if config.cman != CmanTable():
         tables["cman"] = {key: value for key, value in msgspec.to_builtins(config.cman).items() if value}
+    if config.comm != CommTable():
+        tables["comm"] = msgspec.to_builtins(config.comm)
+    if config.lockproto:
+        tables["lockproto"] = msgspec.to_builtins(config.lockproto)
     tables["fence"] = msgspec.to_builtins(config.fence, str_keys=True)
     if config.certificates != CertificatesTable():
         tables["certificates"] = msgspec.to_builtins(config.certificates, str_keys=True)

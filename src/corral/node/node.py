@@ -592,6 +592,9 @@ class Node:
             waits_for_writes=True,
             poll=self.config.polls,
             ports=self.config.ports_of(self.node),
+            transport=self.roster.comm.provider,
+            transport_settings=self.roster.comm.settings if member else {},
+            lockproto=self.config.lockproto if member else {},
         )
 
     def lease_until(self) -> Instant:

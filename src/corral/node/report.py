@@ -14,6 +14,7 @@ from corral.ipc.report import REDACTED, NodeRecords
 from corral.node.agents.redaction import HIDDEN, Redactor, is_public, secrets_in
 from corral.node.config import ClusterConfig
 from corral.node.control import Answerer
+from corral.node.providertables import Place, secret_places
 from corral.node.relay import NOT_PASSED
 
 SHORT_NUMBER: Final = re.compile(r"[0-9.]{1,3}")
@@ -30,6 +31,7 @@ def redactor_of(config: ClusterConfig) -> Redactor:
     """The arguments of a membership program count as secrets too, because corral does not know their meaning. A
     short number stays, because it cannot be told from the id of a node; the output of an agent has lost it already."""
     secrets = [secret for parameters in _parameters(config) for secret in secrets_in(parameters)]
+    secrets += [holder[index] for _, holder, index in _secret_settings(config)]
     return Redactor(each for each in (*secrets, *config.cman.program[1:]) if not SHORT_NUMBER.fullmatch(each))
 
 
@@ -38,8 +40,14 @@ def without_secrets(config: ClusterConfig) -> ClusterConfig:
     copy = msgspec.json.decode(msgspec.json.encode(replace(config, checksum="")), type=ClusterConfig)
     for parameters in _parameters(copy):
         parameters.update({name: HIDDEN for name, value in parameters.items() if not is_public(name, value)})
+    for _, holder, index in _secret_settings(copy):
+        holder[index] = HIDDEN
     program = config.cman.program
-    return replace(copy, cman=replace(config.cman, program=[*program[:1], *(HIDDEN for _ in program[1:])]))
+    return replace(copy, cman=replace(copy.cman, program=[*program[:1], *(HIDDEN for _ in program[1:])]))
+
+
+def _secret_settings(config: ClusterConfig) -> Iterator[Place]:
+    return secret_places((), [config.cman.settings, config.comm.settings, config.lockproto])
 
 
 def _parameters(config: ClusterConfig) -> Iterator[dict[str, str]]:

@@ -65,6 +65,7 @@ class Roster:
         self._node: Final = node
         self._least = 0 if is_edited(file) else file.version  # A record with a lower number is outdated.
         self._file: Final = file
+        self.comm: Final = file.comm  # corrald keeps the transport of its start, and its participants need the same.
         self._packed = b""
         self._installed: View | None = None
         self._watchers: Final[list[Watcher]] = []

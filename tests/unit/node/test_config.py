@@ -14,7 +14,7 @@ from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing
 from corral.base.errors import ConfigurationError
 from corral.base.settings import reference, settings_of
 from corral.base.time import SECOND
-from corral.node.config import ClusterConfig, ClusterTable, CmanTable, NodeConfig, load, parse
+from corral.node.config import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
 from corral.node.configtext import dumps, write
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guide"
@@ -84,8 +84,9 @@ def examples(kind: type[msgspec.Struct]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, CmanTable])
 def test_every_option_is_described_and_has_an_example_that_is_not_its_default(kind: type[msgspec.Struct]) -> None:
-    assert list(examples(kind)) == [field.encode_name for field in msgspec.structs.fields(kind)]
-    for field in msgspec.structs.fields(kind):
+    fields = [field for field in msgspec.structs.fields(kind) if field.name != "settings"]  # It is a provider's table.
+    assert list(examples(kind)) == [field.encode_name for field in fields]
+    for field in fields:
         assert examples(kind)[field.encode_name] != field.default
 
 
@@ -124,7 +125,7 @@ def test_every_option_of_fencing_survives_reading_and_writing() -> None:
     assert parse(dumps(config), "test") == config
 
 
-@pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, CmanTable])
+@pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, CmanTable, CommTable])
 def test_the_manual_has_every_option(kind: type[msgspec.Struct]) -> None:
     table = reference(kind)
     assert table in (GUIDE / "configuration.md").read_text(), f"docs/guide/configuration.md should have:\n{table}"

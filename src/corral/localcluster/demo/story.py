@@ -1,7 +1,7 @@
 """The steps of the demo, in order. Every wait has a bound.
 
     python -m corral.localcluster.demo.story DIR RESULTS [--no-fuse] [--quick] [--over=PROVIDER] [--vm=KERNEL]
-                                             [--change]
+                                             [--change] [--transport=NAME] [--lockproto=NAME] [--set=KEY=VALUE]...
 
 Runs under `supervisor.py`, which ends all processes that remain. RESULTS is a file descriptor for one JSON document per
 line: ["row", NAME, RESULT] as soon as a result is known, and ["end", ERROR or ""] at the end.
@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
@@ -23,6 +23,7 @@ from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.asking import ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.fuse.mounting import why_not_here
 from corral.ipc import log
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
@@ -36,6 +37,7 @@ from corral.localcluster.demo.vm.hosts import LocalHosts
 from corral.localcluster.demo.vm.steps import VmDemo
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
+from corral.node.config import TCP
 
 NODES: Final = 3
 VICTIM: Final = 3
@@ -49,6 +51,9 @@ EXIT_SECONDS: Final = 10.0
 
 QUICK_OPTION: Final = "--quick"
 OVER_OPTION: Final = "--over="
+TRANSPORT_OPTION: Final = "--transport="
+LOCKPROTO_OPTION: Final = "--lockproto="
+SET_OPTION: Final = "--set="
 VM_OPTION: Final = "--vm="  # runs the steps of vm/steps.py instead
 CHANGE_OPTION: Final = "--change"  # runs the steps of changes.py instead
 
@@ -58,7 +63,17 @@ ShowRow = Callable[[str, str], None]
 @final
 class Demo:
     def __init__(
-        self, directory: Path, show: ShowRow, tell: Callable[[str], None], *, fuse: bool, quick: bool, over: str
+        self,
+        directory: Path,
+        show: ShowRow,
+        tell: Callable[[str], None],
+        *,
+        fuse: bool,
+        quick: bool,
+        over: str,
+        transport: str = TCP,
+        lockproto: str = "",
+        assignments: Sequence[tuple[str, str]] = (),
     ) -> None:
         self.layout: Final = Layout(directory / "cluster")
         self._directory: Final = directory
@@ -68,6 +83,9 @@ class Demo:
         self._fuse = fuse
         self._quick = quick
         self._over = over
+        self._transport = transport
+        self._lockproto = lockproto
+        self._assignments = assignments
         self._work_seconds: Final = QUICK_WORK_SECONDS if quick else WORK_SECONDS
         self._writers = Writers()
         self._talkers = Talkers(directory / "messages")
@@ -81,7 +99,10 @@ class Demo:
         """Raises Failed or ClusterError with the cause."""
         began = time.monotonic()
         self._step(1, "start three daemons that form a cluster" + self._below())
-        cluster = self._cluster = LocalCluster(self.layout, make(self.layout, NODES, over=self._over), self._tell)
+        config = make(self.layout, NODES, over=self._over, transport=self._transport, assignments=self._assignments)
+        cluster = self._cluster = LocalCluster(self.layout, config, self._tell)
+        if self._lockproto:
+            self._choose_lock_manager()
         self._reach = choose_reach(cluster, self._directory, self._tell, self._row, fuse=self._fuse)
         cluster.up()
         self._show_view()
@@ -99,7 +120,16 @@ class Demo:
         self._row("total time", f"{time.monotonic() - began:.1f} s")
 
     def _below(self) -> str:
-        return "" if self._over == "native" else f" over the membership of {self._over}"
+        membership = "" if self._over == "native" else f" over the membership of {self._over}"
+        return membership + ("" if self._transport == TCP else f" with the transport {self._transport}")
+
+    def _choose_lock_manager(self) -> None:
+        trial = self._directory / "lockproto-trial"
+        trial.mkdir()
+        if why := why_not_here(str(trial)):
+            raise Failed(f"--lockproto needs mounts, and FUSE does not work here: {why}")
+        self.layout.lockproto.write_text(f"{self._lockproto}\n")
+        self._row("lock manager of the mounts", self._lockproto)
 
     def _step(self, number: int, what: str) -> None:
         self._tell(f"[{number}/6] {what}")
@@ -264,7 +294,18 @@ def main(directory: Path, results: int, options: list[str]) -> None:
         elif CHANGE_OPTION in options:
             demo = ChangeDemo(directory, show, tell, fuse=NO_FUSE_OPTION not in options, quick=quick)
         else:
-            demo = Demo(directory, show, tell, fuse=NO_FUSE_OPTION not in options, quick=quick, over=over)
+            given = [each.removeprefix(SET_OPTION) for each in options if each.startswith(SET_OPTION)]
+            demo = Demo(
+                directory,
+                show,
+                tell,
+                fuse=NO_FUSE_OPTION not in options,
+                quick=quick,
+                over=over,
+                transport=value(TRANSPORT_OPTION) or TCP,
+                lockproto=value(LOCKPROTO_OPTION),
+                assignments=[each.partition("=")[::2] for each in given],
+            )
         try:
             demo.run()
         except (Failed, ClusterError, OSError, subprocess.SubprocessError) as error:

@@ -1,29 +1,24 @@
 """Masks the secrets of a configuration for history and output, and puts them back for a change.
 
 `node/agents/redaction.py` decides which parameters of a fence agent are public. The arguments of a membership program
-are secrets, because corral does not know their meaning. A secret is identified by its key, so it survives a change of
-the order of devices or methods.
+are secrets, because corral does not know their meaning, and so are the texts in the settings of providers.
+A secret is identified by its key, so it survives a change of the order of devices or methods.
 """
 
 import copy
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from corral.api.fence_config import RESERVATIONS, WATCHDOG
 from corral.base.toml import WrongSetting
 from corral.node.agents.redaction import HIDDEN, Redactor, is_public
+from corral.node.providertables import Place, secret_places, tables_of_providers
 from corral.node.report import SHORT_NUMBER
 from corral.node.revisions.tables import Key, Table, dotted
 
 # corral itself reads these parameters, so it knows that they are no passwords.
 BUILT_IN: Final = {RESERVATIONS: ("disk", "reset"), WATCHDOG: ("device", "seconds")}
-
-
-class _Place(NamedTuple):
-    key: Key
-    holder: Any  # a table or an array
-    place: str | int
 
 
 def secrets_of(table: Table) -> dict[Key, str]:
@@ -60,9 +55,11 @@ def redactor_for(*tables: Table) -> Redactor:
     return Redactor(secret for secret in secrets if not SHORT_NUMBER.fullmatch(secret))
 
 
-def _places(table: Table) -> Iterator[_Place]:
+def _places(table: Table) -> Iterator[Place]:
+    for path, settings in tables_of_providers(table):
+        yield from secret_places(path, settings)
     program = _part(_part(table, "cman", dict), "program", list)
-    yield from (_Place(("cman", "program", str(at)), program, at) for at in range(1, len(program)))
+    yield from (Place(("cman", "program", str(at)), program, at) for at in range(1, len(program)))
     fence, agents = _part(table, "fence", dict), {}
     for device in _part(fence, "devices", list):
         name = _part(device, "name", str)
@@ -80,11 +77,11 @@ def _places(table: Table) -> Iterator[_Place]:
                     yield from _parameters((*key, label), use, agents.get(name, ""))
 
 
-def _parameters(key: Key, owner: object, agent: str) -> Iterator[_Place]:
+def _parameters(key: Key, owner: object, agent: str) -> Iterator[Place]:
     parameters = _part(owner, "parameters", dict)
     for name, value in parameters.items():
         if isinstance(value, str) and not is_public(name, value) and name not in BUILT_IN.get(agent, ()):
-            yield _Place((*key, "parameters", name), parameters, name)
+            yield Place((*key, "parameters", name), parameters, name)
 
 
 def _part(table: object, name: str, kind: type) -> Any:
