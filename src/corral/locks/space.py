@@ -1,6 +1,6 @@
 """The locks of applications: `lock()` over any backend that can submit requests.
 
-    space = LockSpace(world, backend)
+    space = LockSpace(world, backend)       # without a World: backend.lockspace_over(backend)
     async with space.lock("invoice-42", EX, timeout=5) as held:
         held.token, held.value, held.value_valid
 
@@ -53,7 +53,6 @@ from corral.api.dlm import (
 from corral.base.arguments import to_bytes
 from corral.base.errors import Busy, Cancelled, ClusterError, Deadlock, LockLost, TimedOut, WouldBlock
 from corral.base.time import FOREVER, MILLISECOND, Instant, Seconds, to_seconds
-from corral.base.world import World
 from corral.dlm.modes import (
     EAGAIN,
     EBUSY,
@@ -71,7 +70,7 @@ from corral.dlm.modes import (
 from corral.dlm.resource import HANDLE_MAX
 from corral.locks.arguments import check_key, check_mode, check_types, to_timeout_ns
 from corral.locks.owners import Unaware, caller_of, owner_of
-from corral.locks.watching import Watching
+from corral.locks.watching import Clock, Watching
 
 Completed = Callable[[int, Completion], None]  # the handle of the lock, and the result
 Blocking = Callable[[int, int], None]  # the handle of the lock, and the mode that another client requests
@@ -472,7 +471,7 @@ class Submitted:
 class LockSpace:
     """Implements `api.dlm.Lockspace` over a backend."""
 
-    def __init__(self, world: World, backend: Backend) -> None:
+    def __init__(self, world: Clock, backend: Backend) -> None:
         self.backend: Final = backend
         self.loop: Final = asyncio.get_running_loop()  # stored, because each call costs a system call
         self.now: Final = world.now

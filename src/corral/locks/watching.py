@@ -9,18 +9,27 @@ repeatedly while it has lapsed. Without watchers no timer runs.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from typing import Final, Protocol, final
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any, Final, Protocol, final
 
 from corral.api.dlm import LockWaits, SpaceEvent, SpaceState
 from corral.base.errors import Busy, LockLost, TimedOut
 from corral.base.time import FOREVER, MILLISECOND, Instant, to_seconds
-from corral.base.world import Timer, World
+from corral.base.world import Timer
 
 EVENTS_MAX: Final = 1024  # events a slow watcher may be behind
 LAPSED_LOOK: Final = 50 * MILLISECOND  # the interval at which a lapsed lease is checked
 
 RUNNING: Final = SpaceState("running", "")
+
+
+class Clock(Protocol):
+    """The part of a World that a lockspace needs."""
+
+    def now(self) -> Instant: ...
+    def call_at(self, when: Instant, fn: Callable[[], None]) -> Timer: ...
+    def spawn(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]: ...
+    def future(self) -> asyncio.Future[Any]: ...
 
 
 class Watched(Protocol):
@@ -37,7 +46,7 @@ class Watched(Protocol):
 
 @final
 class Watching:
-    def __init__(self, world: World, backend: Watched) -> None:
+    def __init__(self, world: Clock, backend: Watched) -> None:
         self._world = world
         self._backend = backend
         self._watchers: list[asyncio.Queue[SpaceEvent | None]] = []

@@ -14,7 +14,8 @@ the leadership is lost for good, the body is cancelled and LockLost is raised. A
 `valid` and the action after it, so effects outside the cluster need the token.
 
 Observers ask the lock manager for the holder of the lock. They hold no lock themselves, so they cannot delay an
-election.
+election. If the lock manager has no queries, an observer holds `name/l` in CR for a moment instead. A leader then
+counts from its announcement, which that moment may delay.
 """
 
 import asyncio
@@ -22,11 +23,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple, final
 
-from corral.api.dlm import EX, NODLCKWT, PR, Lock, Lockspace
+from corral.api.dlm import CR, CW, EX, NODLCKWT, PR, Lock, Lockspace
 from corral.base.arguments import check_seconds, to_bytes
-from corral.base.errors import TimedOut
+from corral.base.errors import TimedOut, WouldBlock
 from corral.base.time import Seconds
-from corral.recipes.waiting import LOOK_AGAIN_SECONDS, Deadline, named, query
+from corral.recipes.waiting import LOOK_AGAIN_SECONDS, Deadline, NoQueries, named, query
 
 HEADER: Final = 9  # bytes before the identity in the value block
 IDENTITY_MAX: Final = 255
@@ -35,6 +36,10 @@ IDENTITY_MAX: Final = 255
 class Leader(NamedTuple):
     token: int
     identity: bytes
+
+
+def _leader_in(value: bytes) -> Leader:
+    return Leader(int.from_bytes(value[:8], "little"), bytes(value[HEADER : HEADER + value[8]]))
 
 
 @final
@@ -110,15 +115,20 @@ class Election:
         deadline = Deadline(timeout)
         what = f"election {self.name}: waits for the leader to announce itself"
         while True:
-            seat = await deadline.wait(query(self._space, self.name), what)
+            try:
+                seat = await deadline.wait(query(self._space, self.name), what)
+            except NoQueries:
+                return await self._announced(deadline, what)
             holders = [lock for lock in seat.locks if lock.granted == EX] if seat is not None else []
             if not holders:
                 return None
+            if not holders[0].token:  # Without tokens, a query cannot tell whose announcement it has read.
+                return await self._announced(deadline, what)
             said = await deadline.wait(query(self._space, f"{self.name}/l"), what)
             if said is not None and said.value_valid:
-                token = int.from_bytes(said.value[:8], "little")
-                if token == holders[0].token and self._space.state.state != "lapsed":  # otherwise it may be outdated
-                    return Leader(token, bytes(said.value[9 : 9 + said.value[8]]))
+                leader = _leader_in(said.value)
+                if leader.token == holders[0].token and self._space.state.state != "lapsed":  # or it may be outdated
+                    return leader
             await deadline.wait(asyncio.sleep(LOOK_AGAIN_SECONDS), what)
 
     async def observe(self, *, every: Seconds = 1.0) -> AsyncIterator[Leader | None]:
@@ -142,6 +152,22 @@ class Election:
     @property
     def _waits(self) -> str:
         return f"election {self.name}: waits for those before it to resign"
+
+    async def _announced(self, deadline: Deadline, what: str) -> Leader | None:
+        """Finds the leader with locks alone. No candidate can write while this holds CR. So a PR that prevents the
+        conversion to CW belongs to the writer of the value that was read. Observers do not conflict with each other."""
+        while True:
+            reader = await deadline.lock(self._space, f"{self.name}/l", what, mode=CR)
+            try:
+                await deadline.convert(reader, CW, what, wait=False)
+            except WouldBlock:
+                if reader.value_valid and reader.valid:
+                    return _leader_in(reader.value)
+            else:
+                return None
+            finally:
+                reader.unlock_nowait()
+            await deadline.wait(asyncio.sleep(LOOK_AGAIN_SECONDS), what)
 
     async def _announce(self, seat: Lock, deadline: Deadline) -> Lock:
         what = f"election {self.name}: waits to announce itself"

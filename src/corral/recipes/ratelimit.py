@@ -29,7 +29,7 @@ from corral.base.arguments import check_seconds, to_integer
 from corral.base.errors import WouldBlock
 from corral.base.time import Seconds, from_seconds, to_seconds
 from corral.recipes.register import OnRegister, Register, Value
-from corral.recipes.waiting import Deadline, query, try_turn
+from corral.recipes.waiting import Deadline, NoQueries, is_held_in_pw, query, try_turn
 
 USES_MAX: Final = 1_000_000
 PERIOD_MAX: Final = 366 * 86400  # seconds
@@ -142,7 +142,10 @@ class RateLimit(OnRegister):
 
     async def _another_waits(self) -> bool:
         """Returns whether the call that has the turn waits until it is within the limit."""
-        turn = await query(self._space, self._turn)
+        try:
+            turn = await query(self._space, self._turn)
+        except NoQueries:
+            return await is_held_in_pw(self._space, self._turn)
         return turn is not None and any(lock.granted == PW for lock in turn.locks)
 
     def _check(self, state: State) -> None:

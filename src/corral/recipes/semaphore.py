@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final, final
 
-from corral.api.dlm import NL, Lock, Lockspace
+from corral.api.dlm import NL, PW, Lock, Lockspace
 from corral.base.arguments import to_integer
 from corral.base.errors import WouldBlock
 from corral.base.time import Seconds
-from corral.recipes.waiting import Deadline, first_of, named, query, try_turn
+from corral.recipes.waiting import Deadline, NoQueries, first_of, is_held_in_pw, named, query, try_turn
 
 PERMITS_MAX: Final = 1024
 _MARK: Final = b"sem\0"
@@ -68,6 +68,7 @@ class Semaphore:
             self._check(gate)
             found = await self._free(deadline)
             if found is None:
+                await deadline.convert(gate, PW, f"{what}: waits for a permit")  # shows `try_acquire` that it waits
                 names = [self._permit(number) for number in range(self.permits)]
                 won = await first_of(self._space, names, deadline, f"{what}: waits for one of {self.permits} permits")
                 assert won is not None
@@ -122,7 +123,10 @@ class Semaphore:
 
     async def _another_waits(self) -> bool:
         """Returns whether the holder of the gate waits for a permit: then it has requested all of them."""
-        permit = await query(self._space, self._permit(0))
+        try:
+            permit = await query(self._space, self._permit(0))
+        except NoQueries:
+            return await is_held_in_pw(self._space, self._gate)
         return permit is not None and permit.waiting > 0
 
     async def _free(self, deadline: Deadline) -> tuple[int, Lock] | None:

@@ -2,10 +2,23 @@
 one deadline for all steps of a call, a wake-up for changes, and the first of several locks."""
 
 import asyncio
+import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar, final
 
-from corral.api.dlm import EX, QUERY_ALL, QUEUE_GRANT, Completion, Lock, Lockspace, Request, ResourceInfo
+from corral.api.dlm import (
+    CR,
+    EX,
+    NOORDER,
+    PR,
+    QUERY_ALL,
+    QUEUE_GRANT,
+    Completion,
+    Lock,
+    Lockspace,
+    Request,
+    ResourceInfo,
+)
 from corral.base.arguments import check_name, check_seconds
 from corral.base.errors import ClusterError, LockLost, TimedOut, WouldBlock
 from corral.base.ids import NAME_MAX
@@ -20,6 +33,10 @@ NOT_FOUND: Final = -2  # ENOENT: there is no lock of that name
 INVALID: Final = -22  # EINVAL: for a valid query, the lock manager has no queries
 LOST: Final = -107  # ENOTCONN: the lockspace is lost
 REPORT_SECONDS: Final = 0.5  # after its deadline, in which a request reports that it has timed out
+
+
+class NoQueries(ClusterError):
+    """The lock manager answers no queries, so a recipe must find out with locks."""
 
 
 @final
@@ -51,10 +68,10 @@ class Deadline:
         except TimedOut as error:
             raise TimedOut(f"{what}: it took longer than its timeout") from error
 
-    async def convert(self, lock: Lock, mode: int, what: str, *, value: bytes | None = None) -> None:
-        """Raises TimedOut. After that the conversion may still happen."""
+    async def convert(self, lock: Lock, mode: int, what: str, *, value: bytes | None = None, wait: bool = True) -> None:
+        """Raises TimedOut. After that the conversion may still happen. Raises WouldBlock without `wait`."""
         try:
-            await lock.convert(mode, value=value, timeout=self.left(what))
+            await lock.convert(mode, wait=wait, value=value, timeout=self.left(what))
         except TimedOut as error:
             raise TimedOut(f"{what}: it took longer than its timeout") from error
 
@@ -168,7 +185,8 @@ async def try_turn(
 
 
 async def query(space: Lockspace, resource: str) -> ResourceInfo | None:
-    """The granted locks on a resource, and the number of requests that wait; None if there are none."""
+    """The granted locks on a resource, and the number of requests that wait; None if there are none. Raises
+    NoQueries."""
     answer: asyncio.Future[Completion] = asyncio.get_running_loop().create_future()
 
     def completed(_handle: int, completion: Completion) -> None:
@@ -182,10 +200,26 @@ async def query(space: Lockspace, resource: str) -> ResourceInfo | None:
     if completion.status == LOST:
         raise LockLost(f"query {resource}: the lockspace is lost")
     if completion.status == INVALID:
-        raise ClusterError(f"query {resource}: this call needs a lock manager with queries (docs/guide/providers.md)")
+        raise NoQueries(f"query {resource}: the lock manager has no queries")
     if completion.status != 0:
         raise ClusterError(f"query {resource}: failed with status {completion.status}")
     return completion.report
+
+
+async def is_held_in_pw(space: Lockspace, name: str) -> bool:
+    """Finds out without a query whether a lock that is otherwise held in EX or NL has a holder in PW. It returns False
+    if the lock manager does not let a request pass the queue."""
+    try:
+        probe = await space.lock(name, CR, wait=False, flags=NOORDER)
+    except (WouldBlock, ValueError):
+        return False
+    try:
+        await probe.convert(PR, wait=False)  # CR excludes EX, so only PW can prevent this.
+    except WouldBlock:
+        return True
+    finally:
+        probe.unlock_nowait()
+    return False
 
 
 async def _acquire(space: Lockspace, name: str, mode: int) -> Lock:
@@ -211,8 +245,9 @@ def _abandon(task: "asyncio.Future[None]") -> None:
 
 
 async def unique(space: Lockspace, name: str, deadline: Deadline, what: str) -> int:
-    """A number that no other caller ever gets under this name: the token of a lock."""
+    """A number that no other caller ever gets under this name: the token of a lock. If the lock manager has no
+    tokens, it is 63 random bits."""
     lock = await deadline.lock(space, name, what)
     token = lock.token
     lock.unlock_nowait()
-    return token
+    return token or secrets.randbits(63) + 1

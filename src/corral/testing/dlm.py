@@ -3,9 +3,11 @@
 
 Two clients may belong to one process. Guarantees that not every implementation has:
 
-CRASH    the client has `crash()`: it ends as after SIGKILL, and releases nothing itself
-RANGES   a lock may cover a part of its resource
-QUERIES  `submit` accepts "query"
+CRASH        the client has `crash()`: it ends as after SIGKILL, and releases nothing itself
+RANGES       a lock may cover a part of its resource
+QUERIES      `submit` answers "query". Without them a query completes with -EINVAL
+TOKENS       each grant has a higher token. Without them every token is 0
+VALUE_SIZES  a lockspace may have value blocks of another length than 32 bytes
 """
 
 import asyncio
@@ -32,13 +34,16 @@ from corral.api.dlm import (
     Request,
 )
 from corral.base.errors import Busy, ClusterError, Deadlock, LockLost, TimedOut, WouldBlock
-from corral.testing.suite import Check, Maker, eventually
+from corral.testing.suite import Check, Maker, eventually, is_lacking
 
 CRASH: Final = "clients that crash"
 RANGES: Final = "ranges"
 QUERIES: Final = "queries"
+TOKENS: Final = "tokens"
+VALUE_SIZES: Final = "other lengths of value blocks"
 
 SECONDS: Final = 20.0  # for a lock that no other lock blocks
+ARRIVAL_SECONDS: Final = 0.05  # for a request to reach its queue, where no query can show that
 EAGAIN: Final = -11
 EINVAL: Final = -22
 
@@ -80,12 +85,18 @@ async def _refused(awaited: Awaitable[Any], kind: type[BaseException], promise: 
 
 
 async def _waiting(space: Any, resource: str, count: int) -> None:
-    """Waits until that many requests wait for the resource."""
-    waiting = -1
-    while waiting != count:
-        answer = await Operation(space, Request("query", resource.encode(), flags=QUERY_ALL | QUERY_QUEUES))
-        report = answer.completion.report
-        waiting = report.waiting + report.converting if report is not None else 0
+    """Waits until that many requests wait for the resource. `space` has made the last of them."""
+    while not is_lacking(QUERIES):
+        _, completion = await Operation(space, Request("query", resource.encode(), flags=QUERY_ALL | QUERY_QUEUES))
+        if completion.status == EINVAL:
+            break
+        if completion.report is not None and completion.report.waiting + completion.report.converting == count:
+            return
+    # A later request of the same client takes the same way, so its answer comes after the arrival of the earlier one.
+    await asyncio.sleep(ARRIVAL_SECONDS)
+    handle, completion = await Operation(space, Request("lock", resource.encode(), NL, NOQUEUE))
+    if not completion.status:
+        await Operation(space, Request("unlock", lock=handle))
 
 
 # --- modes -----------------------------------------------------------------------------------------------------------
@@ -174,6 +185,13 @@ async def two_conversions_that_wait_for_each_other_are_a_deadlock(maker: Maker) 
 # --- waiting ---------------------------------------------------------------------------------------------------------
 
 
+async def _granted_first(due: list[Operation], later: list[Operation]) -> None:
+    await eventually(
+        lambda: all(each.done for each in due) or any(each.done for each in later), "the head of the queue is granted"
+    )
+    assert not any(each.done for each in later), "a request was granted before one that came earlier"
+
+
 async def requests_are_granted_in_the_order_of_the_queue(maker: Maker) -> None:
     """A reader waits behind an earlier writer, even when only readers hold the lock."""
     async with maker(1) as one, maker(2) as two:
@@ -186,12 +204,13 @@ async def requests_are_granted_in_the_order_of_the_queue(maker: Maker) -> None:
             await _waiting(spaces[number % 2], "page", number + 1)
         assert not any(operation.done for operation in operations), "a request was granted before one that came earlier"
         await held.unlock()
-        for number, operation in enumerate(operations):
-            handle, completion = await operation
-            assert completion.status == 0, f"request {number} of the queue ends with status {completion.status}"
-            assert not operations[3].done or number in (3, 4), "a writer was granted before a reader that came earlier"
-            granted.append(completion.token)
-            await Operation(spaces[number % 2], Request("unlock", lock=handle))
+        for first, end in ((0, 1), (1, 3), (3, 4), (4, 5)):  # The two readers are granted together.
+            await _granted_first(operations[first:end], operations[end:])
+            for number in range(first, end):
+                handle, completion = await operations[number]
+                assert completion.status == 0, f"request {number} of the queue ends with status {completion.status}"
+                granted.append(completion.token)
+                await Operation(spaces[number % 2], Request("unlock", lock=handle))
         assert granted == sorted(granted), "the tokens are not in the order of the queue"
 
 
@@ -202,7 +221,7 @@ async def a_conversion_goes_before_new_requests(maker: Maker) -> None:
         new = Operation(there, Request("lock", b"page", EX))
         await _waiting(there, "page", 1)
         conversion = asyncio.ensure_future(held.convert(PW, timeout=SECONDS))
-        await _waiting(there, "page", 2)
+        await _waiting(here, "page", 2)
         await obstacle.unlock()
         await conversion
         assert not new.done, "a new request was granted before a conversion"
@@ -407,6 +426,16 @@ async def locks_on_parts_conflict_where_they_overlap(maker: Maker) -> None:
         await Operation(here, Request("unlock", lock=first))
 
 
+async def a_query_is_answered_or_refused(maker: Maker) -> None:
+    """The recipes learn from -EINVAL that they must do without queries."""
+    async with maker(1) as one:
+        space = await one.lockspace("refusal")
+        held = await space.lock("page", PR, timeout=SECONDS)
+        _, completion = await Operation(space, Request("query", b"page", flags=QUERY_ALL | QUEUE_GRANT))
+        assert completion.status in (0, EINVAL), f"a query ends with status {completion.status}"
+        await held.unlock()
+
+
 async def a_query_reports_locks_and_requests(maker: Maker) -> None:
     async with maker(1) as one, maker(2) as two:
         here, there = await one.lockspace("queries"), await two.lockspace("queries")
@@ -515,28 +544,29 @@ async def a_lockspace_in_use_is_not_released(maker: Maker) -> None:
 CHECKS: Final = (
     Check(modes_are_granted_together_as_the_table_says),
     Check(a_conversion_is_granted_as_the_table_says),
-    Check(a_waiting_conversion_keeps_its_mode, {QUERIES}),
+    Check(a_waiting_conversion_keeps_its_mode),
     Check(a_lowered_mode_lets_others_in),
     Check(two_conversions_that_wait_for_each_other_are_a_deadlock),
-    Check(requests_are_granted_in_the_order_of_the_queue, {QUERIES}),
-    Check(a_conversion_goes_before_new_requests, {QUERIES}),
+    Check(requests_are_granted_in_the_order_of_the_queue),
+    Check(a_conversion_goes_before_new_requests),
     Check(a_request_that_must_not_wait_leaves_nothing),
     Check(a_request_ends_at_its_timeout),
-    Check(a_cancelled_request_ends_and_is_not_granted, {QUERIES}),
+    Check(a_cancelled_request_ends_and_is_not_granted),
     Check(a_task_that_is_cancelled_leaves_no_lock),
     Check(a_holder_is_notified_of_a_request_that_it_blocks),
     Check(a_kept_lock_is_taken_again_until_another_client_wants_it),
-    Check(tokens_rise_with_every_grant),
-    Check(the_locks_of_a_dead_client_are_released, {CRASH, QUERIES}),
+    Check(tokens_rise_with_every_grant, {TOKENS}),
+    Check(the_locks_of_a_dead_client_are_released, {CRASH}),
     Check(a_value_goes_from_writer_to_reader),
     Check(only_a_writer_changes_the_value),
     Check(a_writer_can_mark_the_value_invalid),
     Check(locks_on_parts_conflict_where_they_overlap, {RANGES}),
+    Check(a_query_is_answered_or_refused),
     Check(a_query_reports_locks_and_requests, {QUERIES}),
     Check(a_query_reports_the_locks_that_know_the_value, {QUERIES}),
     Check(an_illegal_request_completes_with_an_error),
     Check(lockspaces_have_names_of_their_own),
-    Check(a_lockspace_has_one_length_of_values),
+    Check(a_lockspace_has_one_length_of_values, {VALUE_SIZES}),
     Check(a_closed_lockspace_has_released_its_locks),
     Check(a_lockspace_in_use_is_not_released),
 )

@@ -4,10 +4,13 @@ import asyncio
 import unittest
 from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, contextmanager
+from contextvars import ContextVar
 from typing import Any, Final, final
 
 SECONDS: Final = 60.0  # for one check
-NOTES_MAX: Final = 5  # `maker(node)`: opens the implementation for a program on node 1, 2 or 3.
+NOTES_MAX: Final = 5
+
+_lacks: Final[ContextVar[Collection[str]]] = ContextVar("lacks", default=())
 
 Maker = Callable[[int], AbstractAsyncContextManager[Any]]
 """`maker(node)`: the implementation as a program on node 1, 2 or 3 opens it."""
@@ -38,9 +41,10 @@ class Check:
         missing = sorted(self.needs.intersection(lacks))
         if missing:
             raise Lacking(f"{self}: this implementation lacks {', '.join(missing)}")
-        run(self._within_bounds(maker))
+        run(self._within_bounds(maker, lacks))
 
-    async def _within_bounds(self, maker: Maker) -> None:
+    async def _within_bounds(self, maker: Maker, lacks: Collection[str]) -> None:
+        _lacks.set(lacks)
         with _noting_tasks():
             try:
                 async with asyncio.timeout(SECONDS) as bound:
@@ -49,6 +53,11 @@ class Check:
                 if not bound.expired():
                     raise
                 raise AssertionError(f"{self}: not fulfilled within {SECONDS:g} s") from None
+
+
+def is_lacking(guarantee: str) -> bool:
+    """Returns whether the running check was given this guarantee in `lacks`, for a check that can do without it."""
+    return guarantee in _lacks.get()
 
 
 @contextmanager
