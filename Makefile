@@ -26,7 +26,7 @@ $(STAMP): pyproject.toml
 
 install: $(STAMP)  ## create .venv and install corral with its tools
 
-LINTED := src tests bench debian docs/site.py corral_build.py setup.py
+LINTED := src tests bench debian docs/site.py corral_build.py setup.py examples
 lint: $(STAMP)  ## ruff: rules and format
 	$(BIN)/ruff check $(LINTED)
 	$(BIN)/ruff format --check $(LINTED)

@@ -135,6 +135,9 @@ class Agent(Protocol):
     with a sentence; any other exception counts as a bug and stops the fencing node. Cancelling the awaiting task stops
     the attempt at once, with unknown outcome; the caller does so at the timeout of the device.
 
+    An agent of a package (entry point `corral.fence`) is made as `Agent(settings, names)` in a new process for each
+    action. There every exception is a failed attempt, and `off` and `on` must return None. Its class declares `proof`.
+
     Several members may work on one victim at the same time. `corral.testing.fence` checks an implementation."""
 
     @property

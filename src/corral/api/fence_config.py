@@ -61,8 +61,9 @@ WATCHDOG_SECONDS_MAX: Final = 600
 class Device(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """An agent with its parameters, which can cut nodes off: for example one power distribution unit.
 
-    `agent`: one of those that BUILT_IN_PROOF lists, or a program of the FenceAgentAPI by name (looked up in the
-    directories of PATH and in the system's own) or absolute path. `proof`: what a success proves; "" means the agent's
+    `agent`: one of those that BUILT_IN_PROOF lists, that of a package, or a program of the FenceAgentAPI by name
+    (looked up in the directories of PATH and in the system's own) or absolute path.
+    `proof`: what a success proves; "" means the agent's
     own proof, which is "powered" for programs that PROGRAM_PROOF does not list, and for "pacemaker" the proof of its
     devices. `limit`: how many victims the device can work on at once, 0 for any number."""
 

@@ -46,8 +46,8 @@ class Kind(NamedTuple):
         place = self.built_in.get(name) or self.places().get(name)
         if place is None:
             raise ProviderError(
-                f"no installed package provides the {self.noun} {quoted(name)}; install it where corral runs, or choose "
-                "one that `corral providers` lists"
+                f"no installed package provides the {self.noun} {quoted(name)}; install it where corral runs, or "
+                "choose one that `corral providers` lists"
             )
         with self.blaming(name, f"be loaded from {place}"):
             return resolve_name(place.partition("[")[0].replace(" ", ""))
@@ -72,7 +72,7 @@ class Kind(NamedTuple):
             yield
         except ProviderError:
             raise
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             raise self.blame(name, task, error) from error
 
     def blame(self, name: str, task: str, error: BaseException) -> ProviderError:

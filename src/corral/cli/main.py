@@ -40,6 +40,7 @@ COMMANDS: Final = {
     "metrics": "corral.cli.metrics",
     "node": "corral.cli.node",
     "node-step": "corral.cli.nodestep",
+    "providers": "corral.cli.providers",
     "renew": "corral.cli.cert",
     "report": "corral.cli.report",
     "status": "corral.cli.local",

@@ -200,7 +200,7 @@ async def serve(
         )
         node.roster.check(room.objection)
         if presence is not None:
-            node.roster.watch(partial(follow, presence, log=log.info))
+            node.roster.watch(partial(follow, presence))
         try:
             ended = await _run_incarnation(node, lock_service, paths.lock_socket, remounting, services)
         finally:

@@ -14,18 +14,15 @@ from typing import Annotated, Final, final
 
 import msgspec
 
-from corral.api.cman import Presence, PresenceProvider
-from corral.base.errors import ClusterError, ConfigurationError
+from corral.api.cman import Presence
+from corral.base.errors import ClusterError, ConfigurationError, ProviderError
 from corral.base.ids import NodeId
 from corral.base.limits import NODE_NAME_MAX, QUOTED_MAX
 from corral.base.text import excerpt
-from corral.node import plugins
+from corral.corrald.packagepresence import NOTHING, PAUSE_SECONDS, PAUSE_SECONDS_MAX, STATE_MAX, PackageProvider
 from corral.node.config import NODES_MAX, ClusterConfig
 
 LINE_MAX: Final = 1 << 16
-STATE_MAX: Final = 32
-PAUSE_SECONDS: Final = 0.5  # until an ended program is started again; doubled up to the next value
-PAUSE_SECONDS_MAX: Final = 10.0
 END_SECONDS: Final = 2.0  # for a program to end after its input was closed
 CALM_SECONDS: Final = 0.05  # between two reports; of the lines that arrive meanwhile only the newest counts
 HANDOVER_SECONDS: Final = 10.0  # for a second program to report the members that the first one knows
@@ -34,10 +31,6 @@ EXIT_SECONDS: Final = 0.2  # between two looks at whether the program has ended
 BUILT_IN: Final[Mapping[str, Sequence[str]]] = {
     name: (sys.executable, "-m", f"corral.corrald.memberships.{name}") for name in ("corosync", "heartbeat", "tipc")
 }
-NOTHING: Final = Presence(frozenset(), False)
-
-Factory = Callable[[ClusterConfig, NodeId, Callable[[str], None]], PresenceProvider]
-"""`factory(config, node, log)` makes the provider for this node; `log` takes a sentence for the log of corrald."""
 
 
 class Line(msgspec.Struct, forbid_unknown_fields=True):
@@ -359,31 +352,21 @@ async def _discard(output: asyncio.StreamReader) -> None:
         pass
 
 
-def provider_of(config: ClusterConfig, node: NodeId, log: Callable[[str], None]) -> PresenceProvider | None:
+def provider_of(
+    config: ClusterConfig, node: NodeId, log: Callable[[str], None]
+) -> ProgramProvider | PackageProvider | None:
     """Returns the configured provider, or None for corral's own heartbeats. Raises ConfigurationError."""
     name = config.cman.provider
     if name == "native":
         return None
     if name in BUILT_IN or config.cman.program:
         return ProgramProvider(config, node, log)
-    return _factory(name)(config, node, log)
-
-
-def follow(provider: PresenceProvider, old: ClusterConfig, new: ClusterConfig, log: Callable[[str], None]) -> None:
-    """Passes another configuration on to a provider. That of another package need not have `reconfigure`."""
-    if (reconfigure := getattr(provider, "reconfigure", None)) is not None:
-        reconfigure(new)
-    elif added := sorted(set(new.node_ids) - set(old.node_ids)):
-        log(f"{provider.name} cannot be told of node {added[0]}: restart corrald if that node does not join")
-
-
-def _factory(name: str) -> Factory:
-    """Loads the provider of another package. Raises ConfigurationError."""
-    entry = plugins.find(name)
-    if entry is None:
-        raise ConfigurationError(f"no installed package provides the membership {name}: install it where corrald runs")
     try:
-        factory: Factory = entry.load()
-    except Exception as error:  # the code of another package
-        raise ConfigurationError(f"the membership {name} cannot be loaded from {entry.value}: {error!r}") from error
-    return factory
+        return PackageProvider(config, node, log)
+    except ProviderError as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def follow(provider: ProgramProvider | PackageProvider, _old: ClusterConfig, new: ClusterConfig) -> None:
+    """Passes another configuration on to a provider."""
+    provider.reconfigure(new)

@@ -1,6 +1,7 @@
 """Finds mistyped agents in the `[fence]` table of a new cluster.
 
-Every name that is not built in is the name of a program, so the table alone does not reveal a typing error.
+Every name that is neither built in nor that of a package is the name of a program, so the table alone does not reveal a
+typing error.
 `corral init --ssh` looks for the programs on the machines. Without ssh only this machine can be searched, which need
 not be a node.
 """
@@ -14,6 +15,7 @@ from typing import Final
 from corral.api.fence_config import BUILT_IN_PROOF, PROGRAM_PROOF, FenceConfig
 from corral.base.errors import ConfigurationError
 from corral.node.agents.catalog import POWER_SWITCHES, UNCONFIRMED
+from corral.node.agents.declared import is_package
 from corral.node.agents.runner import DIRECTORIES
 
 PREFIX: Final = "fence_"
@@ -24,7 +26,8 @@ SEARCH_PATH: Final = os.pathsep.join(DIRECTORIES)
 def programs(fence: FenceConfig) -> list[str]:
     """Returns the agent programs that the nodes need."""
     used = {use.device for node in fence.nodes.values() for method in node.methods for use in method.uses}
-    return sorted({fence.device(name).agent for name in used} - set(BUILT_IN_PROOF))
+    agents = {fence.device(name).agent for name in used} - set(BUILT_IN_PROOF)
+    return sorted(agent for agent in agents if not is_package(agent))
 
 
 def meant(agent: str) -> str:

@@ -25,6 +25,7 @@ from corral.base.time import SECOND, Nanoseconds, Seconds, from_seconds
 from corral.base.toml import Document, WrongSetting, decode
 from corral.base.toml import parse as parse_toml
 from corral.cman.quorum import VOTES_MAX
+from corral.node.agents.declared import check_parameters, with_declared_proofs
 from corral.node.providertables import check_form, check_settings
 
 NODES_MAX: Final = 32
@@ -461,9 +462,11 @@ def read_fencing(path: Path, nodes: int) -> FenceConfig:
             f"{path} may contain only [fence] and tables below it; it has {sorted(document.table)}"
         )
     try:
-        return parse_fencing(document.table["fence"], range(1, nodes + 1))
+        fence = parse_fencing(with_declared_proofs(document.table["fence"]), range(1, nodes + 1))
+        check_parameters(fence)
     except WrongSetting as error:
         raise document.located(error) from None
+    return fence
 
 
 def _of_document(document: Document, for_node: bool) -> ClusterConfig:
@@ -503,7 +506,8 @@ def of_table(table: dict[str, Any]) -> ClusterConfig:
     witnesses = [node.id for node in nodes if node.witness]
     ids = [node.id for node in nodes]
     decided = bool(file.cman.tie_breaker) or len({node.votes for node in nodes}) > 1
-    fence = parse_fencing(file.fence, ids, witnesses=witnesses, votes_decide=decided)
+    fence = parse_fencing(with_declared_proofs(file.fence), ids, witnesses=witnesses, votes_decide=decided)
+    check_parameters(fence)
     _check_provider(file.cman, fence, nodes)
     config = ClusterConfig(**_in_memory(cluster), nodes=nodes, fence=fence, cman=file.cman)
     lockproto = {name: settings for name, settings in file.lockproto.items() if settings}

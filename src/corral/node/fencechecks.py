@@ -16,6 +16,7 @@ from corral.base.reservations import Reservation, Unit, Units, Unsupported
 from corral.fence.key import Key, cluster_tag
 from corral.fence.preparations import objection_of_writer
 from corral.node.agents.registry import Registry
+from corral.node.agents.runner import ProgramAgent
 from corral.node.config import ClusterConfig
 from corral.node.fencechanges import FenceChanges, Host, fenced_in, names_of, why_no_keys, witnesses_of
 
@@ -151,12 +152,12 @@ class FenceChecks:
         if registry.config.device(device).agent in BUILT_IN_PROOF:
             return ""
         for node, use in uses:
-            agent = registry.program_agent(use)
-            if use.device != device or node == self._me or agent.proof == NONE:
+            if use.device != device or node == self._me or (agent := registry.agent(use)).proof == NONE:
                 continue
             try:
-                metadata = await agent.metadata()
-                if "status" in metadata.actions:
+                if not isinstance(agent, ProgramAgent):
+                    await agent.status(NodeIncarnation(node, 0))
+                elif "status" in (metadata := await agent.metadata()).actions:
                     await agent.is_on(NodeIncarnation(node, 0), metadata)
             except FenceError as error:
                 return f"fence device {device} does not report the state of node {node} ({error}): check its parameters"

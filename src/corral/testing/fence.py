@@ -8,7 +8,8 @@ ON        `on` makes a fenced node run again
 RESTARTS  `off` for an earlier incarnation spares the present one, as the proof KILLED promises. Needs `Fencer.restart`
 DEFECTS   an attempt with a broken device is not a success. Needs `Fencer.break_device` and `Fencer.repair_device`
 
-A program of the FenceAgentAPI is an agent too: `program` runs it as corrald does.
+A program of the FenceAgentAPI is an agent too: `program` runs it as corrald does. `package` does the same for the agent
+of an installed package.
 
 SERVICE_CHECKS are for the other contract of that file, `Fence`. There `maker(node)` gives a `FencingNode`: a member of
 a running cluster of nodes 1, 2 and 3.
@@ -24,6 +25,8 @@ from corral.api.fence_config import Device
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
+from corral.node.agents.declared import declared_proof
+from corral.node.agents.package import PackageAgent
 from corral.node.agents.runner import Naming, Program, ProgramAgent
 from corral.real.world import RealWorld
 from corral.testing.suite import Check, Maker, eventually
@@ -50,8 +53,7 @@ class Fencer(NamedTuple):
     can_write: Callable[[], bool]
     """Returns whether any process of this node can still change what the nodes share."""
     restart: Callable[[], NodeIncarnation] = _not_given
-    """The agent that runs this program, configured like a device in `cluster.toml`. `names`: the names of the nodes
-    there; otherwise "node1" and so on. Raises ConfigurationError when corral would refuse the program."""
+    """Starts the node again, and returns its new incarnation."""
     break_device: Callable[[], None] = _not_given
     """Makes the device unable to fence this node from now on."""
     repair_device: Callable[[], None] = _not_given
@@ -66,12 +68,34 @@ async def program(
     timeout: Seconds = 20.0,
     names: Mapping[NodeId, str] | None = None,
 ) -> AsyncIterator[Agent]:
-    """A node may be fenced twice, because the member that fenced it may have failed before it could report."""
+    """The agent that runs this program, configured like a device in `cluster.toml`. `names`: the names of the nodes
+    there; otherwise "node1" and so on. Raises ConfigurationError when corral would refuse the program."""
     world = RealWorld("/nonexistent", guest=True)
     try:
         device = Device("device", path, dict(parameters or {}), proof, timeout)
         agent = ProgramAgent(world, Program(world, path), device, device.parameters, Naming(names or {}))
         await agent.check(1, "off")
+        yield agent
+    finally:
+        await world.close()
+
+
+@asynccontextmanager
+async def package(
+    name: str,
+    parameters: Mapping[str, str] | None = None,
+    *,
+    timeout: Seconds = 20.0,
+    names: Mapping[NodeId, str] | None = None,
+) -> AsyncIterator[Agent]:
+    """Works like `program`, for the agent with this name in the entry points `corral.fence`. Raises ClusterError when
+    corral would refuse the agent."""
+    world = RealWorld("/nonexistent", guest=True)
+    try:
+        device = Device("device", name, dict(parameters or {}), PROOF_NAMES[declared_proof(name)], timeout)
+        naming = Naming(names or {})
+        agent = PackageAgent(world, device, device.parameters, {node: naming.name(node) for node in (1, 2, 3)})
+        await agent.check([device.parameters])
         yield agent
     finally:
         await world.close()
@@ -124,7 +148,7 @@ async def a_fenced_node_cannot_write_and_the_others_can(maker: Maker) -> None:
 
 
 async def a_node_that_is_off_can_be_fenced_again(maker: Maker) -> None:
-    """A cluster that first forms fences the missing nodes, regardless of what they did before."""
+    """A node may be fenced twice, because the member that fenced it may have failed before it could report."""
     async with _three(maker) as (one, two, three):
         for by in (one, three, one):
             await _fence(by, two)

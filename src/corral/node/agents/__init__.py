@@ -4,6 +4,7 @@ service.py   receives the engine's RunAttempt and CancelAttempt, and answers wit
 registry.py  agent name -> Agent
 process.py, manual.py, dummy.py   built in
 runner.py    any program of the FenceAgentAPI; metadata.py reads the metadata of such a program
+package.py   any agent of a Python package; declared.py reads its proof and its settings
 storage.py   this node's own key on storage that such programs guard; guarded.py compares a mounted disk with it
 pacemaker.py asks Pacemaker; cib.py reads its devices, and catalog.py knows what they prove
 """

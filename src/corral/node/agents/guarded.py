@@ -17,6 +17,7 @@ from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.node.agents.pacemaker import PacemakerAgent
+from corral.node.agents.package import PackageAgent
 from corral.node.agents.registry import Registry
 from corral.node.agents.runner import split_devices
 
@@ -61,6 +62,8 @@ class GuardedDisks:
             if isinstance(agent, PacemakerAgent):
                 levels = [disks for disks in await agent.guarded_disks(self._me) if disks is not None]
                 continue
+            if isinstance(agent, PackageAgent):
+                return []  # It registers no keys.
             metadata = await self._registry.program_agent(use).metadata()
             if not metadata.registers or "devices" not in metadata.parameters:
                 return []

@@ -1,6 +1,7 @@
-"""Creates the agents by name: one per device and, for programs, one per use of the device."""
+"""Creates the agents by name: one per device and, for programs and packages, one per use of the device."""
 
 from collections.abc import Callable, Collection, Mapping
+from functools import cache
 from typing import Final, NamedTuple
 
 from corral.api.fence import KEYED, NONE, POWERED, Agent
@@ -10,9 +11,11 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds
 from corral.base.world import World
 from corral.node.agents.cib import Cib
+from corral.node.agents.declared import is_package
 from corral.node.agents.dummy import DummyAgent
 from corral.node.agents.manual import ManualAgent
 from corral.node.agents.pacemaker import PROGRAM, READER, PacemakerAgent
+from corral.node.agents.package import PackageAgent
 from corral.node.agents.process import Identities, ProcessAgent
 from corral.node.agents.reservations import RemoveKeys, ReservationsAgent
 from corral.node.agents.runner import Naming, OwnKey, Program, ProgramAgent
@@ -70,9 +73,13 @@ class Registry:
         self.watchdog: Final = watchdog or WatchdogAgent(world, lambda: config.nodes)
         self._built_in: dict[str, Agent] = {}
         self._programs: dict[str, Program] = {}
+        self._is_package: Final = cache(is_package)  # until the next check, because the search is slow
 
     def agent(self, use: DeviceUse) -> Agent:
         device = self.config.device(use.device)
+        if self._is_package(device.agent):
+            names = {node: self._naming.name(node) for node in self.config.nodes}
+            return PackageAgent(self._world, device, self.config.parameters_of(use), names)
         if device.agent not in BUILT_IN_PROOF:
             return self.program_agent(use)
         if device.name not in self._built_in:
@@ -147,6 +154,8 @@ class Registry:
         proofs: dict[tuple[NodeId, str], int] = {}
         programs: dict[str, str] = {}  # why each program cannot run; "" if it can
         cibs: dict[str, Cib] = {}
+        packages: set[str] = set()  # the devices whose agents have checked all their uses
+        self._is_package.cache_clear()
         for node, method, use in self.uses():
             if use.device in problems or (devices is not None and use.device not in devices):
                 continue
@@ -157,6 +166,10 @@ class Registry:
                 if isinstance(agent, ProgramAgent):
                     await self._check_program(self.config.device(use.device).agent, programs)
                     await agent.check(node, method.action)
+                elif isinstance(agent, PackageAgent) and use.device not in packages:
+                    packages.add(use.device)
+                    uses = self.config.users_of(use.device).values()
+                    await agent.check([self.config.parameters_of(each) for some in uses for each in some])
                 elif isinstance(agent, ProcessAgent):
                     agent.check(node)
                 elif isinstance(agent, WatchdogAgent):
@@ -189,6 +202,7 @@ class Registry:
         """The first conflict between nodes, whose uses are each correct."""
         try:
             examined = [device for device in self.config.devices if devices is None or device.name in devices]
+            examined = [device for device in examined if not self._is_package(device.agent)]
             await self._check_targets({device.agent for device in examined})
             for device in examined:
                 if device.proof_number == KEYED:

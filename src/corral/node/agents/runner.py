@@ -31,6 +31,7 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import Completed, World
+from corral.node.agents.declared import may_be_package
 from corral.node.agents.metadata import KEY, MISSING_AS_OFF, NAMING_VICTIM, Metadata, parse_metadata
 from corral.node.agents.redaction import Redactor, secrets_in
 
@@ -108,7 +109,8 @@ class Program:
             return completed
         places = f" (looked for in {', '.join(DIRECTORIES)} and PATH)"
         where = self.name + ("" if self.name.startswith("/") else places)
-        raise FenceError(f"there is no fence agent {where}: install it, e.g. package fence-agents")
+        other = ", or the Python package that provides it" if may_be_package(self.name) else ""
+        raise FenceError(f"there is no fence agent {where}: install it, e.g. package fence-agents{other}")
 
     async def metadata(self, timeout_ns: Nanoseconds = METADATA_TIMEOUT) -> Metadata:
         """Reads the metadata, again until it succeeds once. Raises ConfigurationError, FenceError or TimeoutError."""

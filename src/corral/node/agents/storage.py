@@ -22,6 +22,7 @@ from corral.api.fence_config import BUILT_IN_PROOF, DeviceUse, FenceConfig
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
+from corral.node.agents.declared import is_package
 from corral.node.agents.metadata import Metadata
 from corral.node.agents.runner import ProgramAgent
 
@@ -29,11 +30,12 @@ from corral.node.agents.runner import ProgramAgent
 def uses_of(config: FenceConfig, node: NodeId) -> dict[str, DeviceUse]:
     """The devices that can fence this node only if it is prepared, with one use of each. An agent that needs `on` and
     is not declared `keyed` never fences a node (ProgramAgent), so no other device matters here. Pacemaker prepares
-    the nodes for its own devices."""
+    the nodes for its own devices, and the agent of a package has no preparation."""
     fencing = config.nodes.get(node)
     methods = fencing.methods if fencing is not None else []
     uses = [use for method in methods for use in method.uses if config.device(use.device).agent not in BUILT_IN_PROOF]
-    return {use.device: use for use in uses if config.proof_of_use(use) in (KEYED, WAITED)}
+    uses = [use for use in uses if config.proof_of_use(use) in (KEYED, WAITED)]
+    return {use.device: use for use in uses if not is_package(config.device(use.device).agent)}
 
 
 @final
