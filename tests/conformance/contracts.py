@@ -1,6 +1,6 @@
 """Which class of corral implements which contract of `corral.api`. mypy checks that it does (`make types`)."""
 
-from corral.api import cman, comm, dlm, event, fence, gfs, group
+from corral.api import cman, comm, dlm, event, fence, gfs, group, transport
 from corral.base.reservations import Unit, Units
 from corral.client import events
 from corral.client.groups import group as groups
@@ -18,9 +18,12 @@ from corral.node.fencing import Fencing
 from corral.participant.comm import NativeComm
 from corral.participant.participant import Participant
 from corral.real.reservations import RealUnit, RealUnits
+from corral.real.transports.tcp import TcpTransport
+from corral.real.transports.tipc import TipcTransport
 from tests.conformance.small_membership import SmallMembership
 
 COMM: type[comm.Comm] = NativeComm
+TRANSPORTS: tuple[type[transport.Transport], ...] = (TcpTransport, TipcTransport)
 MEMBERSHIPS: tuple[type[cman.Membership], ...] = (Participant, SmallMembership)
 PRESENCE: type[cman.PresenceProvider] = ProgramProvider
 FENCE: type[fence.Fence] = Fencing

@@ -10,6 +10,7 @@ import pytest
 from corral.base.time import SECOND
 from corral.real import local, network, page, participants, process, store, stream, world
 from corral.real.opendisks import OpenDisks
+from corral.real.transports.tcp import TcpTransport
 from tests.conformance import world_suite
 from tests.conformance.laboratories import RealLaboratory
 
@@ -106,7 +107,7 @@ def every_failure_to_connect_is_a_timeout(patch: pytest.MonkeyPatch) -> None:
     async def failing(self: Any, address: str) -> Any:
         raise TimeoutError(110, "timed out")
 
-    real = network.RealNetwork._connected
+    real = TcpTransport.connect
 
     async def connected(self: Any, address: str, source: str) -> Any:
         try:
@@ -114,7 +115,7 @@ def every_failure_to_connect_is_a_timeout(patch: pytest.MonkeyPatch) -> None:
         except ConnectionRefusedError:
             return await failing(self, address)
 
-    patch.setattr(network.RealNetwork, "_connected", connected)
+    patch.setattr(TcpTransport, "connect", connected)
 
 
 @caught_by("a_socket_answers_for_one_process_at_a_time")

@@ -17,16 +17,20 @@ import pytest
 
 from corral.base.world import Connection, Listener
 from corral.deploy.authority import create_node
-from corral.real import datagrams
 from corral.real import network as networks
 from corral.real.address import parse
 from corral.real.identity import NodeCertificate
 from corral.real.network import RealNetwork, TlsListener
 from corral.real.stream import MESSAGE_LIMIT
+from corral.real.transports import tcp, udp
 from corral.real.world import RealWorld
 from tests.support.real.worlds import Acceptor, Bench, Recorder, authority, eventually, node_certificate, on_loop
 
 ANY = "127.0.0.1:0"
+
+
+def tcp_of(network: RealNetwork) -> Any:
+    return network._transport.provider
 
 
 class Pair:
@@ -75,12 +79,12 @@ def test_a_node_whose_name_is_a_loopback_address_at_home_is_reached_by_others(
 ) -> None:
     hosts = {"alpha": "127.0.1.1"}  # as Debian's installer leaves it
 
-    async def look_up(_network: RealNetwork, address: str, kind: socket.SocketKind) -> list[Any]:
+    async def look_up(_transport: tcp.TcpTransport, address: str, kind: socket.SocketKind) -> list[Any]:
         host, port = parse(address)
         return socket.getaddrinfo(hosts.get(host, host), port, type=kind)
 
     async def body(bench: Bench) -> None:
-        monkeypatch.setattr(RealNetwork, "_look_up", look_up)
+        monkeypatch.setattr(tcp.TcpTransport, "_look_up", look_up)
         acceptor, got = Acceptor(), asyncio.Queue[bytes]()
         server, client = bench.world(1), bench.world(2)
         listener = await server.network.listen("alpha:0", acceptor)
@@ -138,8 +142,8 @@ def test_a_node_is_reached_at_every_address_of_its_name(
     async def body(bench: Bench) -> None:
         names = {"alpha": alpha, "beta": ["127.0.0.21"]}
         one, two = bench.world(1).network, bench.world(2).network
-        one._loop = Hosts(one._loop, names)  # type: ignore[assignment]
-        two._loop = Hosts(two._loop, {**names, "alpha": [seen]})  # type: ignore[assignment]
+        tcp_of(one)._loop = Hosts(tcp_of(one)._loop, names)
+        tcp_of(two)._loop = Hosts(tcp_of(two)._loop, {**names, "alpha": [seen]})
         got: dict[str, asyncio.Queue[bytes]] = {"alpha": asyncio.Queue(), "beta": asyncio.Queue()}
         listener = await one.listen("alpha:0", Acceptor())
         port = parse(listener.address)[1]
@@ -184,11 +188,11 @@ class NameServer:
 def test_a_node_stays_reachable_by_its_name_while_no_name_server_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
-    monkeypatch.setattr(datagrams, "NAME_SECONDS", 0.0)
+    monkeypatch.setattr(udp, "NAME_SECONDS", 0.0)
 
     async def body(bench: Bench) -> None:
         server, client = bench.world(1), bench.world(2)
-        names = client.network._loop = NameServer(client.network._loop)
+        names = tcp_of(client.network)._loop = NameServer(tcp_of(client.network)._loop)
         got: asyncio.Queue[bytes] = asyncio.Queue()
         receiver = await server.network.datagrams(ANY, lambda _source, payload: got.put_nowait(payload))
         sender = await client.network.datagrams(ANY, lambda *_: None)
@@ -215,11 +219,11 @@ def test_a_node_stays_reachable_by_its_name_while_no_name_server_answers(
 def test_a_slow_name_server_is_asked_once_and_its_answer_serves_the_next_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(networks, "LOOK_UP_SECONDS", 0.01)
+    monkeypatch.setattr(tcp, "LOOK_UP_SECONDS", 0.01)
 
     async def body(bench: Bench) -> None:
         server, client = bench.world(1), bench.world(2)
-        names = client.network._loop = NameServer(client.network._loop)
+        names = tcp_of(client.network)._loop = NameServer(tcp_of(client.network)._loop)
         before, after = [await server.network.listen(f"127.0.0.{host}:0", Acceptor()) for host in (1, 2)]
 
         async def reached(listener: Listener) -> bool:
@@ -237,7 +241,7 @@ def test_a_slow_name_server_is_asked_once_and_its_answer_serves_the_next_connect
         assert await reached(before)
         assert names.asked == asked + 1
         names.ready.set()
-        await eventually(lambda: not client.network._looking_up)
+        await eventually(lambda: not tcp_of(client.network)._looking_up)
         names.fails = True
         assert await reached(after), "another port of a known host, while no name server answers"
         assert not await reached(before)
@@ -648,7 +652,7 @@ def test_host_names_are_looked_up_without_stopping_the_loop(tmp_path: Path) -> N
         got: list[bytes] = []
         target = await bench.world().network.datagrams(ANY, lambda address, payload: got.append(payload))
         network = bench.world().network
-        names = network._loop = NameServer(network._loop)
+        names = tcp_of(network)._loop = NameServer(tcp_of(network)._loop)
         sender = await network.datagrams(ANY, lambda address, payload: None)
         name = f"localhost:{target.address.split(':')[1]}"
         names.ready.clear()

@@ -67,7 +67,7 @@ def test_running_participants_use_a_link_that_is_added_later() -> None:
         assert cluster.networks_in_use() == {"b"}
         refusals = await cluster.objections(on("a"))
         assert len(refusals) == 3
-        assert "no working link to node n2: no UDP datagram from n1a:7400 to n2a:7400" in refusals[0]
+        assert "no working link to node n2: no datagram from n1a:7400 to n2a:7400" in refusals[0]
         await cluster.change(on("b"))
         await cluster.work(2 * RECOVER)
         assert cluster.nodes[1].comm.listeners.addresses == ["n1b:7400"]

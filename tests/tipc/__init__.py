@@ -1,4 +1,9 @@
-"""corral's program for TIPC on three nodes: network namespaces in a Linux in user mode, whose kernel has TIPC.
+"""TIPC as transport and as membership, in a Linux in user mode. Its three nodes are network namespaces on one bridge.
 
-python -m tests.tipc
+python -m tests.tipc [--only PART]
+
+sockets      the suite for transports over `tipc` and `tcp`, planted bugs, and what is visible on the wire
+cluster      three corralds hand a lock over after the bearer of its holder is cut
+demo         `corral demo --quick --transport tipc`
+membership   corral's program for `[cman] provider = "tipc"` reports a killed program and a cut link
 """

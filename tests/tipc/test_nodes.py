@@ -1,13 +1,14 @@
-"""The run of `python -m tests.tipc` as a test."""
+"""The parts of `python -m tests.tipc` as tests."""
 
 from pathlib import Path
 
 import pytest
 
 from tests.support.real.usermode import run_program
-from tests.tipc.__main__ import missing
+from tests.tipc.__main__ import PARTS, missing
 
 
 @pytest.mark.slow
-def test_three_nodes_report_each_other_and_their_failures(tmp_path: Path) -> None:
-    assert "three nodes report each other" in run_program(missing(), tmp_path, "-m", "tests.tipc")
+@pytest.mark.parametrize("part", PARTS)
+def test_tipc_in_a_kernel_of_its_own(tmp_path: Path, part: str) -> None:
+    assert f"passed: {part}" in run_program(missing(), tmp_path, "-m", "tests.tipc", "--only", part)

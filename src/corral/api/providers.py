@@ -83,6 +83,10 @@ class Kind(NamedTuple):
 MEMBERSHIPS: Final = Kind("membership", "corral.membership", {})
 FENCE_AGENTS: Final = Kind("fence agent", "corral.fence", {})
 
-TRANSPORTS: Final = Kind("transport", "corral.transport", {})
+TRANSPORTS: Final = Kind(
+    "transport",
+    "corral.transport",
+    {"tcp": "corral.real.transports.tcp:TcpTransport", "tipc": "corral.real.transports.tipc:TipcTransport"},
+)
 
 LOCK_MANAGERS: Final = Kind("lock manager", "corral.lockproto", {})

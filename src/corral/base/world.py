@@ -20,15 +20,16 @@ Invariants of both implementations (tests/conformance/world_suite.py):
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum, auto
 from random import Random
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from corral.base.ids import NodeId
 from corral.base.time import Instant, Nanoseconds
 
 Buffer = bytes | bytearray | memoryview
+DEFAULT_TRANSPORT: Final = "tcp"  # Earlier versions have no other.
 
 
 class Timer(Protocol):
@@ -99,6 +100,10 @@ class DatagramSocket(Protocol):
 
 class Network(Protocol):
     """Mutual TLS connections and plain datagrams. Addresses are `host:port`."""
+
+    def use(self, transport: str, settings: Mapping[str, Any]) -> None:
+        """Chooses the transport (api/transport.py) of all later sockets, in place of DEFAULT_TRANSPORT. `settings` is
+        its table in the configuration. Raises ProviderError if this process cannot use it."""
 
     async def listen(
         self, address: str, accept: Callable[[Connection], ConnectionHandler], *, beside: Sequence[Listener] = ()

@@ -20,6 +20,7 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
+from corral.base.world import DEFAULT_TRANSPORT
 from corral.corrald.remounting import OF_THE_UNIT
 from corral.ipc import joining
 from corral.ipc.joining import Invitation, Invited, StoredInvitation
@@ -68,6 +69,11 @@ class Invitations:
             invitation = msgspec.convert(arguments, Invitation, builtin_types=(bytes,))
         except msgspec.ValidationError as error:
             raise ClusterError(f"{joining.INVITE.what}: {error}") from None
+        if (transport := self._node.config.comm.provider) != DEFAULT_TRANSPORT:
+            raise ClusterError(
+                f"`corral join` calls a member by TCP, and this cluster uses the transport {transport}; "
+                "add the node with `corral node add`"
+            )
         now = self._world.wall_seconds()
         await self._in_thread(store, self._state, StoredInvitation(invitation, now + invitation.seconds), now)
         self._node.event_log.note("join", f"a token for {invitation.name} is valid for {invitation.seconds} s")

@@ -14,7 +14,7 @@ from corral.base.ids import MemberId
 from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
 from corral.base.text import excerpt, quoted, shortened
 from corral.base.time import SECOND, Instant
-from corral.base.world import Connection, World
+from corral.base.world import DEFAULT_TRANSPORT, Connection, World
 from corral.ipc.control import (
     CLIENT,
     DAMAGED,
@@ -218,6 +218,12 @@ class ControlCaller:
         credentials = self.connection.credentials
         if credentials is None or credentials.uid != self._control.uid:
             self.refuse(f"a participant must run under the uid of corrald ({self._control.uid})")
+            return
+        if not message.transports and (transport := self._settings(0).transport) != DEFAULT_TRANSPORT:
+            self.refuse(
+                f"the cluster uses the transport {transport}, which the corral of this program lacks; "
+                "start it with the version of corrald"
+            )
             return
         process = self._control.world.process.identify(credentials.pid)
         if process is None:

@@ -125,6 +125,7 @@ class NodeNetwork:
         """Listens, and connects to the other nodes. One own address is enough, because the network of another may come
         later. Raises ClusterError."""
         config = self._roster.config
+        self._world.network.use(self._roster.comm.provider, self._roster.comm.settings)
         self._own = self._addresses(config)
         failures = [(each, error) for each in self._own if (error := await self._listen(each)) is not None]
         for address, error in failures:
@@ -217,7 +218,7 @@ class NodeNetwork:
         node = silent[0]
         ways = ", ".join(f"from {route.source} to {route.address}" for route in wanted[node])
         return (
-            f"it would have no working link to node {new.node(node).name or node}: no UDP datagram {ways} was "
+            f"it would have no working link to node {new.node(node).name or node}: no datagram {ways} was "
             f"answered within {trial_ns / SECOND:g} s; check the addresses, the cables and the firewall"
         )
 

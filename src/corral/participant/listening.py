@@ -24,7 +24,7 @@ async def listen(comm: Endpoint, identity: Attached, kind: ParticipantKind) -> N
         else:
             return
     raise ClusterError(
-        f"the TCP ports {min(identity.ports)} to {max(identity.ports)} of {identity.host} are all in use, and each "
-        "mount or program with a filesystem needs one; end one of them, or open more ports in the firewalls and raise "
-        "`ports` with `corral config set`"
+        f"the {identity.transport.upper()} ports {min(identity.ports)} to {max(identity.ports)} of {identity.host} are "
+        "all in use, and each mount or program with a filesystem needs one; end one of them, or open more ports in the "
+        "firewalls and raise `ports` with `corral config set`"
     )

@@ -155,7 +155,7 @@ class Participant:
         self.purpose = excerpt(purpose, PURPOSE_MAX)
         self._attach = Attach(
             IPC_VERSION, PARTICIPANT, self.purpose, True, kind, mount, watches_disk=True, follows=True,
-            restarts=restarts, leaves=leaves,
+            restarts=restarts, leaves=leaves, transports=True,
         )  # fmt: skip
         self.disk = MountedDisk("", 0)
         """The disk of its filesystem, set before it joins. corrald compares it with the disks that keys guard."""
@@ -220,6 +220,7 @@ class Participant:
         self.comm.watch(self._session)
         self.comm.listen_rest(self._frames)
         try:
+            self._world.network.use(self.identity.transport, self.identity.transport_settings)
             await listen(self.comm, self.identity, self._attach.described()[0])
         except ClusterError:
             self.close()

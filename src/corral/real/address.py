@@ -31,7 +31,7 @@ def names_only_itself(host: str, ip: str, machine: str) -> bool:
     """Returns whether `host` is the name of this machine (`machine` is the result of gethostname) and /etc/hosts
     resolves it to the loopback address `ip`. Other machines resolve that name to another address, where a socket bound
     to `ip` cannot be reached. A numeric address and `localhost` are taken literally."""
-    if _is_numeric(host) or not is_loopback(ip):
+    if is_numeric(host) or not is_loopback(ip):
         return False
     label = host.lower().partition(".")[0]
     return ip == INSTALLER_ADDRESS or (label != "localhost" and label == machine.lower().partition(".")[0])
@@ -41,7 +41,7 @@ def is_loopback(ip: str) -> bool:
     return ipaddress.ip_address(ip.partition("%")[0]).is_loopback
 
 
-def _is_numeric(host: str) -> bool:
+def is_numeric(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

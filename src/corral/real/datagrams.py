@@ -1,165 +1,83 @@
-"""UDP (World.network.datagrams), without authentication: comm authenticates datagrams with its session keys.
+"""The datagrams of any transport (World.network.datagrams), without authentication: comm seals them with its keys.
 
-The socket is read and written directly, because an asyncio transport would only add queues, and a late heartbeat is
-worth less than a lost one. Host names are resolved in the background; datagrams sent to a name before that are lost. A
-name keeps its last address until a later lookup succeeds, because a name server that fails must cost no node its
-heartbeats.
-
-There is one socket for each address of this node's name. A datagram leaves by the socket with the address that the
-kernel would choose, because a receiver may drop one that comes from another of its networks.
+The sockets are read and written directly, because an asyncio transport would only add queues, and a late heartbeat is
+worth less than a lost one.
 """
 
 import asyncio
-import contextlib
 import socket
-from collections.abc import Callable, Sequence
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Final, final
 
-from corral.real import address as addresses
+from corral.api.transport import Datagrams
 from corral.real.counters import Counters
 from corral.real.stream import Fatal
+from corral.real.transports.chosen import ChosenTransport
 
 DATAGRAM_MAX: Final = 65_507
 DATAGRAM_BATCH: Final = 64  # received in one loop turn
-NAMES_MAX: Final = 512  # resolved datagram addresses remembered
-NAME_SECONDS: Final = 60.0  # between a successful lookup of a name and the next one
-RETRY_SECONDS: Final = 2.0  # after a failed one
-
-Way = tuple[socket.socket, Any]  # the socket by which datagrams leave, and the address of the receiver
 
 
 @final
 class RealDatagrams:
-    """The bound sockets, all with the same port. The family of the first one is preferred for names that have
-    several."""
+    """Implements `DatagramSocket`."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        socks: Sequence[socket.socket],
+        transport: ChosenTransport,
+        bound: Datagrams,
         deliver: Callable[[str, bytes], None],
         counters: Counters,
-        warn: Callable[[str, str], None],
         fatal: Fatal,
         closed: "Callable[[RealDatagrams], None]",
     ) -> None:
+        self.sockets, self.address = transport.opened(bound)
         self._loop = loop
-        self._socks = socks
-        same = all(sock.family == socks[0].family for sock in socks)
-        self._family = socks[0].family if same else socket.AF_UNSPEC
+        self._transport = transport
+        self._bound = bound
         self._deliver = deliver
         self._counters = counters
-        self._warn = warn
         self._fatal = fatal
         self._on_close = closed
-        self._address = addresses.unparse(socks[0].getsockname())
-        self._names: dict[str, Way | None] = {}  # by the address as text; None until it is resolved
-        self._due: set[str] = set()  # the addresses to be looked up again when they are used
-        self._texts: dict[Any, str] = {}  # socket address → text
-        self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        for sock in socks:
+        for sock in self.sockets:
             self._loop.add_reader(sock.fileno(), self._readable, sock)
-
-    @property
-    def address(self) -> str:
-        return self._address
-
-    @property
-    def sockets(self) -> Sequence[socket.socket]:
-        return self._socks
 
     def send(self, address: str, payload: bytes) -> None:
         if self._closed:
             return
-        way = self._names.get(address)
-        if (way is None or address in self._due) and (way := self._name(address)) is None:
-            self._counters.datagrams_dropped += 1
-            return
-        sock, name = way
         try:
-            sock.sendto(payload, name)
+            with self._transport.blaming("send a datagram"):
+                if (way := self._bound.way_to(address)) is not None:
+                    way[0].sendto(payload, way[1])
+                    return
         except OSError:  # full buffer, unreachable host, oversized datagram, closed port: all count as loss
-            self._counters.datagrams_dropped += 1
+            pass
+        self._counters.datagrams_dropped += 1
 
     def close(self) -> None:
         if self._closed:
             return
         self._closed = True
         self._on_close(self)
-        for sock in self._socks:
+        for sock in self.sockets:
             self._loop.remove_reader(sock.fileno())
-            sock.close()
-        for task in self._tasks:
-            task.cancel()
+        self._transport.release(self._bound)
 
     def _readable(self, sock: socket.socket) -> None:
         for _ in range(DATAGRAM_BATCH):
             try:
                 payload, name = sock.recvfrom(DATAGRAM_MAX)
+                with self._transport.blaming("name the sender of a datagram"):
+                    sender = self._bound.address_of(name)
             except (BlockingIOError, InterruptedError):
                 return
-            except OSError:  # an ICMP error for an earlier datagram
+            except OSError:  # for example, an ICMP error for an earlier datagram
                 continue
-            text = self._texts.get(name)
-            if text is None:
-                if len(self._texts) >= NAMES_MAX:
-                    self._texts.clear()
-                text = self._texts[name] = addresses.unparse(name)
             try:
-                self._deliver(text, payload)
+                self._deliver(sender, payload)
             except Exception as error:
                 self._fatal(error, "delivery of a datagram")
             if self._closed:
                 return
-
-    def _name(self, address: str) -> "Way | None":
-        """The way there, at once for a numeric host. A host name is looked up in the background; meanwhile the result
-        is that to its last address, or None."""
-        try:
-            host, port = addresses.parse(address)
-        except ValueError:
-            return None  # an invalid address, perhaps from a peer, is treated as unreachable
-        if address in self._names and address not in self._due:
-            return None  # being resolved
-        if len(self._names) >= NAMES_MAX:
-            self._names.clear()
-        try:
-            found = socket.getaddrinfo(host, port, self._family, socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
-        except UnicodeError:
-            return None
-        except OSError:
-            self._due.discard(address)
-            last = self._names.setdefault(address, None)
-            task = self._loop.create_task(self._resolve(address, host, port))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-            return last
-        way = self._names[address] = self._way(found)
-        self._due.discard(address)
-        if len(self._socks) > 1:  # the network may still change, and with it the socket
-            self._loop.call_later(NAME_SECONDS, self._due.add, address)
-        return way
-
-    def _way(self, found: list[Any]) -> "Way":
-        """Chooses the socket and the address for a receiver. `found`: the addresses of the receiver, from
-        getaddrinfo."""
-        family, _, _, _, name = next((entry for entry in found if entry[0] == self._socks[0].family), found[0])
-        socks = [sock for sock in self._socks if sock.family == family]
-        if len(socks) > 1:
-            with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-                probe.connect(name)  # sends nothing
-                source = probe.getsockname()[0]
-                return next((sock for sock in socks if sock.getsockname()[0] == source), socks[0]), name
-        return socks[0], name
-
-    async def _resolve(self, address: str, host: str, port: int) -> None:
-        pause = NAME_SECONDS
-        try:
-            found = await self._loop.getaddrinfo(host, port, family=self._family, type=socket.SOCK_DGRAM)
-            self._names[address] = self._way(found)
-        except (OSError, ValueError) as error:
-            reason = getattr(error, "strerror", None) or str(error)
-            self._warn(host[:100], f"host {host[:100]!r} cannot be resolved: {reason}; check the address")
-            pause = RETRY_SECONDS
-        self._loop.call_later(pause, self._due.add, address)

@@ -1,4 +1,4 @@
-"""Mutual TLS 1.3 connections (World.network); the datagrams are in `datagrams`.
+"""Mutual TLS 1.3 connections over the sockets of any transport (World.network); the datagrams are in `datagrams`.
 
 An owner sees a connection only when both sides have shown a certificate of the cluster's CA that names a node of this
 cluster, and the owner of the listening side has accepted it (stream.GREETING). There is no mode without TLS.
@@ -10,21 +10,18 @@ A connection ends when the certificate of its peer is no longer trusted (WORLD-1
 """
 
 import asyncio
-import contextlib
 import errno
 import logging
-import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, final
 
-from corral.base.endpoints import bare, host_of
+from corral.api.transport import Listening
 from corral.base.ids import NodeId
 from corral.base.time import Instant
-from corral.base.world import Connection, ConnectionHandler, DatagramSocket, Listener
-from corral.real import address as addresses
+from corral.base.world import DEFAULT_TRANSPORT, Connection, ConnectionHandler, DatagramSocket, Listener
 from corral.real.bounded_log import BoundedLog
 from corral.real.counters import Counters
 from corral.real.datagrams import RealDatagrams
@@ -32,6 +29,7 @@ from corral.real.identity import NodeCertificate, names_of
 from corral.real.stream import GREETING, Fatal, MessageStream
 from corral.real.streams import Streams
 from corral.real.tls import connect_tls, first_byte
+from corral.real.transports.chosen import ChosenTransport, TransportFault, usable
 from corral.real.turn import Turn
 
 HANDSHAKE_SECONDS: Final = 5.0  # connect included
@@ -40,17 +38,7 @@ TLS_HANDSHAKE: Final = b"\x16"  # Every connection with TLS begins with this byt
 HALF_OPEN_MAX: Final = 128  # handshakes under way on one listener; each costs up to 300 KiB
 CONNECTIONS_MAX: Final = 1024  # authenticated connections on one listener
 ACCEPT_BATCH: Final = 16  # connections taken in one loop turn
-BACKLOG: Final = 128
-HOSTS_MAX: Final = 512  # looked up and remembered
-LOOK_UP_SECONDS: Final = 0.5  # for the name servers, if the host is known from an earlier lookup
-PORT_TRIES: Final = 10  # for a port that is free at every address
-ABSENT: Final = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))  # the machine does not have this address
-IP_FREEBIND: Final = 15  # of Linux, also for IPv6: binds to an address that the machine does not have yet
-IP_BIND_ADDRESS_NO_PORT: Final = 24  # of Linux, also for IPv6: `connect` chooses the port, as without `bind`
 ACCEPT_PAUSE_SECONDS: Final = 0.5  # after accept failed for lack of descriptors
-# Data that is unacknowledged for so long breaks a connection (comm detects failures sooner)
-USER_TIMEOUT_MS: Final = 15_000
-KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 
 log = logging.getLogger("corral.network")
 
@@ -73,8 +61,7 @@ class RealNetwork:
         self._now = now
         self._fatal = fatal
         self._bounded_log = BoundedLog(log)
-        self._looked_up: dict[tuple[str, socket.SocketKind], list[Any]] = {}  # by host: its addresses, without a port
-        self._looking_up: dict[tuple[str, socket.SocketKind], asyncio.Task[list[Any]]] = {}
+        self._chosen: ChosenTransport | None = None
         self.open_streams: Final = Streams()
         self._open: set[TlsListener | RealDatagrams] = set()
         # This takes over an accepted socket, with its host, if the peer does not begin with TLS (`corral join`).
@@ -84,6 +71,19 @@ class RealNetwork:
 
     def warn(self, source: str, sentence: str) -> None:
         self._bounded_log.warning(self._now(), source, sentence)
+
+    def use(self, transport: str, settings: Mapping[str, Any]) -> None:
+        before = self._chosen
+        if before is None or (before.name, before.table) != (transport, settings):
+            self._chosen = ChosenTransport(transport, settings, self.warn)
+            if before is not None:
+                before.close()
+
+    @property
+    def _transport(self) -> ChosenTransport:
+        if self._chosen is None:
+            self._chosen = ChosenTransport(DEFAULT_TRANSPORT, {}, self.warn)
+        return self._chosen
 
     def _need_certificate(self) -> NodeCertificate:
         if self._certificate is None:
@@ -121,20 +121,22 @@ class RealNetwork:
     ) -> Listener:
         certificate = self._need_certificate()
         ours = [sock for each in beside if isinstance(each, TlsListener) for sock in each._socks]
-        socks, reached_at = await self._bound(address, socket.SOCK_STREAM, ours)
-        for sock in socks:
-            sock.listen(BACKLOG)
-        listener = TlsListener(self, socks, reached_at, certificate, accept)
+        transport = self._transport
+        with transport.blaming("listen"):
+            listening = await transport.provider.listen(address, ours)
+            listener = TlsListener(self, transport, listening, certificate, accept)
         self._open.add(listener)
         return listener
 
     async def connect(self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "") -> Connection:
-        certificate = self._present_certificate()
+        certificate, transport = self._present_certificate(), self._transport
         stream = MessageStream(self._turn, self._fatal, self.open_streams)
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                sock = await self._connected(address, source)
-                await connect_tls(self._loop, sock, certificate.client_context, stream, server_side=False)
+                with transport.blaming("connect"):
+                    sock = usable(await transport.provider.connect(address, source))
+                context = certificate.client_context
+                await connect_tls(self._loop, sock, context, stream, transport.hang_up, server_side=False)
                 self._check_node(stream, address, node)
                 try:
                     greeting = await stream.greeting()
@@ -172,81 +174,6 @@ class RealNetwork:
             sentence = f"{address} broke the connection during the handshake; its log has the reason"
         raise ConnectionAbortedError(errno.ECONNABORTED, sentence)
 
-    async def _connected(self, address: str, source: str) -> socket.socket:
-        """A TCP connection to the first of the host's addresses that answers. ConnectionRefusedError: no process
-        listens."""
-        found = await self._look_up(address, socket.SOCK_STREAM)
-        errors: list[OSError] = []
-        for family, kind, protocol, _, name in found:
-            sock = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC, protocol)
-            try:
-                _tune(sock)
-                self._bind_source(sock, source, name[0])
-                await self._loop.sock_connect(sock, name)
-            except OSError as error:
-                sock.close()
-                errors.append(error)
-            except BaseException:
-                sock.close()
-                raise
-            else:
-                return sock
-        for failure in errors:
-            if not isinstance(failure, ConnectionRefusedError):
-                # The event loop writes a text of its own, which does not contain the reason.
-                reason = os.strerror(failure.errno) if failure.errno else str(failure)
-                raise OSError(failure.errno, f"{address}: {reason}")
-        raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {address}")
-
-    def _bind_source(self, sock: socket.socket, source: str, target: str) -> None:
-        """Lets a connection come from our host on its link. The kernel might choose another address of the interface,
-        and the connection would hang when that one is removed."""
-        host = bare(host_of(source))
-        names = {entry[4] for entry in self._looked_up.get((host, socket.SOCK_STREAM), ()) if entry[0] == sock.family}
-        if len(names) == 1 and addresses.is_loopback((name := names.pop())[0]) == addresses.is_loopback(target):
-            with contextlib.suppress(OSError):  # Without that address, the kernel may still find a way.
-                sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-                sock.bind(name)
-
-    async def _look_up(self, address: str, kind: socket.SocketKind) -> list[Any]:
-        """Resolves an address. Addresses come from the configuration and from other members, so every mistake is an
-        OSError. If no name server answers in time, the result of the last lookup of this host is used. The present
-        lookup continues, and its result serves the next call."""
-        last: list[Any] | None = None
-        try:
-            host, port = addresses.parse(address)
-            last = self._looked_up.get((host, kind))
-            async with asyncio.timeout(None if last is None else LOOK_UP_SECONDS):
-                found = await asyncio.shield(self._look_up_host(host, kind))
-        except OSError as error:
-            if last is None:
-                reason = error.strerror or str(error)
-                raise OSError(errno.EHOSTUNREACH, f"{address}: {reason}; check the host name") from None
-            found = last
-        except ValueError as error:  # includes UnicodeError
-            raise OSError(errno.EINVAL, f"{address[:100]!r} is no address: {error}") from None
-        return [(*entry, (name[0], port, *name[2:])) for *entry, name in found]
-
-    def _look_up_host(self, host: str, kind: socket.SocketKind) -> "asyncio.Task[list[Any]]":
-        """The lookup of this host that is under way, or a new one."""
-        key = host, kind
-
-        async def ask() -> list[Any]:
-            return await self._loop.getaddrinfo(host, 0, type=kind)
-
-        def answered(task: "asyncio.Task[list[Any]]") -> None:
-            del self._looking_up[key]
-            if task.cancelled() or task.exception() is not None:
-                return
-            if len(self._looked_up) >= HOSTS_MAX:
-                self._looked_up.clear()
-            self._looked_up[key] = task.result()
-
-        if key not in self._looking_up:
-            task = self._looking_up[key] = self._loop.create_task(ask(), name=f"look up {host[:100]}")
-            task.add_done_callback(answered)
-        return self._looking_up[key]
-
     def _identity(self, stream: MessageStream) -> NodeId | None:
         """The node of our cluster that the peer's certificate names; None if it names none."""
         certificate: dict[str, Any] | None = stream.extra("peercert")
@@ -261,62 +188,26 @@ class RealNetwork:
         self, address: str, deliver: Callable[[str, bytes], None], *, beside: Sequence[DatagramSocket] = ()
     ) -> DatagramSocket:
         ours = [sock for each in beside if isinstance(each, RealDatagrams) for sock in each.sockets]
-        socks, _ = await self._bound(address, socket.SOCK_DGRAM, ours)
-        datagrams = RealDatagrams(self._loop, socks, deliver, self.counters, self.warn, self._fatal, self._open.discard)
+        transport = self._transport
+        with transport.blaming("open a datagram socket"):
+            bound = await transport.provider.datagrams(address, ours)
+            datagrams = RealDatagrams(
+                self._loop, transport, bound, deliver, self.counters, self._fatal, self._open.discard
+            )
         self._open.add(datagrams)
         return datagrams
-
-    async def _bound(
-        self, address: str, kind: socket.SocketKind, ours: Sequence[socket.socket]
-    ) -> tuple[list[socket.socket], str]:
-        """Bound sockets, and the address at which other machines reach them. A host name may have several addresses,
-        for instance one for IPv4 and one for IPv6. Another machine may use any of them, so there is a socket for
-        each. `ours` are the other sockets of the same owner."""
-        found = await self._look_up(address, kind)
-        host, port = addresses.parse(address)
-        machine = socket.gethostname()
-        outside = [entry for entry in found if not addresses.names_only_itself(host, entry[4][0], machine)]
-        names = list(dict.fromkeys((entry[0], entry[4]) for entry in outside))
-        for family, _, _, _, (_, *rest) in found if outside else found[:1]:
-            if all(family != other for other, _ in names):  # others may reach this machine by that family too
-                names.append((family, (addresses.EVERYWHERE[family], *rest)))
-        if not outside:
-            self.warn(
-                host,
-                f"{host} is {found[0][4][0]} on this machine (see /etc/hosts), where other machines cannot reach it: "
-                f"listening on all addresses instead",
-            )
-        for last in [False] * (PORT_TRIES - 1 if port == 0 and len(names) > 1 else 0) + [True]:
-            try:
-                socks, absent = _bind(names, kind, ours)
-                break
-            except OSError as error:
-                if last:
-                    raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
-        bound = socks[0].getsockname()
-        exact = outside and len(socks) == 1 and bound[0] not in addresses.EVERYWHERE.values()
-        reached_at = addresses.unparse(bound if exact else (host, bound[1]))
-        for family, (ip, _, *rest) in absent:
-            self.warn(
-                host,
-                f"{host} is also {ip}, which this machine does not have now, so other nodes may not reach it: correct "
-                f"the name, or use another address in cluster.toml",
-            )
-            with contextlib.suppress(OSError):  # the machine may get the address later, as when it boots
-                socks.append(_bound_socket(family, (ip, bound[1], *rest), kind, absent=True))
-        return socks, reached_at
 
     # --- end --------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Closes listeners and datagram sockets at once; connections send what is possible first."""
-        for task in self._looking_up.values():
-            task.cancel()
         if self._review_timer is not None:
             self._review_timer.cancel()
         for item in list(self._open):
             item.close()
         self.open_streams.close()
+        if self._chosen is not None:
+            self._chosen.close()
 
 
 @final
@@ -326,18 +217,19 @@ class TlsListener:
     def __init__(
         self,
         network: RealNetwork,
-        socks: Sequence[socket.socket],
-        address: str,
+        transport: ChosenTransport,
+        listening: Listening,
         certificate: NodeCertificate,
         accept: Callable[[Connection], ConnectionHandler],
     ) -> None:
         self._network = network
         self._loop = network._loop
-        self._socks = socks
+        self._transport = transport
+        self._listening = listening
+        self._socks, self._address = transport.opened(listening)
         self._certificate = certificate
         self._accept = accept
         self._half_open: dict[asyncio.Task[None], str] = {}  # the oldest first → its host
-        self._address = address  # the address at which other machines reach it
         self._closed = False
         self._resume()
 
@@ -352,28 +244,31 @@ class TlsListener:
         self._network._open.discard(self)
         for sock in self._socks:
             self._loop.remove_reader(sock.fileno())
-            sock.close()
+        self._transport.release(self._listening)
         for task in self._half_open:
             task.cancel()
 
     def _acceptable(self, listening: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH):
             try:
-                sock, name = listening.accept()
+                with self._transport.blaming("accept a connection"):
+                    sock, host = self._listening.accept(listening)
+                    usable(sock)
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # no descriptors or no memory; the connections wait in the backlog
                 self._pause(error)
                 return
-            self._begin(sock, name[0])
+            self._begin(sock, str(host))
 
     def _pause(self, error: OSError) -> None:
         network = self._network
         network.counters.accepts_failed += 1
-        network.warn(
-            "accept",
-            f"cannot accept connections on {self._address}: {error.strerror}; raise the limit of open files",
-        )
+        if not isinstance(error, TransportFault):  # The log has that already.
+            reason = error.strerror or error
+            network.warn(
+                "accept", f"cannot accept connections on {self._address}: {reason}; raise the limit of open files"
+            )
         for sock in self._socks:
             self._loop.remove_reader(sock.fileno())
         self._loop.call_later(ACCEPT_PAUSE_SECONDS, self._resume)
@@ -384,11 +279,10 @@ class TlsListener:
                 self._loop.add_reader(sock.fileno(), self._acceptable, sock)
 
     def _begin(self, sock: socket.socket, host: str) -> None:
-        sock.setblocking(False)
         network = self._network
         if len(network.open_streams) >= CONNECTIONS_MAX:
             network.counters.connections_refused += 1
-            sock.close()
+            self._transport.hang_up(sock)
             return
         if len(self._half_open) >= HALF_OPEN_MAX:
             # A normal handshake takes milliseconds, so the oldest one most likely comes from a peer that never finishes
@@ -405,9 +299,13 @@ class TlsListener:
     def _ended(self, sock: socket.socket, task: "asyncio.Task[None]") -> None:
         self._half_open.pop(task, None)
         if task.cancelled():
-            sock.close()  # here, because a task that is cancelled before its first step runs nothing of its coroutine
+            self._hang_up(sock)  # A task that is cancelled before its first step runs nothing of its coroutine.
         elif (error := task.exception()) is not None:
             self._network._fatal(error, "accepting a connection")
+
+    def _hang_up(self, sock: socket.socket) -> None:
+        if sock.fileno() >= 0:  # Otherwise TLS has taken it over.
+            self._transport.hang_up(sock)
 
     async def _handshake(self, sock: socket.socket, host: str) -> None:
         network = self._network
@@ -416,15 +314,14 @@ class TlsListener:
         )
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                _tune(sock)
                 if network.without_tls is not None and await first_byte(self._loop, sock) not in (b"", TLS_HANDSHAKE):
                     await network.without_tls(sock, host)
                     return
                 context = network._present_certificate().server_context
-                await connect_tls(self._loop, sock, context, stream, server_side=True)
+                await connect_tls(self._loop, sock, context, stream, self._transport.hang_up, server_side=True)
         except OSError as error:  # ssl.SSLError, a time-out and a broken connection are all OSErrors
             stream.refuse("the handshake failed")
-            sock.close()
+            self._hang_up(sock)
             network.counters.handshakes_failed += 1
             if not _has_ended(error):
                 self._warn(host, f"{host} failed to authenticate to {self._address}: {_why(error)}")
@@ -461,63 +358,6 @@ class TlsListener:
 
     def _warn(self, source: str, sentence: str) -> None:
         self._network.warn(source, sentence)
-
-
-def _bind(
-    names: list[tuple[int, Any]], kind: socket.SocketKind, ours: Sequence[socket.socket]
-) -> tuple[list[socket.socket], list[tuple[int, Any]]]:
-    """Sockets with the same port, and the names that the machine does not have. Raises OSError if it has none."""
-    socks: list[socket.socket] = []
-    absent: list[tuple[int, Any]] = []
-    for family, (ip, port, *rest) in names:
-        same_port = port or (socks[0].getsockname()[1] if socks else 0)
-        try:
-            shared = _shared_socket(ours, family, ip, same_port)
-            socks.append(shared or _bound_socket(family, (ip, same_port, *rest), kind, only_ipv6=len(names) > 1))
-        except OSError as error:
-            absent.append((family, (ip, port, *rest)))
-            if error.errno not in ABSENT or len(absent) == len(names):
-                for sock in socks:
-                    sock.close()
-                raise
-    return socks, absent
-
-
-def _shared_socket(ours: Sequence[socket.socket], family: int, ip: str, port: int) -> socket.socket | None:
-    """A duplicate of the socket that listens there already, because the kernel would refuse a second one. That happens
-    when a host name is replaced by its address, and when one link listens on all addresses."""
-    for sock in ours:
-        if sock.fileno() >= 0 and sock.family == family:
-            bound = sock.getsockname()
-            if bound[1] == port and bound[0] in (ip, addresses.EVERYWHERE[sock.family]):
-                return sock.dup()
-    return None
-
-
-def _bound_socket(
-    family: int, name: Any, kind: socket.SocketKind, *, only_ipv6: bool = False, absent: bool = False
-) -> socket.socket:
-    sock = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-    try:
-        if kind == socket.SOCK_STREAM:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6 and name[0] == addresses.EVERYWHERE[socket.AF_INET6]:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, only_ipv6)
-        if absent:
-            sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
-        sock.bind(name)
-    except OSError:
-        sock.close()
-        raise
-    return sock
-
-
-def _tune(sock: socket.socket) -> None:
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
-    for option, value in KEEPALIVE:
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def _has_ended(error: OSError) -> bool:

@@ -22,11 +22,12 @@ async def connect_tls(
     sock: socket,
     context: ssl.SSLContext,
     stream: MessageStream,
+    hang_up: Callable[[socket], None],
     *,
     server_side: bool,
 ) -> None:
-    """Makes the handshake on a connected socket, then calls `stream.connection_made`. Takes `sock` over: it is closed
-    with the transport, or when this raises OSError or is cancelled."""
+    """Makes the handshake on a connected socket, then calls `stream.connection_made`. Takes `sock` over: `hang_up`
+    closes it with the transport, or when this raises OSError or is cancelled."""
     tls = context.wrap_socket(sock, server_side=server_side, do_handshake_on_connect=False)
     try:
         while True:
@@ -34,12 +35,12 @@ async def connect_tls(
                 tls.do_handshake()
                 break
             except ssl.SSLWantReadError:
-                await _ready(loop, tls, loop.add_reader, loop.remove_reader)
+                await wait_ready(tls, loop.add_reader, loop.remove_reader)
             except ssl.SSLWantWriteError:
-                await _ready(loop, tls, loop.add_writer, loop.remove_writer)
-        transport = TlsTransport(loop, tls, stream)
+                await wait_ready(tls, loop.add_writer, loop.remove_writer)
+        transport = TlsTransport(loop, tls, stream, hang_up)
     except BaseException:
-        tls.close()
+        hang_up(tls)
         raise
     stream.connection_made(cast(asyncio.Transport, transport))
 
@@ -50,13 +51,12 @@ async def first_byte(loop: asyncio.AbstractEventLoop, sock: socket) -> bytes:
         try:
             return sock.recv(1, MSG_PEEK)
         except BlockingIOError:
-            await _ready(loop, sock, loop.add_reader, loop.remove_reader)
+            await wait_ready(sock, loop.add_reader, loop.remove_reader)
 
 
-async def _ready(
-    loop: asyncio.AbstractEventLoop, sock: socket, add: Callable[..., None], remove: Callable[[int], Any]
-) -> None:
-    ready: asyncio.Future[None] = loop.create_future()
+async def wait_ready(sock: socket, add: Callable[..., None], remove: Callable[[int], Any]) -> None:
+    """Waits for one event of the socket. `add` and `remove` are the loop's methods for readers or for writers."""
+    ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     descriptor = sock.fileno()
     add(descriptor, _complete, ready)
     try:
@@ -77,12 +77,19 @@ class TlsTransport:
     It has the methods of `asyncio.Transport` that a `MessageStream` calls. It does not derive from that class, because
     mypyc could not compile it then."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, sock: ssl.SSLSocket, stream: MessageStream) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        sock: ssl.SSLSocket,
+        stream: MessageStream,
+        hang_up: Callable[[socket], None],
+    ) -> None:
         self._extra: dict[str, Any] = {"socket": sock, "peercert": sock.getpeercert()}
         self._loop = loop
         self._sock = sock
         self._descriptor = sock.fileno()
         self._stream = stream
+        self._hang_up = hang_up
         self._backlog: deque[memoryview] = deque()
         self._queued = 0  # bytes in the backlog
         self._reading = True
@@ -219,5 +226,5 @@ class TlsTransport:
         self._queued = 0
         self._loop.remove_reader(self._descriptor)
         self._loop.remove_writer(self._descriptor)
-        self._sock.close()
+        self._hang_up(self._sock)
         self._loop.call_soon(self._stream.connection_lost, error)

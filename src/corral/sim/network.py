@@ -8,9 +8,9 @@ certificate. The caller then gets an OSError, as after a failed TLS handshake.
 
 import asyncio
 import errno
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from corral.base.endpoints import bare, host_of, split
 from corral.base.ids import NodeId
@@ -380,6 +380,9 @@ class SimNetwork:
     def __init__(self, fabric: Fabric, process: Process) -> None:
         self._fabric = fabric
         self._process = process
+
+    def use(self, transport: str, settings: Mapping[str, Any]) -> None:
+        """The simulated network stands for every transport."""
 
     async def listen(self, address: str, accept: Accept, *, beside: Sequence[Listener] = ()) -> Listener:
         fabric, process = self._fabric, self._process

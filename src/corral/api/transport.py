@@ -1,0 +1,78 @@
+"""The contract of a transport: the sockets below corral's network (docs/guide/transports.md).
+
+A transport only makes sockets, and maps addresses to its own names. corral reads and writes the sockets, and adds TLS,
+sealed datagrams and sessions. So a transport sees no clear text, and its peers need not be trusted.
+
+Addresses are `host:port`. They come from the configuration and from other members, so an invalid one is an OSError. All
+sockets are non-blocking. All methods run in the event loop and must not block. Each failure is an OSError, whose text
+names the cause and the next step. corral reports any other exception as a fault of the provider, and continues.
+
+A provider is a class in the entry point `corral.transport`. Each process calls `Provider(settings, warn)` in its event
+loop, with the checked `Settings` (api/providers.py). The call raises OSError if this machine lacks the transport.
+
+  WORLD-16 A transport reports a refusal only if it is certain that no process listens at the address.
+  WORLD-17 An address has at most one listener on a machine, and a killed process frees it.
+  WORLD-18 An exception of a transport is an OSError with one sentence, or a lost datagram, and stops no process.
+"""
+
+from collections.abc import Callable, Sequence
+from socket import socket
+from typing import Any, Protocol
+
+Warn = Callable[[str, str], None]
+"""`warn(topic, sentence)` writes to the log of the process. Repetitions of a topic are limited."""
+
+Way = tuple[socket, Any]
+"""The socket by which a datagram leaves, and the name of the receiver for `sendto`."""
+
+
+class Bound(Protocol):
+    """The sockets at one address. There may be several, for example one for IPv4 and one for IPv6."""
+
+    @property
+    def sockets(self) -> Sequence[socket]: ...
+
+    @property
+    def address(self) -> str:
+        """The address at which other machines reach them, with the chosen port in place of 0."""
+
+    def close(self) -> None:
+        """Closes the sockets and frees the address. Accepted connections stay."""
+
+
+class Listening(Bound, Protocol):
+    def accept(self, listening: socket) -> tuple[socket, str]:
+        """Takes a connection from one of `sockets`, and names its origin for the log. Raises BlockingIOError if no
+        connection waits."""
+
+
+class Datagrams(Bound, Protocol):
+    """Datagrams arrive whole or not at all. They may be lost, repeated or reordered."""
+
+    def way_to(self, address: str) -> Way | None:
+        """Returns None if the address is invalid or not resolved yet. The datagram is lost then."""
+
+    def address_of(self, name: Any) -> str:
+        """Returns an address for a name from `recvfrom`. `way_to` of that address leads back to the sender."""
+
+
+class Transport(Protocol):
+    """A connection is a SOCK_STREAM socket: bytes arrive once and in order, until either side closes it or dies."""
+
+    async def listen(self, address: str, beside: Sequence[socket]) -> Listening:
+        """Port 0 chooses a free port. Raises OSError with EADDRINUSE if the address has a listener (WORLD-17). `beside`
+        are the other listening sockets of the same owner; another spelling of one of their addresses is no error."""
+
+    async def connect(self, address: str, source: str) -> socket:
+        """Returns a connected socket. The caller limits the time by cancellation. ConnectionRefusedError ends a session
+        at once, so it needs certainty (WORLD-16); an unreachable machine is another OSError. `source` is "" or an
+        address at which the caller listens. The connection should come from its host."""
+
+    def hang_up(self, connection: socket) -> None:
+        """Closes a connection without blocking, even if the peer has stopped reading."""
+
+    async def datagrams(self, address: str, beside: Sequence[socket]) -> Datagrams:
+        """Binds as `listen` does. Datagrams and connections have separate ports."""
+
+    def close(self) -> None:
+        """Ends the background work of the transport. Its sockets stay open, and `hang_up` still works."""
