@@ -39,17 +39,17 @@ async def lock_on_node_3(layout: Layout) -> None:
 def main() -> None:
     layout = Layout(Path(sys.argv[1]))
     addresses = [(f"node.{node}.address", f"{host}:7400") for node, host in HOSTS.items()]
-    make(layout, len(HOSTS), detect=3, transport="tipc", assignments=addresses)
-    cluster = LocalCluster(layout)
+    config = make(layout, len(HOSTS), detect=3, transport="tipc", assignments=addresses)
+    cluster = LocalCluster(layout, config, print)
     try:
         for node in HOSTS:
             with on_node(node):
                 cluster.start(node)
-        cluster.wait_active(HOSTS)
+        cluster.wait_ready(HOSTS, SECONDS)
         asyncio.run(hand_over(layout))
         with on_node(3):
             cluster.start(3)
-        cluster.wait_active(HOSTS)
+        cluster.wait_ready(HOSTS, SECONDS)
         asyncio.run(lock_on_node_3(layout))
     finally:
         for node in HOSTS:

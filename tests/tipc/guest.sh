@@ -4,7 +4,6 @@
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin PYTHONPATH=$SOURCE PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 TMPDIR=/run
 mount -t proc none /proc
 mount -t sysfs none /sys
-mount -t devtmpfs none /dev
 mount -t hostfs none /mnt -o "$SHARED"
 mount -t tmpfs none /run
 modules=/usr/lib/uml/modules/$(uname -r)/kernel
@@ -33,7 +32,7 @@ sockets() { "$PYTHON" -m tests.tipc.sockets; }
 
 cluster() { "$PYTHON" -m tests.tipc.cluster /run/cluster || { cp -r /run/cluster /mnt/cluster-files; false; }; }
 
-demo() { "$PYTHON" -m corral demo --quick --transport tipc --keep-logs /mnt/demo-files; }
+demo() { "$PYTHON" -c 'from corral.cli.main import main; main()' demo --quick --transport tipc --keep-logs /mnt/demo-files; }
 
 until_reports() { # a node, its newest members; fails when that takes longer than a minute
     tries=300
