@@ -118,6 +118,7 @@ nav:
       - Architecture: docs/architecture.md
       - Invariants: docs/invariants.md
       - Providers: docs/guide/providers.md
+      - Transports: docs/guide/transports.md
       - Design:
           - Engines: docs/design/engines.md
           - Processes: docs/design/processes.md

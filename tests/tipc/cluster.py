@@ -1,4 +1,4 @@
-"""Runs in the guest: three corralds on a real bearer, whose hosts have no IP address. The holder of a lock is cut off."""
+"""Runs in the guest: three corralds on a real bearer, with hosts that are only names. A lock's holder is cut off."""
 
 import asyncio
 import sys

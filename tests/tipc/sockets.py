@@ -149,7 +149,9 @@ def main() -> None:
     run_suite("tipc on one machine", lambda _node: suite.installed("tipc", "127.0.0.1"), {suite.CUTS})
     run_suite("tcp", machines("tcp", "192.0.2.{}"), ())
     require_caught(suite.hanging_up_does_not_wait_for_a_peer_that_does_not_read, "_close", lambda sock: sock.close())
-    require_caught(suite.a_machine_that_is_cut_off_does_not_refuse, "_not_connected", lambda *_: ConnectionRefusedError())
+    require_caught(
+        suite.a_machine_that_is_cut_off_does_not_refuse, "_not_connected", lambda *_: ConnectionRefusedError()
+    )
     for body in (
         the_wire_has_no_clear_text_of_a_connection,
         a_foreign_certificate_is_refused_on_both_sides,

@@ -29,7 +29,7 @@ from corral.real.identity import NodeCertificate, names_of
 from corral.real.stream import GREETING, Fatal, MessageStream
 from corral.real.streams import Streams
 from corral.real.tls import connect_tls, first_byte
-from corral.real.transports.chosen import ChosenTransport, TransportFault, usable
+from corral.real.transports.chosen import ChosenTransport, TransportFault, connected
 from corral.real.turn import Turn
 
 HANDSHAKE_SECONDS: Final = 5.0  # connect included
@@ -134,7 +134,7 @@ class RealNetwork:
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 with transport.blaming("connect"):
-                    sock = usable(await transport.provider.connect(address, source))
+                    sock = connected(await transport.provider.connect(address, source))
                 context = certificate.client_context
                 await connect_tls(self._loop, sock, context, stream, transport.hang_up, server_side=False)
                 self._check_node(stream, address, node)
@@ -253,7 +253,7 @@ class TlsListener:
             try:
                 with self._transport.blaming("accept a connection"):
                     sock, host = self._listening.accept(listening)
-                    usable(sock)
+                    connected(sock)
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # no descriptors or no memory; the connections wait in the backlog

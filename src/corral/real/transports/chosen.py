@@ -3,7 +3,7 @@
 import errno
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from socket import socket
+from socket import SOCK_STREAM, socket
 from typing import Any, Final, final
 
 from corral.api.providers import TRANSPORTS
@@ -84,4 +84,12 @@ def usable(sock: socket) -> socket:
     if not isinstance(sock, socket):
         raise TypeError(f"it has returned {type(sock).__name__} instead of a socket")
     sock.setblocking(False)
+    return sock
+
+
+def connected(sock: socket) -> socket:
+    """Checks a connection from a provider."""
+    if usable(sock).type != SOCK_STREAM:
+        sock.close()
+        raise TypeError("its connection is not of the type SOCK_STREAM")
     return sock
