@@ -146,6 +146,8 @@ COMPILED = (
     "corral/gfs/pace.py",
     "corral/gfs/placement.py",
     "corral/gfs/protection.py",
+    "corral/port/switch.py",
+    "corral/client/ports/outbox.py",
     "corral/gfs/quota/admission.py",
     "corral/gfs/quota/table.py",
     "corral/gfs/quota/tickets.py",

@@ -18,6 +18,7 @@ from corral.base.errors import (
     OutcomeUnknown,
     OutOfRange,
     ProviderError,
+    RoundEnded,
     TimedOut,
     WouldBlock,
 )
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from corral import recipes, sync
     from corral.api.event import Event, Lost
     from corral.api.group import GroupChange, GroupMember, GroupMessage
+    from corral.api.members import Members, NodeInfo
+    from corral.api.port import Peer, PeerJoined, PeerLeft, Port, PortMessage
+    from corral.api.service import RoundMessage, Service, ServiceRound
     from corral.cluster import Cluster, connect, local
     from corral.files import File, Files, open_filesystem
     from corral.node.node import Node
@@ -58,12 +62,23 @@ __all__ = [
     "LockLost",
     "Lockspace",
     "Lost",
+    "Members",
     "NoQuorum",
     "Node",
+    "NodeInfo",
     "NotMember",
     "OutOfRange",
     "OutcomeUnknown",
+    "Peer",
+    "PeerJoined",
+    "PeerLeft",
+    "Port",
+    "PortMessage",
     "ProviderError",
+    "RoundEnded",
+    "RoundMessage",
+    "Service",
+    "ServiceRound",
     "TimedOut",
     "WouldBlock",
     "compiled",
@@ -94,6 +109,16 @@ _LOADED_LATER: Final = {
     "GroupMember": ("corral.api.group", "GroupMember"),
     "GroupMessage": ("corral.api.group", "GroupMessage"),
     "Lost": ("corral.api.event", "Lost"),
+    "Members": ("corral.api.members", "Members"),
+    "NodeInfo": ("corral.api.members", "NodeInfo"),
+    "Peer": ("corral.api.port", "Peer"),
+    "PeerJoined": ("corral.api.port", "PeerJoined"),
+    "PeerLeft": ("corral.api.port", "PeerLeft"),
+    "Port": ("corral.api.port", "Port"),
+    "PortMessage": ("corral.api.port", "PortMessage"),
+    "RoundMessage": ("corral.api.service", "RoundMessage"),
+    "Service": ("corral.api.service", "Service"),
+    "ServiceRound": ("corral.api.service", "ServiceRound"),
     "Node": ("corral.node.node", "Node"),
     "connect": ("corral.cluster", "connect"),
     "local": ("corral.cluster", "local"),

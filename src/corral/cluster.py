@@ -5,14 +5,14 @@
         async with space.lock("invoice-42", corral.EX, timeout=5) as held:
             held.token, held.value
 
-The connection comes back after a restart of corrald (`client/link.py`). `local()` has the same API for locks, groups
-and events in one process, without a daemon.
+The connection comes back after a restart of corrald (`client/link.py`). `local()` has the same API for locks, groups,
+events, ports and services in one process, without a daemon.
 """
 
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Coroutine, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from functools import partial
 from importlib import import_module
 from types import TracebackType
@@ -21,18 +21,26 @@ from weakref import WeakSet
 
 from corral.api.cman import ViewChanged
 from corral.api.dlm import VALUE_SIZE
+from corral.api.members import Members
+from corral.api.service import SLOTS_MAX, Handler
 from corral.base.arguments import check_name, to_integer
 from corral.base.errors import ClusterError, NotMember
-from corral.base.ids import NAME_MAX
-from corral.base.time import Seconds
+from corral.base.ids import NAME_MAX, NodeId
+from corral.base.time import FOREVER, Instant, Seconds
 from corral.base.view import View
 from corral.base.world import Connection, ConnectionHandler, World
+from corral.client import members as membership
 from corral.client.events import Channel, Channels
 from corral.client.groups.group import Group, Groups
 from corral.client.groups.state import Restore, Snapshot
 from corral.client.link import CLOSED, Link, to_bound
+from corral.client.ports.opening import Ports
+from corral.client.ports.port import Port
+from corral.client.ports.service import Service
 from corral.client.space import ConnectedSpace, open_space
 from corral.ipc.answers import CHANNELS
+from corral.ipc.page import PageReader
+from corral.ipc.ports import Welcome
 from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
 from corral.real.fork import FORKED
@@ -73,6 +81,7 @@ class Cluster:
         self._spaces: dict[str, ConnectedSpace] = {}
         self._groups: Groups
         self._channels: Channels
+        self._ports: Ports
         self._forked = False
 
     async def _open(self) -> None:
@@ -90,6 +99,7 @@ class Cluster:
         self._groups = Groups(partial(link.connect, "group"), link.retry)
         retry = link.retry if self._seconds else None
         self._channels = Channels(partial(link.connect, "event"), retry, partial(_newest, link))
+        self._ports = Ports(world, partial(link.connect, "port"), partial(_lease_of, link), link.retry)
         _clusters.add(self)
         await link.open()
 
@@ -108,6 +118,19 @@ class Cluster:
         corrald does not come back in time. Raises NotMember if corrald cannot be reached at the beginning, and Busy if
         the caller is too slow, instead of leaving out a change."""
         return self._link.watch()
+
+    async def members(self) -> Members:
+        """Returns all configured nodes with their names, addresses and states, and the quorum."""
+        return await membership.present(self._link)
+
+    def changes(self) -> AsyncIterator[Members]:
+        """Yields what `members` returns, now and for each item of `watch`, with the nodes that have come and gone."""
+        return membership.changes(self._link)
+
+    async def fence(self, node: NodeId | str, reason: str = "", *, timeout: Seconds = membership.FENCE_SECONDS) -> None:
+        """Has the node with this id or name fenced, and returns when it can do no harm any more. Raises ClusterError if
+        that is refused. After TimedOut the cluster goes on trying. Only root and the user of corrald may call this."""
+        await membership.fence(self._link, node, reason, timeout)
 
     async def ask(self, what: str, **arguments: Any) -> Any:
         """Sends a question as the command line does and returns plain data: `await cluster.ask("cman.status")`."""
@@ -154,9 +177,29 @@ class Cluster:
         """An event channel, to publish events and to subscribe by topic. It exists as soon as an event is published."""
         return await self._channels.channel(name)
 
+    async def port(self, name: str, *, receive: bool = True) -> Port:
+        """Opens a port, whose members send to each other without a quorum. Each call creates a new member.
+        `receive=False`: the program takes only replies."""
+        return await self._ports.port(name, receive=receive)
+
+    async def service(
+        self,
+        name: str,
+        handler: Handler,
+        *,
+        lockspaces: Sequence[str] = (),
+        filesystems: Sequence[str] = (),
+        slots: int = SLOTS_MAX,
+    ) -> Service:
+        """Joins a service, and returns when the first round of this member has finished. Raises the exception of the
+        handler if that round fails. Its rounds start after those of the named `lockspaces` and `filesystems`. `slots`
+        is the greatest number of members."""
+        return await self._ports.service(name, handler, lockspaces, filesystems, slots)
+
     async def close(self) -> None:
         """Releases every lock, leaves every group and closes the connections. If it is cancelled, it closes them
-        without waiting for the groups. A second call does nothing, and neither does a call in the child of a fork."""
+        without waiting for the groups. A service that was not left counts as failed. A second call does nothing, and
+        neither does a call in the child of a fork."""
         if self._forked:
             return
         self._link.ended = self._link.ended or CLOSED
@@ -164,6 +207,7 @@ class Cluster:
             self._channels.close()
             await self._groups.close()
         finally:
+            await self._ports.close()
             await _close_all(self._spaces)
             self._link.close()
             await self._world.close()
@@ -182,8 +226,13 @@ class Cluster:
         self._link.disown(FORKED)
         self._groups.disown(FORKED)
         self._channels.disown(FORKED)
+        self._ports.disown(FORKED)
         for space in self._spaces.values():
             space.disown(FORKED)
+
+
+def _lease_of(link: Link, line: Welcome) -> Callable[[], Instant]:
+    return PageReader(link.page(), line.page_slot, line.page_serial).lease_until
 
 
 async def _newest(link: Link, channel: str) -> int:
@@ -254,12 +303,14 @@ class LocalCluster:
         self._services: InProcessServices
         self._groups = Groups(self._connect_groups)
         self._channels: Channels
+        self._ports: Ports
 
     async def __aenter__(self) -> "LocalCluster":
         self._channels = Channels(self._connect_events)
         self._world = _guest_world()
         self._closed = False
         self._locks = LocalLocks(self._world)
+        self._ports = Ports(self._world, self._connect_ports, lambda _: lambda: FOREVER)
         self._services = self._make_services(self._world)
         return self
 
@@ -295,6 +346,26 @@ class LocalCluster:
         """Opens a channel as `Cluster.channel` does."""
         return await self._channels.channel(name)
 
+    async def port(self, name: str, *, receive: bool = True) -> Port:
+        """Opens a port as `Cluster.port` does. It has only members of this object."""
+        return await self._ports.port(name, receive=receive)
+
+    async def service(
+        self,
+        name: str,
+        handler: Handler,
+        *,
+        lockspaces: Sequence[str] = (),
+        filesystems: Sequence[str] = (),
+        slots: int = SLOTS_MAX,
+    ) -> Service:
+        """Joins a service as `Cluster.service` does. It has only members of this object."""
+        return await self._ports.service(name, handler, lockspaces, filesystems, slots)
+
+    async def _connect_ports(self, handler: ConnectionHandler) -> Connection:
+        self._check_open()
+        return await self._services.ports.connect(handler)
+
     async def _connect_groups(self, handler: ConnectionHandler) -> Connection:
         self._check_open()
         return await self._services.groups.connect(handler)
@@ -310,8 +381,10 @@ class LocalCluster:
             self._channels.close()
             await self._groups.close()
         finally:
+            await self._ports.close()
             await _close_all(self._spaces)
             self._services.events.close()
+            self._services.ports.close()
             await self._world.close()
 
 

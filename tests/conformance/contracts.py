@@ -1,9 +1,12 @@
 """Which class of corral implements which contract of `corral.api`. mypy checks that it does (`make types`)."""
 
-from corral.api import cman, comm, dlm, event, fence, gfs, group, transport
+from corral.api import cman, comm, dlm, event, fence, gfs, group, port, service, transport
 from corral.base.reservations import Unit, Units
 from corral.client import events
 from corral.client.groups import group as groups
+from corral.client.ports.port import Port
+from corral.client.ports.rounds import ServiceRound
+from corral.client.ports.service import Service
 from corral.cluster import Cluster, LocalCluster
 from corral.corrald.presence import ProgramProvider
 from corral.gfs.filesystem import GfsFilesystem
@@ -37,3 +40,6 @@ CHANNEL: type[event.Channel] = events.Channel
 FILESYSTEM: type[gfs.Filesystem] = GfsFilesystem
 UNITS: type[Units] = RealUnits
 UNIT: type[Unit] = RealUnit
+PORT: type[port.Port] = Port
+SERVICE: type[service.Service] = Service
+ROUND: type[service.ServiceRound] = ServiceRound

@@ -59,6 +59,8 @@ class Client:
         self.lockspace = cluster.lockspace
         self.group = cluster.group
         self.channel = cluster.channel
+        self.port = cluster.port
+        self.service = cluster.service
 
     def crash(self) -> None:
         """Its sockets close without a word, which is all that corrald notices when a program is killed."""

@@ -12,13 +12,16 @@ from typing import Any
 
 import corral
 from corral import recipes, sync
+from corral.base.ids import MemberId
 from corral.client.events import Channel, Subscription
 from corral.client.groups.group import Group
+from corral.client.ports.port import Port
 from corral.client.space import ConnectedSpace
 from corral.cluster import LocalCluster
 from corral.files.streams import finished
 from corral.locks.space import HeldLock
 from corral.recipes import blocking
+from corral.testing.service import Recorder
 
 
 async def got(result: Any) -> Any:
@@ -73,6 +76,7 @@ TABLE: list[tuple[type, type, Callable[[Any], Any]]] = [
     (Group, sync.Group, lambda place: place.cluster.group("team")),
     (Channel, sync.Channel, lambda place: place.cluster.channel("news")),
     (Subscription, sync.Subscription, subscription),
+    (Port, sync.Port, lambda place: place.cluster.port("mail")),
     *((getattr(recipes, name), getattr(blocking, name), make) for name, make in RECIPES.items()),
     (corral.File, sync.File, lambda place: place.files.open("file", "w+b")),
     (corral.Files, sync.Files, lambda place: place.files),
@@ -87,6 +91,8 @@ FOR_CORRAL = {"guarded", "told", "read_value", "update_value", "changed", "check
 CLOSERS = {"close", "aclose", "stop", "Group.leave"}
 RELEASES = {"unlock", "resign", "give_back"}
 
+NOBODY = corral.Peer(MemberId(99, 1, 1), 0, 0)
+
 # By the name of a parameter.
 ARGUMENTS = {
     **dict.fromkeys(("name", "resource", "topic", "path", "path1", "source", "target", "existing", "key"), "other"),
@@ -97,6 +103,10 @@ ARGUMENTS = {
     "change": bytes,
     "what": "cman.status",
     "capabilities": {},
+    "to": NOBODY,
+    "request": corral.PortMessage(b"", NOBODY, True, 1),
+    "handler": Recorder(),
+    "node": 99,
 }
 
 CLEAR: tuple[type[Exception], ...] = (corral.ClusterError, OSError, ValueError, StopAsyncIteration, StopIteration)

@@ -178,6 +178,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "nodes.clients": Body("clients:restarts", 300, 3, True),
     "nodes.steps": Body("every_step:every_step", 228, 3, True),
     "nodes.groups": Body("node_groups:talk", 300, 3, True),
+    "nodes.ports": Body("node_ports:talk", 300, 3, True),
     "nodes.locks": Body("nodes:locks", 300, 5, True),
     "nodes.firewalls": Body("firewalls:closed", 100, 5, True),
     "nodes.pair": Body("pair:locks", 300, 5, True),

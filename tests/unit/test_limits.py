@@ -41,6 +41,7 @@ def test_the_documented_limits_are_those_of_the_code():
         "a candidate of an election": IDENTITY_MAX,
         "a process group": group.NAME_MAX,
         "a channel": limits.CHANNEL_MAX,
+        "a port": limits.NAME_MAX,
         "a topic": limits.TOPIC_MAX,
         "a group of tooz": limits.TOOZ_GROUP_MAX,
         "a fence device": limits.NAME_MAX,

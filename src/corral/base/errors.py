@@ -58,6 +58,10 @@ class Disconnected(OutcomeUnknown, NotMember):
     """The membership or the connection ended while a message or an event was in transit."""
 
 
+class RoundEnded(ClusterError):
+    """The round of a service has ended, and its messages with it. Another round follows."""
+
+
 class FenceError(ClusterError):
     """A fence action failed or could not be verified."""
 

@@ -1,4 +1,4 @@
-"""A program's link to its corrald, which comes back after a restart. All four local sockets reconnect through it.
+"""A program's link to its corrald, which comes back after a restart. All local sockets reconnect through it.
 
 The link keeps the control connection, and the shared page of the corrald at its other end. When that connection ends, a
 task attaches again. The other sockets are connected when they are needed: `retry` repeats an attempt for as long as it
@@ -132,15 +132,16 @@ class Link:
         return self.attachment().page
 
     async def connect(self, service: str, handler: ConnectionHandler) -> Connection:
-        """Connects to the "group" or the "event" service, with one attempt. A node that has started again is alone at
-        first, and what it orders in that time is removed when it joins the others. So it counts as unreachable until it
-        is active, or until it has had the time for that."""
+        """Connects to the "group", "event" or "port" service, with one attempt. A node that has started again is alone
+        at first, and what it orders in that time is removed when it joins the others. So except for ports, it counts as
+        unreachable until it is active, or until it has had the time for that."""
         client = self.attachment().client
         if client.active:
             self._joining_until = 0
-        elif self.world.now() < self._joining_until:
+        elif service != "port" and self.world.now() < self._joining_until:
             raise Unreachable("corrald has started again, and its node has not joined the cluster yet")
-        socket = client.identity.group_socket if service == "group" else client.identity.event_socket
+        identity = client.identity
+        socket = {"group": identity.group_socket, "event": identity.event_socket, "port": identity.port_socket}[service]
         if not socket:
             raise ClusterError(f"the corrald of this node is older and has no {service} service; upgrade it")
         connection = await reach(self.world, socket, handler, f"{service} service")

@@ -41,6 +41,7 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from corral.api.cman import FENCE_GROUP
+from corral.api.service import SERVICE_PREFIX
 from corral.base.causes import ParticipantCause
 from corral.base.engine import Ready, Received, Tick
 from corral.base.errors import PeerError
@@ -149,7 +150,8 @@ class RecoveryEngine:
 
     @property
     def recovered(self) -> bool:
-        """True if the view is active, and every group that it began with has finished a round in it."""
+        """True if the view is active, and every group that it began with has finished a round in it. The services of
+        programs do not count."""
         return self.active and not self._unrecovered
 
     def identities(self, node: NodeIncarnation) -> list[ProcessId]:
@@ -554,7 +556,7 @@ class RecoveryEngine:
         assert self.view is not None
         view = self.view
         self.active = True
-        self._unrecovered = set(self.groups)
+        self._unrecovered = {name for name in self.groups if not name.startswith(SERVICE_PREFIX)}
         self._members_since = set(view.members)
         identities = keep_identities(self._without_departed(self._state.identities), self._members_since)
         self._save(replace(self._state, fenced=(), identities=identities))

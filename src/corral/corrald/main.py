@@ -120,6 +120,7 @@ def paths_of(state: Path, socket: Path | None, certificates: Path) -> Paths:
         certificates=str(certificates.absolute()),  # mounts read these two from other directories
         group_socket=str(chosen.with_name("group.sock")),
         event_socket=str(chosen.with_name("event.sock")),
+        port_socket=str(chosen.with_name("port.sock")),
     )
 
 

@@ -291,6 +291,16 @@ class DiskWait(msgspec.Struct, frozen=True):
     waited_ns: int
 
 
+class ServiceWait(msgspec.Struct, frozen=True):
+    """A member of a service whose start has not returned. `cause` is a `ports.Delay`, and `detail` is foreign text."""
+
+    service: str
+    pid: int
+    waited_ns: int
+    cause: str
+    detail: str
+
+
 class DiskOfNode(msgspec.Struct, frozen=True):
     """The paths of a node to one unit, and whether its corrald keeps keys there. fence/key.py defines `cluster_tag`."""
 
@@ -343,6 +353,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     deadlocks: list[StandingDeadlock] = []
     lock_waits: list[LongLockWait] = []  # the longest first
     disk_waits: list[DiskWait] = []
+    service_waits: list[ServiceWait] = []  # the longest first
     disks: list[MountDisk] = []
     condition: NodeCondition | None = None
     restarts: bool = False  # Its corrald knows the command `restart`.

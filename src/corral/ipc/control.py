@@ -205,6 +205,7 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
     transport: str = "tcp"
     transport_settings: dict[str, Any] = {}  # Only a participant receives settings, because they may have secrets.
     lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
+    port_socket: str = ""  # empty: this corrald has neither ports nor services
 
 
 class StopGroups(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):

@@ -1,4 +1,4 @@
-"""One end of a local socket, for the clients and the servers of all four sockets (docs/format/ipc.md).
+"""One end of a local socket, for the clients and the servers of all five sockets (docs/format/ipc.md).
 
 The end decodes and encodes messages, refuses a peer that breaks the rules, and limits what a peer may leave unread. It
 stops once: the first reason is kept and given to its owner, and from then on no message is handled or sent.
@@ -49,6 +49,7 @@ class SocketEnd(Generic[In, Out]):
         self.write: Callable[[Sequence[bytes]], None] = _ignore  # sends encoded messages
         self.unread = 0  # bytes that waited for the peer before the last write; counted only under a limit
         self.unread_max = 0
+        self.keeps_open = False  # A refusal leaves it to the peer to close the connection.
         self.peer: Final = peer
         self._incoming = incoming
         self._encode = outgoing.encode
@@ -122,7 +123,10 @@ class SocketEnd(Generic[In, Out]):
         if not self.reason:
             if self._refusal is not None and self._connection is not None:
                 self._connection.send([self._encode(self._refusal(shortened(reason, SENTENCE_MAX)))])
-            self.close(reason)
+            if self.keeps_open:
+                self.stop(reason)
+            else:
+                self.close(reason)
 
     def disown(self, reason: str) -> None:
         """Runs in the child of a fork: stops this end without touching the connection, which belongs to the parent."""

@@ -588,6 +588,30 @@ class ServicesWait(HealthFinding, frozen=True):
         return _after_remedy(self.wait, site, node)
 
 
+class ServiceDelay(HealthFinding, frozen=True):
+    """The round of a program's service waits for the process `pid`. `delay` is a `ports.Delay`."""
+
+    name: str
+    seconds: float
+    pid: int
+    delay: str
+    detail: str
+    kind: Literal["service"] = "service"
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        process = f"process {self.pid} on {site.node(node)}"
+        cause = {
+            "failed": f"the handler of {process} has failed: {self.detail}",
+            "handler": f"the handler of {process} has not returned from its start",
+        }.get(self.delay, f"{process} waits for {self.detail}")
+        return f"service {self.name} has been stopped for {self.seconds:.0f} s, because {cause}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return site.step(
+            node, "read the log of that program, and end it to let the others go on", f"ps -f -p {self.pid}"
+        )
+
+
 class DeadlockFound(HealthFinding, frozen=True):
     text: str
 

@@ -4,7 +4,7 @@ A fact that is not known fails a check, so the verdict is `ok` only if every mem
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from msgspec.structs import replace
 
@@ -16,6 +16,7 @@ from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
+from corral.ipc.ports import Delay
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
 from corral.monitor.ownmounts import waiting_for
@@ -57,6 +58,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_space(snapshot, thresholds),
         *_spare(snapshot),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
+        *_program_services(snapshot, thresholds),
         *_deadlocks(snapshot),
     ]
     roles = {each.id: each for each in snapshot.membership.nodes}
@@ -401,6 +403,17 @@ def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     if long or suspended:
         node = max(long or suspended, key=lambda node: (is_cause(node), node == snapshot.asked))
         yield CheckCode.LONG_WAIT if long else CheckCode.SUSPENDED, node, waiting[node]
+
+
+def _program_services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
+    """Yields one check for each service that waits, with the member that has the most exact cause."""
+    order = get_args(Delay)
+    waits = [(node, wait) for node, state in snapshot.known.items() for wait in state.service_waits]
+    waits.sort(key=lambda each: order.index(each[1].cause) if each[1].cause in order else len(order), reverse=True)
+    long = {wait.service: (node, wait) for node, wait in waits if wait.waited_ns >= thresholds.wait_seconds * SECOND}
+    for name, (node, wait) in sorted(long.items()):
+        delay = findings.ServiceDelay(name, wait.waited_ns / SECOND, wait.pid, wait.cause, wait.detail)
+        yield CheckCode.LONG_WAIT, node, delay
 
 
 def _deadlocks(snapshot: Snapshot) -> Failed:

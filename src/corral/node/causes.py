@@ -1,5 +1,6 @@
 """Finds the cause for which a node or one of its participants waits."""
 
+from corral.api.service import SERVICE_PREFIX
 from corral.base import causes
 from corral.base.causes import ParticipantCause, WaitCause
 from corral.base.time import FOREVER, SECOND
@@ -27,7 +28,10 @@ def cause_of_node(node: NodeParts) -> WaitCause | None:
     if node.core.lease_until() <= node.world.now():
         return links.no_lease
     here = causes.joined([cause for local in node.supervisor.locals.values() for cause in _causes(node, local)])
-    waiting = node.recovery.waiting_for()
+    # The service of a program delays only itself, and has `service_waits`.
+    waiting = {
+        name: nodes for name, nodes in node.recovery.waiting_for().items() if not name.startswith(SERVICE_PREFIX)
+    }
     if not waiting:
         return here
     group = min(waiting)

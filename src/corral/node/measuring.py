@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, final
 
 from corral.api.cman import LEVEL_NAMES
+from corral.api.service import SERVICE_PREFIX
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, Instant
@@ -72,8 +73,10 @@ class RecoveryTimes:
             self._finished[level] = number + 1, total + now - since
 
     def longest(self, now: Instant) -> int:
-        """Returns how long the service that was stopped first has been stopped, in nanoseconds."""
-        return now - min((since for _, since in self._stopped.values()), default=now)
+        """Returns how long the service that was stopped first has been stopped, in nanoseconds. The services of
+        programs do not count."""
+        stopped = [since for name, (_, since) in self._stopped.items() if not name.startswith(SERVICE_PREFIX)]
+        return now - min(stopped, default=now)
 
     def keep(self, groups: Collection[str]) -> None:
         """Forgets groups that have ended without another round."""

@@ -11,7 +11,6 @@ The same class runs in `corrald` and, in virtual time, in the simulator.
 """
 
 import asyncio
-import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, final
@@ -19,7 +18,6 @@ from typing import Any, Final, NamedTuple, final
 import msgspec
 
 from corral.api.cman import FENCE_GROUP, LEVEL_GFS, PresenceProvider
-from corral.api.event import CLUSTER_CHANNEL
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.hostfiles import HostFiles
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -67,7 +65,7 @@ from corral.cman.recovery_wire import (
     STATE_CODEC,
     Attachment,
 )
-from corral.comm.wire import FEATURE_RELAY
+from corral.comm.wire import FEATURE_PORTS, FEATURE_RELAY
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.fence.key import cluster_tag
@@ -96,6 +94,8 @@ from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.network import NodeNetwork
 from corral.node.parts import NodeParts, Paths
+from corral.node.ports.node import NodePorts
+from corral.node.publishing import publish
 from corral.node.reach import PortTests
 from corral.node.relay import Relay
 from corral.node.report import ReadRecords
@@ -111,9 +111,6 @@ from corral.node.watchdog import Feeder
 from corral.node.writers import Writers
 from corral.participant.comm import Limits, NativeComm, Rejected
 from corral.wire.frame import PORT_FENCE, PORT_GROUP, PORT_KEYS, PORT_RECOVERY
-
-EVERYWHERE: Final = frozenset({"view", "round", "active", "fence"})  # kinds of entries that every member has
-EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 class NodeExit(NamedTuple):
@@ -178,6 +175,7 @@ class Node:
         self.keys: KeyService | None = None  # This is set if the node has `units`.
         self.groups: GroupService
         self.events: EventService
+        self.programs: NodePorts
         self.supervisor: Supervisor
         self.control: ControlSocket
         self.relay: Relay
@@ -301,7 +299,7 @@ class Node:
             cluster=self.config.name,
             cluster_uuid=_uuid_bytes(self.config.uuid),
             limits=Limits.for_detect(self.config.detect_ns, self.config.recover_ns),
-            features=FEATURE_RELAY,
+            features=FEATURE_RELAY | FEATURE_PORTS,
             rejected=self._rejected,
             outdated=lambda known: self.agreement.outdated(known),
         )
@@ -436,7 +434,7 @@ class Node:
             )
 
     def _make_group_services(self) -> None:
-        """The services for ordered messages and events, which follow the views."""
+        """The services for ordered messages, events and ports, which follow the views."""
         self.groups = GroupService(
             self.world,
             self.me,
@@ -451,6 +449,7 @@ class Node:
         self.event_log.publish = self._publish
         self.comm.listen(PORT_GROUP, self.groups.deliver)
         self.comm.watch(self.groups.session)
+        self.programs = NodePorts(self.world, self, self._page, self._recovery_driver.feed)
 
     def _parts(self) -> NodeParts:
         return NodeParts(
@@ -472,6 +471,7 @@ class Node:
             keys=self.keys,
             groups=self.groups,
             events=self.events,
+            programs=self.programs,
             supervisor=self.supervisor,
             control=self.control,
             relay=self.relay,
@@ -489,6 +489,8 @@ class Node:
             await self._listen(self.paths.group_socket, self.groups.accept)
         if self.paths.event_socket:
             await self._listen(self.paths.event_socket, self.events.accept)
+        if self.paths.port_socket:
+            await self._listen(self.paths.port_socket, self.programs.service.accept)
         await self.network.start()
 
     async def _listen(self, path: str, accept: Callable[[Connection], ConnectionHandler]) -> None:
@@ -507,6 +509,7 @@ class Node:
         self._returns_quiet = restarts and others > 1 and self.agreement.membership.can_spare(self.me)
         if self._ask_to_end is not None:
             await self.supervisor.end_in_order(self._ask_to_end)
+        self.programs.close()
         lease_unused = not self.supervisor.may_have_clients
         ended = await self.supervisor.end_all("this node leaves the cluster")
         if ended and (self.keys is None or await self.keys.leave(self.fence_changes.racing_disks)):
@@ -522,6 +525,8 @@ class Node:
             return
         self._closing = True
         self.roster.close()
+        if hasattr(self, "programs"):
+            self.programs.close()
         if hasattr(self, "supervisor"):
             await self.supervisor.end_all("corrald ends")
         if self.condition is not None:
@@ -559,13 +564,7 @@ class Node:
         self.agreement.state_hangs(hangs)
 
     def _publish(self, entry: logged.LogEntry) -> None:
-        """Publishes an entry of the event log on the cluster's channel. If every member has the same entry, only
-        `publisher` publishes it."""
-        if entry.kind in EVERYWHERE and self.publisher != self.node:
-            return
-        name = self.config.node(self.node).name
-        data = {"node": self.node, "name": name, "text": entry.text, "code": entry.code, "fields": entry.fields}
-        self.events.note(CLUSTER_CHANNEL, entry.kind, json.dumps(data).encode(), EVENTS_KEPT_MS)
+        publish(self.events, self.config.node(self.node), entry, is_publisher=self.publisher == self.node)
 
     # -- questions of the control socket
 
@@ -587,6 +586,7 @@ class Node:
             cluster_uuid=_uuid_bytes(self.config.uuid),
             group_socket=self.paths.group_socket,
             event_socket=self.paths.event_socket,
+            port_socket=self.paths.port_socket,
             keeps_keys=self.keys is not None and self.config.fence.reservations is not None,
             disk_timeout_ns=self.config.disk_limit_ns,
             waits_for_writes=True,
@@ -679,6 +679,7 @@ class Node:
         self.fence_changes.installed(event.view, attachments)
         self.control.view_changed(ViewNow(event.view, False))
         self.groups.feed(ViewInstalled(event.view.id, corralds, event.record, event.view.quorate))
+        self.programs.installed(event.view)
         self.claim.installed(event.view, self.agreement.membership.newest)
 
     def _left(self, event: Left) -> None:
@@ -699,6 +700,7 @@ class Node:
             self._recovery_driver.feed(message)
 
     def _recovery_event(self, event: object) -> None:
+        self.programs.members.happened(event)
         if isinstance(event, Stopped):
             attachment = self.fence_changes.promise(msgspec.structs.replace(event.attachment, services=GROUP_SERVICE))
             self.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(attachment)))

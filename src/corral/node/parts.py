@@ -22,6 +22,7 @@ from corral.node.keys.service import KeyService
 from corral.node.measuring import Measuring, RecoveryTimes
 from corral.node.names import NodeNames
 from corral.node.network import NodeNetwork
+from corral.node.ports.node import NodePorts
 from corral.node.reach import PortTests
 from corral.node.relay import Relay
 from corral.node.report import ReadRecords
@@ -41,6 +42,7 @@ class Paths(NamedTuple):
     certificates: str = ""
     group_socket: str = ""  # empty: programs cannot join groups
     event_socket: str = ""  # empty: programs can neither publish nor subscribe
+    port_socket: str = ""  # empty: programs have neither ports nor services
 
 
 class NodeCore(Protocol):
@@ -77,6 +79,7 @@ class NodeParts(NamedTuple):
     keys: KeyService | None
     groups: GroupService
     events: EventService
+    programs: NodePorts
     supervisor: Supervisor
     control: ControlSocket
     relay: Relay

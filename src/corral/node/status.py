@@ -117,6 +117,7 @@ class Answers:
             membership=self._cman({}),
             fencing=msgspec.structs.replace(fencing, history=fencing.history[-FENCES_SHOWN:]),
             participants=self._participants({}),
+            service_waits=node.programs.members.waits(),
             disks=self._disks({}),
             condition=condition,
             restarts=answers.RESTART_NODE.what in self._table,
@@ -257,6 +258,7 @@ class Answers:
 
     def _groups(self, _arguments: Arguments) -> list[answers.ServiceGroupState]:
         recovery = self._node.recovery
+        programs = {name: self._node.programs.service.switch.pids(name) for name in recovery.groups}
         return [
             answers.ServiceGroupState(
                 name=name,
@@ -268,7 +270,7 @@ class Answers:
                         member=str(each.member),
                         incarnation=each.member.incarnation,
                         slot=each.slot,
-                        pid=each.process.pid,
+                        pid=programs[name].get(each.member, each.process.pid),
                     )
                     for each in group.members
                 ],
@@ -395,6 +397,7 @@ class Answers:
                 "lift": node.recovery.dropped,  # the released name of the same number
                 "fence": node.fencing.dropped,
                 "group": node.groups.engine.dropped,
+                "ports": node.programs.service.switch.dropped,
                 "relay": node.relay.dropped,
                 "keys": 0 if node.keys is None else node.keys.rounds.dropped,
             },

@@ -127,8 +127,7 @@ class Supervisor:
             return refusal
         if len(self.locals) >= PARTICIPANTS_MAX:
             return f"this node already has {PARTICIPANTS_MAX} participants; end one first"
-        self._serial += 1
-        slot = self._page.add(self._serial)
+        slot = self._page.add(self.new_serial())
         if slot is None:
             return "the shared page has no free line; end a participant first"
         member = MemberId(self._me.node, self._me.incarnation, self._serial)
@@ -137,6 +136,11 @@ class Supervisor:
         self.locals[member] = local
         self.changed(local)
         return local, slot
+
+    def new_serial(self) -> int:
+        """Returns a serial that no member of a service group has had in this incarnation."""
+        self._serial += 1
+        return self._serial
 
     # -- messages of a participant
 

@@ -25,6 +25,7 @@ owners.py      the wrappers and owners of open files, which are finished before 
 locks.py       `Cluster`, `Space`, `Held`: `connect`, `local`
 kept.py        locks that threads keep and take again
 groups.py      `Group`
+ports.py       `Port`
 events.py      `Channel`, `Subscription`
 files.py       `Files`, `File`: `open_filesystem`
 """
@@ -33,6 +34,7 @@ from corral.sync.events import Channel, Subscription
 from corral.sync.files import File, Files, open_filesystem
 from corral.sync.groups import Group
 from corral.sync.locks import Cluster, Held, Space, connect, local
+from corral.sync.ports import Port
 
 __all__ = [
     "Channel",
@@ -41,6 +43,7 @@ __all__ = [
     "Files",
     "Group",
     "Held",
+    "Port",
     "Space",
     "Subscription",
     "connect",

@@ -2,18 +2,20 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import Any, TypeAlias, TypeVar, final
 from weakref import WeakValueDictionary
 
 from corral import cluster as clusters
 from corral.api.dlm import EX, NODLCKBLK, VALUE_SIZE, SpaceEvent, SpaceState
+from corral.api.members import Members
 from corral.base.arguments import check_seconds
 from corral.base.errors import LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
 from corral.client.groups.state import Restore, Snapshot
+from corral.client.members import FENCE_SECONDS
 from corral.client.space import ConnectedSpace
 from corral.locks.arguments import to_timeout_ns
 from corral.locks.owners import OWNER, this_thread
@@ -22,6 +24,7 @@ from corral.sync.events import Channel
 from corral.sync.groups import Group
 from corral.sync.kept import Kept, KeptLocks, Result
 from corral.sync.loop import Closing, LoopThread
+from corral.sync.ports import Port
 
 T = TypeVar("T")
 AnySpace: TypeAlias = LockSpace | ConnectedSpace
@@ -269,10 +272,35 @@ class Cluster(Closing):
         return self._cluster.view if isinstance(self._cluster, clusters.Cluster) else None
 
     def ask(self, what: str, **arguments: Any) -> Any:
+        return self._loop.call(self._connected().ask(what, **arguments))
+
+    def members(self) -> Members:
+        """Returns the nodes and the quorum as `corral.Cluster.members` does."""
+        return self._loop.call(self._connected().members())
+
+    def changes(self) -> Iterator[Members]:
+        """Yields the changes as `corral.Cluster.changes` does. Each step waits for the next one."""
+        it: Any = self._connected().changes()
+        try:
+            while (members := self._loop.call(_next(it))) is not None:
+                yield members
+        finally:
+            self._loop.close_part(_close(it))
+
+    def fence(self, node: int | str, reason: str = "", *, timeout: Seconds = FENCE_SECONDS) -> None:
+        """Has a node fenced as `corral.Cluster.fence` does."""
+        self._loop.call(self._connected().fence(node, reason, timeout=timeout))
+
+    def _connected(self) -> clusters.Cluster:
         if not isinstance(self._cluster, clusters.Cluster):
             raise ValueError("a local cluster has no corrald to ask")
-        cluster = self._cluster
-        return self._loop.call(cluster.ask(what, **arguments))
+        return self._cluster
+
+    def port(self, name: str, *, receive: bool = True) -> Port:
+        """Opens a port as `corral.Cluster.port` does."""
+        self._loop.keep()  # Its peers rely on this member, even if the program drops its object.
+        opening = self._cluster.port(name, receive=receive)
+        return Port(self._loop, self._loop.call(opening, lambda port: self._loop.begin(port.close())))
 
     def lockspace(
         self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False, timeout: Seconds | None = None
@@ -330,6 +358,9 @@ def local() -> Cluster:
     return _open(clusters.local())
 
 
-async def _next(it: Any) -> SpaceEvent | None:
-    event: SpaceEvent | None = await anext(it, None)
-    return event
+async def _next(it: AsyncIterator[T]) -> T | None:
+    return await anext(it, None)
+
+
+async def _close(it: Any) -> None:
+    await it.aclose()

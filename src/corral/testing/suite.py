@@ -2,7 +2,7 @@
 
 import asyncio
 import unittest
-from collections.abc import Callable, Collection, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, final
@@ -94,3 +94,12 @@ async def eventually(fulfilled: Callable[[], bool], promise: str, seconds: float
         assert loop.time() < deadline, f"{promise}: not within {seconds:g} s"
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, 0.1)
+
+
+async def raised(call: Awaitable[object], kind: type[Exception]) -> bool:
+    """Returns whether the call raises an error of this kind."""
+    try:
+        await call
+    except kind:
+        return True
+    return False

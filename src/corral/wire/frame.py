@@ -46,6 +46,7 @@ PORT_EVENT: Final = 5
 PORT_PRESENCE: Final = 6
 PORT_RELAY: Final = 7
 PORT_KEYS: Final = 8
+PORT_PORTS: Final = 9
 GROUP_PORT_MIN: Final = 64
 USER_PORT_MIN: Final = 49152  # from here on a full queue raises Busy for the sender and does not break the session
 PORT_MAX: Final = 65535

@@ -91,6 +91,8 @@ def _waits(found: Families, node: str, state: NodeState, condition: NodeConditio
         "operation": max((each.waited_seconds for each in condition.mounts), default=0),
         "recovery": condition.stopped_seconds,
     }
+    if state.service_waits:
+        longest["service"] = state.service_waits[0].waited_ns / SECOND
     stalled = any(each.state is MountState.NOT_ANSWERING for each in condition.mounts)
     for kind, seconds in longest.items():
         if seconds or kind == "recovery" or not (state.silent or state.older or stalled):

@@ -1,0 +1,89 @@
+"""The membership for programs: the nodes, their changes, and the request to fence one (api/members.py)."""
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final
+
+from corral.api.members import Members, NodeInfo, NodeState
+from corral.base.arguments import check_seconds
+from corral.base.errors import ClusterError, NotMember, TimedOut
+from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.text import quoted
+from corral.base.time import MILLISECOND, SECOND, Seconds
+from corral.base.view import View
+from corral.client.link import Link
+from corral.client.retry import Unreachable
+from corral.ipc.answers import FENCING, MEMBERSHIP, ConfiguredNode, MembershipState
+
+FENCE_SECONDS: Final = 120.0
+FENCE_POLL_NS: Final = 50 * MILLISECOND
+ABSENT: Final[dict[str, NodeState]] = {"UP": "joining", "COMINGUP": "joining", "NEVERUP": "never up"}
+
+
+async def present(link: Link) -> Members:
+    status = await MEMBERSHIP.ask(link)
+    return _members(status, link.view, is_quorate=link.view is not None and link.view.quorate, is_active=link.active)
+
+
+async def changes(link: Link) -> AsyncIterator[Members]:
+    status = await MEMBERSHIP.ask(link)
+    before: set[NodeIncarnation] = set()
+    async for view, is_active in link.watch():
+        is_quorate = False  # Without corrald, nothing is known of the quorum.
+        with suppress(Unreachable, NotMember):
+            status = await MEMBERSHIP.ask(link.attachment().client)
+            is_quorate = view.quorate
+        now = set(view.members)
+        members = _members(status, view, is_quorate=is_quorate, is_active=is_active and is_quorate)
+        yield members._replace(joined=_ids(now - before), lost=_ids(before - now))
+        before = now
+
+
+async def fence(link: Link, node: NodeId | str, reason: str, timeout: Seconds) -> None:
+    if isinstance(node, bool) or not isinstance(node, int | str):
+        raise TypeError(f"node is the id or the name of a node, not {type(node).__name__}")
+    check_seconds(timeout)
+    world = link.world
+    began = world.now()
+    nodes = (await MEMBERSHIP.ask(link)).nodes
+    victim = next((each.id for each in nodes if node != "" and node in (each.id, each.name)), None)
+    if victim is None:
+        raise ClusterError(f"the cluster has no node {quoted(node)}; `members()` lists its nodes")
+    earlier = (await FENCING.ask(link)).history
+    await link.ask("fence.node", node=victim, reason=reason or f"process {world.process.me.pid} asked for it")
+    while True:
+        state = await FENCING.ask(link)
+        if any(record.node == victim and record not in earlier for record in state.history):
+            return
+        if (world.now() - began) / SECOND >= timeout:
+            cause = state.waits_for or "`corral fence status` shows the progress"
+            raise TimedOut(f"node {victim} is not fenced after {timeout:g} s, and the request stays: {cause}")
+        await world.sleep_until(world.now() + FENCE_POLL_NS)
+
+
+def _ids(members: set[NodeIncarnation]) -> tuple[NodeId, ...]:
+    return tuple(sorted(member.node for member in members))
+
+
+def _members(status: MembershipState, view: View | None, *, is_quorate: bool, is_active: bool) -> Members:
+    """The view decides which nodes are members, because `status` may be of a later moment."""
+    nodes = tuple(_node(each, view) for each in status.nodes)
+    rules = status.votes
+    return Members(
+        me=status.node,
+        epoch=0 if view is None else view.id.epoch,
+        nodes=nodes,
+        quorate=is_quorate,
+        active=is_active,
+        votes=None if rules is None else sum(each.votes or 0 for each in nodes if each.incarnation is not None),
+        expected=None if rules is None else rules.expected,
+        needed=None if rules is None else rules.needed,
+    )
+
+
+def _node(node: ConfiguredNode, view: View | None) -> NodeInfo:
+    incarnation = None if view is None else view.incarnation_of(node.id)
+    state = ABSENT.get(node.state, "down")
+    if incarnation is not None:
+        state = "leaving" if node.state == "GOINGDOWN" else "up"
+    return NodeInfo(node.id, node.name, node.address, state, incarnation, node.votes)

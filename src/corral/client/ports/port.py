@@ -1,0 +1,182 @@
+"""A program as a member of a port (api/port.py)."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from types import TracebackType
+from typing import Final, Self, final
+
+from corral.api.port import REQUEST_SECONDS, Peer, PeerJoined, PeerLeft, PortItem, PortMessage
+from corral.base.arguments import check_seconds
+from corral.base.errors import Busy, Disconnected, NotMember, TimedOut
+from corral.base.time import Seconds
+from corral.base.world import World
+from corral.client.ports.connection import PortConnection, checked
+from corral.client.ports.inbox import Inbox
+from corral.client.ports.outbox import Session, cost_of_items
+from corral.ipc import ports as wire
+
+INBOX_MAX: Final = 256 << 20  # A program that leaves more unread loses its port.
+CHANGE_COST: Final = 256
+
+
+@final
+class Port:
+    """Implements `api.port.Port`. Call its methods only in the event loop that opened it."""
+
+    def __init__(self, world: World, name: str, *, receive: bool) -> None:
+        self.name: Final = name
+        self._world: Final = world
+        self._receive: Final = receive
+        self._connection: Final = PortConnection(world, _Events(self))
+        self._outbox: Final = self._connection.outbox
+        self._inbox: Final[Inbox[PortItem]] = Inbox(self._outbox)
+        self._requests: Final[dict[Session, dict[int, asyncio.Future[PortMessage | None]]]] = {}
+        self._last_request = 0
+
+    @property
+    def me(self) -> Peer:
+        return self._connection.own.peer
+
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        """The other members now. The iteration may be behind."""
+        return tuple(session.peer for session in self._connection.others)
+
+    async def send(self, data: bytes | str, *, to: Peer | None = None, wait: bool = True) -> None:
+        """Queues a message of up to 1 MiB for one member, or for all `peers`. While one of them has not taken its
+        earlier messages, this waits, or raises Busy with `wait=False`. Raises NotMember if `to` has left."""
+        content = checked(data)
+        self._check_open()
+        targets = self._connection.others if to is None else self._session(to).alone
+        if not targets or self._outbox.try_add(targets, wire.MESSAGES, 0, content):
+            return
+        if not wait:
+            raise Busy(f"earlier messages to port {self.name} have not been taken yet; send this one later")
+        if not await self._outbox.add(targets, wire.Packet(wire.MESSAGES, 0, [content])):
+            self._check_open()
+            if to is not None:
+                raise NotMember(self._gone(to))
+
+    async def request(self, to: Peer, data: bytes | str, *, timeout: Seconds = REQUEST_SECONDS) -> PortMessage:
+        """Sends a message and returns the reply. Raises TimedOut, and Disconnected when the session ends; the peer may
+        then have received the message or not."""
+        content = checked(data)
+        check_seconds(timeout)
+        self._check_open()
+        session = self._session(to)
+        number = self._last_request = self._last_request + 1
+        answer: asyncio.Future[PortMessage | None] = self._world.future()
+        pending = self._requests.setdefault(session, {})
+        pending[number] = answer
+        try:
+            async with asyncio.timeout(timeout):
+                if not self._outbox.try_add(session.alone, wire.REQUEST, number, content):
+                    await self._outbox.add(session.alone, wire.Packet(wire.REQUEST, number, [content]))
+                reply = await answer
+        except TimeoutError:
+            raise TimedOut(f"member {to.member} of port {self.name} has not replied in {timeout:g} s") from None
+        finally:
+            del pending[number]
+        if reply is None:
+            raise Disconnected(f"{self._gone(to)}; it may or may not have received the request")
+        return reply
+
+    async def reply(self, request: PortMessage, data: bytes | str) -> None:
+        """Answers a message whose `request` is not 0. The answer is dropped if the asker has gone."""
+        content = checked(data)
+        if not isinstance(request, PortMessage) or not request.request:
+            raise ValueError("only a message of `request` has a reply; answer another one with `send`")
+        self._check_open()
+        session = self._connection.sessions.get(request.sender.session)
+        if session is None or session.peer != request.sender:
+            return
+        if not self._outbox.try_add(session.alone, wire.REPLY, request.request, content):
+            await self._outbox.add(session.alone, wire.Packet(wire.REPLY, request.request, [content]))
+
+    async def close(self) -> None:
+        """Leaves the port after the queued messages. Items that have arrived can still be taken."""
+        await self._connection.close()
+
+    def __aiter__(self) -> AsyncIterator[PortItem]:
+        return self
+
+    async def __anext__(self) -> PortItem:
+        while (item := self._inbox.take()) is None:
+            if self._connection.is_closing:
+                raise StopAsyncIteration
+            self._check_open()
+            await self._inbox.wait()
+        return item
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def _check_open(self) -> None:
+        connection = self._connection
+        if connection.is_closing:
+            raise NotMember(f"this program has closed port {self.name}")
+        if connection.end.reason:
+            raise NotMember(f"port {self.name} has ended: {connection.end.reason}; open it again")
+
+    def _session(self, peer: object) -> Session:
+        if not isinstance(peer, Peer):
+            raise TypeError(f"`to` is a Peer from `peers` or from an item, not {type(peer).__name__}")
+        session = self._connection.sessions.get(peer.session)
+        if session is None or session.peer != peer:
+            raise NotMember(self._gone(peer))
+        return session
+
+    def _gone(self, peer: Peer) -> str:
+        return f"the session with member {peer.member} of port {self.name} has ended"
+
+    def _keep(self, items: list[PortItem], session: Session | None, cost: int) -> None:
+        self._inbox.add(items, session, cost)
+        if not self._receive:
+            self._inbox.clear()
+        elif self._inbox.cost > INBOX_MAX:
+            self._connection.end.close(f"this program has left {INBOX_MAX} bytes unread, without `receive=False`")
+
+    def _end_requests(self, session: Session) -> None:
+        for answer in self._requests.pop(session, {}).values():
+            if not answer.done():
+                answer.set_result(None)
+
+
+@final
+class _Events:
+    """Implements `connection.Member` for a port, whose own methods are for programs."""
+
+    def __init__(self, port: Port) -> None:
+        self._port: Final = port
+
+    def joined(self, session: Session) -> None:
+        self._port._keep([PeerJoined(session.peer)], None, CHANGE_COST)
+
+    def left(self, session: Session, reason: str) -> None:
+        self._port._end_requests(session)
+        self._port._keep([PeerLeft(session.peer, reason)], None, CHANGE_COST)
+
+    def arrived(self, session: Session, packet: wire.Packet, quorate: bool) -> None:
+        port, peer, cost = self._port, session.peer, cost_of_items(packet.items)
+        if packet.kind in (wire.MESSAGES, wire.REQUEST):
+            number = packet.number if packet.kind == wire.REQUEST else 0
+            port._keep([PortMessage(data, peer, quorate, number) for data in packet.items], session, cost)
+            return
+        port._outbox.taken_here(session, cost)
+        if packet.kind == wire.REPLY and packet.items and session in port._requests:
+            answer = port._requests[session].get(packet.number)
+            if answer is not None and not answer.done():
+                answer.set_result(PortMessage(packet.items[0], peer, quorate))
+
+    def round_changed(self, message: wire.Stop | wire.Start | wire.Finish) -> None:
+        """A port has no rounds."""
+
+    def ended(self, reason: str) -> None:
+        for session in list(self._port._requests):
+            self._port._end_requests(session)
+        self._port._inbox.wake()

@@ -1,0 +1,113 @@
+"""The messages on the port socket, and the packets that programs exchange through it (docs/format/ports.md).
+
+One connection is one member of a port or a service. Tags and fields are append-only.
+"""
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from corral.api.service import SLOTS_MAX
+from corral.base.limits import SERVICE_GROUP_MAX, WAITS_MAX
+from corral.base.view import Round
+from corral.port.events import Delivered, Joined, Left, Taken
+from corral.port.wire import Body
+from corral.wire.codec import Codec
+
+QUEUE_WINDOW: Final = 8 << 20  # A program sends nothing while corrald has not taken packets of this cost.
+BELOW_MAX: Final = 64
+PORT_PREFIX: Final = "port/"
+
+GroupName = Annotated[str, msgspec.Meta(min_length=1, max_length=SERVICE_GROUP_MAX)]
+Text = Annotated[str, msgspec.Meta(max_length=WAITS_MAX)]
+Delay = Literal["failed", "handler", "members", "below"]  # The first ones are the more exact causes.
+
+# --- to corrald ------------------------------------------------------------------------------------------------------
+
+
+class Open(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """The first message. `name` has the prefix of a port or a service. The other fields are for a service."""
+
+    name: GroupName
+    slots: Annotated[int, msgspec.Meta(ge=1, le=SLOTS_MAX)] = SLOTS_MAX
+    below: Annotated[list[GroupName], msgspec.Meta(max_length=BELOW_MAX)] = []
+
+
+class Send(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    sessions: Annotated[list[int], msgspec.Meta(max_length=8192)]
+    body: Body
+
+
+class Close(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """The member leaves without a failure. corrald answers with Ended."""
+
+
+class Started(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    round: int
+
+
+class Delayed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """The start of a round waits for this cause from now on. After `failed`, corrald requests a new round."""
+
+    round: int
+    cause: Delay
+    detail: Text
+
+
+class Resumed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """The handler has returned from its finish."""
+
+
+ToPorts = Open | Send | Close | Started | Delayed | Resumed
+TO_PORTS: Final = Codec[ToPorts]((Open, Send, Close, Started, Delayed, Resumed))
+
+# --- from corrald ----------------------------------------------------------------------------------------------------
+
+
+class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
+    """This follows the first sessions. For a service, it names the line of the shared page that has the lease."""
+
+    page_slot: int = 0
+    page_serial: int = 0
+
+
+class Stop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
+    """The round of a service has ended."""
+
+
+class Start(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
+    round: Round
+
+
+class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
+    round: int
+
+
+class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+    """The membership is over, and the program closes the connection."""
+
+    reason: str
+
+
+FromPorts = Welcome | Joined | Left | Delivered | Taken | Stop | Start | Finish | Ended
+FROM_PORTS: Final = Codec[FromPorts]((Welcome, Joined, Left, Delivered, Taken, Stop, Start, Finish, Ended))
+
+# --- between programs ------------------------------------------------------------------------------------------------
+
+MESSAGES: Final = 1
+REQUEST: Final = 2
+REPLY: Final = 3
+CREDIT: Final = 4
+BARRIER: Final = 5
+ITEM_COST: Final = 32  # An item counts this much in a window, besides its bytes.
+
+
+class Packet(msgspec.Struct, array_like=True, gc=False):
+    """The body of Send and Delivered. `number` is the round of a service, the number of a request, or the credit."""
+
+    kind: int
+    number: int
+    items: list[bytes]
+
+
+PACKETS: Final = Codec[Packet]((Packet,))

@@ -1,0 +1,90 @@
+"""Connects the ports and services of programs with the other parts of a node."""
+
+from collections.abc import Callable
+from typing import Final, Protocol, final
+
+from corral.api.comm import PeerDown, PeerUp
+from corral.base.ids import NodeIncarnation
+from corral.base.time import Instant
+from corral.base.view import View
+from corral.base.world import World
+from corral.cman.recovery import RecoveryEngine
+from corral.cman.recovery_events import RecoveryEvent
+from corral.comm.wire import FEATURE_PORTS
+from corral.ipc.page import PageWriter
+from corral.ipc.ports import Welcome
+from corral.node.agreement import Agreement
+from corral.node.ports.members import ServiceHost, ServiceMembers
+from corral.node.ports.service import PortService
+from corral.node.supervisor import Supervisor
+from corral.participant.comm import NativeComm
+from corral.wire.frame import PORT_PORTS
+
+
+class PortsCore(Protocol):
+    """The parts of the node that its ports use."""
+
+    me: NodeIncarnation
+    view: View | None
+    comm: NativeComm
+    agreement: Agreement
+    recovery: RecoveryEngine
+    supervisor: Supervisor
+
+    def lease_until(self) -> Instant: ...
+
+
+@final
+class NodePorts:
+    def __init__(self, world: World, core: PortsCore, page: PageWriter, feed: Callable[[RecoveryEvent], None]) -> None:
+        self._world: Final = world
+        self._core: Final = core
+        self._page: Final = page
+        self._line: Welcome | None = None
+        supervisor, comm = core.supervisor, core.comm
+        host = ServiceHost(
+            feed,
+            lambda: core.recovery.groups,
+            self._lease_line,
+            lambda: supervisor.refusal(False),
+            supervisor.new_serial,
+        )
+        self.members: Final = ServiceMembers(world, host)
+        self.service: Final = PortService(
+            world,
+            core.me,
+            self.members,
+            transmit=lambda peer, payload: comm.send(peer, PORT_PORTS, 0, payload),
+            is_quorate=self._is_quorate,
+        )
+        comm.listen(PORT_PORTS, self.service.deliver)
+        comm.watch(self._session)
+
+    def installed(self, view: View) -> None:
+        """Ends the sessions with lost nodes that have members. An idle session would notice its cut much later."""
+        reached = {*view.nodes, *self._core.agreement.links.engine.up}
+        for peer in self.service.switch.nodes_with_members():
+            if peer.node not in reached:
+                self._core.comm.end_session(peer, "its node has left the view, and does not answer")
+
+    def close(self) -> None:
+        """The line is frozen first, because other nodes may recover the members as soon as this node has left."""
+        if self._line is not None:
+            self._page.freeze(self._line.page_serial)
+        self.service.close()
+
+    def _session(self, change: PeerUp | PeerDown) -> None:
+        if isinstance(change, PeerDown) or self._core.comm.features_of(change.peer) & FEATURE_PORTS:
+            self.service.session(change)
+
+    def _is_quorate(self) -> bool:
+        view = self._core.view
+        return view is not None and view.quorate and self._world.now() < self._core.lease_until()
+
+    def _lease_line(self) -> Welcome:
+        if self._line is None:
+            serial = self._core.supervisor.new_serial()
+            slot = self._page.add(serial)
+            assert slot is not None, "the page has more lines than a node has participants"
+            self._line = Welcome(slot, serial)
+        return self._line

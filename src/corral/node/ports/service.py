@@ -1,0 +1,176 @@
+"""corrald's side of the port socket. It connects the programs with the switch and with the rounds of services."""
+
+from collections.abc import Callable
+from typing import Final, final
+
+from corral.api.comm import PeerDown, PeerUp
+from corral.api.service import SERVICE_PREFIX
+from corral.base.errors import PeerError
+from corral.base.ids import MemberId, NodeIncarnation
+from corral.base.limits import SERVICE_GROUP_MAX
+from corral.base.world import Connection, ConnectionHandler, Credentials, World
+from corral.ipc import pipe
+from corral.ipc import ports as wire
+from corral.ipc.end import SocketEnd, peer_of
+from corral.node.ports.members import ServiceMember, ServiceMembers
+from corral.port.switch import MEMBERS_MAX, Switch
+from corral.port.wire import CODEC
+
+UNREAD_MAX: Final = 256 << 20  # A program with more unread bytes loses its port.
+QUEUED_MAX: Final = 2 * wire.QUEUE_WINDOW  # The library stays below this.
+NODE_QUEUED_MAX: Final = 512 << 20  # Above this, a member with a full queue loses its port.
+CALLERS_MAX: Final = MEMBERS_MAX + 64
+
+
+@final
+class PortService:
+    """`is_quorate()` stamps each packet."""
+
+    def __init__(
+        self,
+        world: World,
+        me: NodeIncarnation,
+        services: ServiceMembers,
+        *,
+        transmit: Callable[[MemberId, bytes], None],
+        is_quorate: Callable[[], bool],
+    ) -> None:
+        self.me: Final = me
+        self.switch: Final = Switch(me)
+        self.services: Final = services
+        self.is_quorate: Final = is_quorate
+        self.last_number = 0
+        self._is_closed = False
+        self.members: Final[dict[int, PortCaller]] = {}
+        self.callers: Final[dict[PortCaller, None]] = {}
+        self._world: Final = world
+        self._transmit: Final = transmit
+
+    def accept(self, connection: Connection) -> "PortCaller":
+        caller = PortCaller(self, connection)
+        self.callers[caller] = None
+        if self._is_closed:
+            caller.end.close()  # The program tries again, and may reach the next corrald.
+        elif len(self.callers) > CALLERS_MAX:
+            caller.end.refuse(f"the programs of this node have {MEMBERS_MAX} ports and services open; close one first")
+        return caller
+
+    async def connect(self, handler: ConnectionHandler) -> Connection:
+        """Connects a caller in this process."""
+        return pipe.join(handler, self.accept, Credentials(self._world.process.me.pid, 0, 0))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.services.close()
+        for caller in list(self.callers):
+            caller.connection.close()
+
+    def session(self, change: PeerUp | PeerDown) -> None:
+        """Gets only the sessions of corralds that have ports."""
+        if isinstance(change, PeerUp):
+            self.switch.node_up(change.peer)
+        else:
+            self.switch.node_down(change.peer.node)
+        self.act()
+
+    def deliver(self, peer: MemberId, _round_id: int, payloads: list[bytes]) -> None:
+        switch = self.switch
+        for payload in payloads:
+            try:
+                message = CODEC.decode(payload)
+            except PeerError:
+                switch.dropped += 1
+            else:
+                switch.received(peer, message)
+        self.act()
+
+    def act(self) -> None:
+        switch = self.switch
+        if switch.to_nodes:
+            to_nodes, switch.to_nodes = switch.to_nodes, []
+            for peer, message in to_nodes:
+                self._transmit(peer, CODEC.encode(message))
+        if switch.to_members:
+            to_members, switch.to_members = switch.to_members, []
+            for number, event in to_members:
+                caller = self.members.get(number)
+                if caller is not None:
+                    caller.end.send(event)
+
+
+@final
+class PortCaller:
+    """One connection, which is one member. Implements `ConnectionHandler`."""
+
+    def __init__(self, service: PortService, connection: Connection) -> None:
+        self.connection: Final = connection
+        self.end: Final[SocketEnd[wire.ToPorts, wire.FromPorts]] = SocketEnd(
+            peer_of(connection), wire.TO_PORTS, wire.FROM_PORTS, self._handle, refusal=wire.Ended
+        )
+        self._service: Final = service
+        self._number = 0
+        self._member: ServiceMember | None = None
+        self.end.attach(connection, UNREAD_MAX)
+
+    def received(self, messages: list[bytes]) -> None:
+        self.end.received(messages)
+        self._service.act()
+
+    def broken(self, reason: str) -> None:
+        self.end.broken(reason)
+        self._service.callers.pop(self, None)
+        self._close(clean=False)
+        self._service.act()
+
+    def _close(self, *, clean: bool) -> None:
+        service = self._service
+        if service.members.pop(self._number, None) is not None:
+            service.switch.close(self._number, clean=clean)
+            if self._member is not None:
+                service.services.depart(self._member, clean=clean)
+
+    def _handle(self, message: wire.ToPorts) -> None:
+        service = self._service
+        if isinstance(message, wire.Open) != (self._number == 0):
+            self.end.refuse("a connection to the port socket begins with one Open")
+        elif isinstance(message, wire.Send):
+            queued = service.switch.send(self._number, message.sessions, service.is_quorate(), message.body)
+            if queued > (QUEUED_MAX if service.switch.queued < NODE_QUEUED_MAX else wire.QUEUE_WINDOW // 4):
+                self.end.refuse(f"{queued} bytes of this port wait for the network; send less at a time")
+        elif isinstance(message, wire.Open):
+            self._open(message)
+        elif isinstance(message, wire.Close):
+            self._close(clean=True)
+            self.end.refuse("it was closed")
+        elif self._member is None:
+            self.end.refuse("only a service has rounds")
+        elif isinstance(message, wire.Started):
+            service.services.started(self._member, message.round)
+        elif isinstance(message, wire.Resumed):
+            service.services.resumed(self._member)
+        else:
+            service.services.delayed(self._member, message)
+
+    def _open(self, message: wire.Open) -> None:
+        service, name = self._service, message.name
+        is_service = name.startswith(SERVICE_PREFIX)
+        if not name.isprintable() or len(name.encode()) > SERVICE_GROUP_MAX:
+            self.end.refuse(f"a port or service needs a printable name of at most {SERVICE_GROUP_MAX} bytes")
+            return
+        if refusal := service.switch.refusal(name) or (service.services.refusal(name) if is_service else ""):
+            self.end.refuse(refusal)
+            return
+        credentials = self.connection.credentials
+        pid = 0 if credentials is None else credentials.pid
+        self._number = service.last_number = service.last_number + 1
+        serial = service.services.new_serial() if is_service else self._number
+        service.members[self._number] = self
+        service.switch.open(self._number, serial, name, pid)
+        service.act()
+        if not is_service:
+            self.end.send(wire.Welcome())
+            return
+        self.end.keeps_open = True  # SERVICE-1: only the program's own close shows that it has stopped.
+        id = MemberId(service.me.node, service.me.incarnation, serial)
+        self._member = ServiceMember(id, pid, message, self.end)
+        service.services.join(self._member)
