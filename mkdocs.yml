@@ -59,7 +59,10 @@ nav:
       - Locks: docs/guide/locks.md
       - Recipes: docs/guide/recipes.md
       - Files without a mount: docs/guide/files.md
-      - Messages: docs/guide/messages.md
+      - Groups and events: docs/guide/messages.md
+      - Ports: docs/guide/ports.md
+      - Services: docs/guide/services.md
+      - Nodes: docs/guide/nodes.md
       - fsspec and tooz: docs/guide/integrations.md
   - Operating:
       - Tasks: docs/guide/operating.md
@@ -134,6 +137,7 @@ nav:
           - Locks: docs/design/dlm.md
           - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
           - Process groups: docs/design/groups.md
+          - Ports and services: docs/design/ports.md
           - Replicated recipes: docs/design/replicas.md
           - The filesystem: docs/design/gfs.md
           - Record locks: docs/design/record-locks.md
@@ -153,6 +157,7 @@ nav:
           - The restart of a mount: docs/format/restart.md
           - Process groups: docs/format/groups.md
           - Events: docs/format/events.md
+          - Ports and services: docs/format/ports.md
           - Replicated recipes: docs/format/replicas.md
           - Local sockets: docs/format/ipc.md
           - Codes of waits and events: docs/format/codes.md
