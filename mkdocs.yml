@@ -122,6 +122,7 @@ nav:
       - Invariants: docs/invariants.md
       - Providers: docs/guide/providers.md
       - Transports: docs/guide/transports.md
+      - Lock managers: docs/guide/lock-managers.md
       - Design:
           - Engines: docs/design/engines.md
           - Processes: docs/design/processes.md
@@ -136,6 +137,7 @@ nav:
           - Reservations: docs/design/reservations.md
           - Locks: docs/design/dlm.md
           - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
+          - The filesystem over the kernel's locks: docs/design/libdlm.md
           - Process groups: docs/design/groups.md
           - Ports and services: docs/design/ports.md
           - Replicated recipes: docs/design/replicas.md

@@ -1,6 +1,6 @@
 """Which class of corral implements which contract of `corral.api`. mypy checks that it does (`make types`)."""
 
-from corral.api import cman, comm, dlm, event, fence, gfs, group, port, service, transport
+from corral.api import cman, comm, dlm, event, fence, gfs, group, lockproto, port, service, transport
 from corral.base.reservations import Unit, Units
 from corral.client import events
 from corral.client.groups import group as groups
@@ -10,6 +10,7 @@ from corral.client.ports.service import Service
 from corral.cluster import Cluster, LocalCluster
 from corral.corrald.presence import ProgramProvider
 from corral.gfs.filesystem import GfsFilesystem
+from corral.libdlm.provider import LockLibdlm
 from corral.locks import local
 from corral.locks import space as locks
 from corral.node.agents.dummy import DummyAgent
@@ -19,6 +20,7 @@ from corral.node.agents.process import ProcessAgent
 from corral.node.agents.runner import ProgramAgent
 from corral.node.fencing import Fencing
 from corral.participant.comm import NativeComm
+from corral.participant.lockprotos import LockDlm, LockNolock
 from corral.participant.participant import Participant
 from corral.real.reservations import RealUnit, RealUnits
 from corral.real.transports.tcp import TcpTransport
@@ -32,6 +34,7 @@ PRESENCE: type[cman.PresenceProvider] = ProgramProvider
 FENCE: type[fence.Fence] = Fencing
 AGENTS: tuple[type[fence.Agent], ...] = (ProcessAgent, ProgramAgent, PacemakerAgent, ManualAgent, DummyAgent)
 LOCK_MANAGERS: tuple[type[dlm.LockManager], ...] = (Cluster, LocalCluster, local.LocalLocks)
+LOCKPROTOS: tuple[type[lockproto.LockProto], ...] = (LockDlm, LockLibdlm, LockNolock)
 LOCKSPACE: type[dlm.Lockspace] = locks.LockSpace
 PENDING: type[dlm.Pending] = locks.PendingLock
 LOCK: type[dlm.Lock] = locks.HeldLock

@@ -27,13 +27,14 @@ totem {{
   version: 2
   cluster_name: oracle
   transport: udpu
-  token: 60000
+  token: {token_ms}
 }}
 nodelist {{
 {nodes}}}
 quorum {{
   provider: corosync_votequorum
   expected_votes: {count}
+  two_node: {two_node}
 }}
 logging {{
   to_stderr: yes
@@ -71,13 +72,17 @@ def missing() -> str:
 class Guests:
     """One or two guests, which play the runs handed over. `shared` is a directory of theirs: plan, record, logs."""
 
+    memory = MEMORY
+    token_ms = 60_000  # After so long, corosync takes a silent guest for lost.
+
     def __init__(self, shared: Path, runs: Sequence[dict[str, Any]], count: int = 1) -> None:
         self.shared = shared
         self.count = count
         self.record = shared / "record.jsonl"
         addresses = ADDRESSES if count > 1 else (LOOPBACK,)
         nodes = "".join(COROSYNC_NODE.format(address=each, number=at) for at, each in enumerate(addresses, 1))
-        (shared / "corosync.conf").write_text(COROSYNC.format(nodes=nodes, count=count))
+        settings = COROSYNC.format(nodes=nodes, count=count, two_node=int(count == 2), token_ms=self.token_ms)
+        (shared / "corosync.conf").write_text(settings)
         (shared / "plan.jsonl").write_text("".join(json.dumps(run) + "\n" for run in runs))
         self.processes: list[subprocess.Popen[bytes]] = []
 
@@ -85,7 +90,7 @@ class Guests:
         """How to start a guest. `network` is the socket, if any, that is its network device."""
         here = Path(__file__).parent
         command = [
-            *(shutil.which(KERNEL, path=PATH) or KERNEL, f"mem={MEMORY}", "quiet", "noreboot"),
+            *(shutil.which(KERNEL, path=PATH) or KERNEL, f"mem={self.memory}", "quiet", "noreboot"),
             *("root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro", f"init={here / 'guest.sh'}"),
             *("con=null", "con0=null,fd:1", f"uml_dir={self.shared}", f"umid=guest{node}"),
             *(f"SHARED={self.shared}", f"PYTHON={Path(sys.executable).resolve()}", f"DRIVER={here / 'driver.py'}"),

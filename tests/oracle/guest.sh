@@ -2,6 +2,7 @@
 # Init of the guest. The host's files are its root, read only; what must be written is in memory, or in $SHARED on the
 # host. Environment, from the kernel's command line: SHARED, PYTHON, DRIVER, NODE (its number) of NODES, OTHERS (the addresses of
 # the nodes it plays with; `serve`: another one plays), and ADDRESS on the network between guests, if there is one.
+# With STORY it runs that story of stories.py from the checkout ROOT in place of the driver, and has FUSE and a disk.
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 
 stop() {
@@ -28,7 +29,7 @@ controlled() { # and every node's address is known to the kernel
 mount -t proc none /proc
 mount -t sysfs none /sys
 mount -t hostfs none /mnt -o "$SHARED"
-mkdir -p /dev/shm /dev/misc
+mkdir -p /dev/shm
 for directory in /dev/shm /run /var/lib/corosync /var/log; do
     mount -t tmpfs none $directory
 done
@@ -41,14 +42,21 @@ fi
 modules=/usr/lib/uml/modules/$(uname -r)/kernel
 insmod "$modules/fs/configfs/configfs.ko" && insmod "$modules/fs/dlm/dlm.ko" || stop 'cannot load the dlm module'
 mount -t configfs none /sys/kernel/config
-for device in dlm-control dlm-monitor dlm_plock dlm_oracle; do
-    ln -s ../$device /dev/misc/$device # where libdlm looks; udev would do that
-done
+ln -s . /dev/misc # where libdlm looks; udev would do that
 
 corosync -f -c /mnt/corosync.conf > /mnt/corosync.$NODE.log 2>&1 &
 within 60 quorate || stop "corosync did not become quorate: corosync.$NODE.log"
 dlm_controld -D --enable_fencing 0 > /mnt/dlm_controld.$NODE.log 2>&1 &
 within 60 controlled || stop "dlm_controld did not start: dlm_controld.$NODE.log"
+
+if [ -n "$STORY" ]; then
+    export TMPDIR=/run/disk PYTHONPATH="$ROOT:$ROOT/src"
+    mkdir $TMPDIR
+    mount /dev/ubda $TMPDIR && insmod "$modules/fs/fuse/fuse.ko" || stop 'cannot mount the disk or load FUSE'
+    cd $TMPDIR
+    "$PYTHON" -m tests.oracle.stories "$STORY" > "/mnt/story.$NODE.log" 2>&1 < /dev/null && stop done
+    stop "the story failed: story.$NODE.log"
+fi
 
 case $OTHERS in
     serve) set -- serve - ;;

@@ -203,6 +203,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.freezes": Body("freezes:shared", 60, 2, True),
     "mounts.images": Body("mount_glimpses:images", 60, 2, True),
     "mounts.lines": Body("mounts:lines", 60, 2, True),
+    "mounts.libdlm": Body("linux_dlm:shared", 60, 2, True),
     "mounts.logs": Body("mount_handovers:logs", 60, 2, True),
     "mounts.names": Body("mount_names:names", 60, 2, True),
     "mounts.polls": Body("mounts:polls", 60, 2, True),

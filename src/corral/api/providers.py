@@ -89,4 +89,12 @@ TRANSPORTS: Final = Kind(
     {"tcp": "corral.real.transports.tcp:TcpTransport", "tipc": "corral.real.transports.tipc:TipcTransport"},
 )
 
-LOCK_MANAGERS: Final = Kind("lock manager", "corral.lockproto", {})
+LOCK_MANAGERS: Final = Kind(
+    "lock manager",
+    "corral.lockproto",
+    {
+        "lock_dlm": "corral.participant.lockprotos:LockDlm",
+        "lock_libdlm": "corral.libdlm.provider:LockLibdlm",
+        "lock_nolock": "corral.participant.lockprotos:LockNolock",
+    },
+)

@@ -1,8 +1,10 @@
 """The options of mount(8) and /etc/fstab, as the argument of `corral gfs mount -o`."""
 
+import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from corral.api.lockproto import DEFAULT, NAME_MAX
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import NO_RETURN
 
@@ -32,8 +34,6 @@ SWITCHES: Final = {
     NO_RETURN: ("returns", False),
     "lost=error": ("kills", False),
     "lost=kill": ("kills", True),
-    "lockproto=lock_nolock": ("local", True),
-    "lockproto=lock_dlm": ("local", False),
 }
 # Only `relatime` makes reading change access times.
 ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
@@ -58,7 +58,7 @@ class MountOptions(NamedTuple):
     executable: bool = True
     remount: bool = False
     socket: str = ""  # of the corrald to use; empty: not given
-    local: bool = False  # without a cluster
+    lockproto: str = DEFAULT  # the lock manager
     recovery: bool = True  # False: nothing is written, and the journals are replayed in memory
     keep_names: bool = True  # the kernel may keep the names of much used directories for a moment
     returns: bool = True  # corrald mounts it again after the cluster has removed it
@@ -70,7 +70,8 @@ class MountOptions(NamedTuple):
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
-        own = {"lockproto=lock_nolock": self.local, "norecovery": not self.recovery, "nokeepnames": not self.keep_names}
+        own = {f"lockproto={self.lockproto}": self.lockproto != DEFAULT}
+        own |= {"norecovery": not self.recovery, "nokeepnames": not self.keep_names}
         own |= {NO_RETURN: not self.returns, "discard": self.discard, "relatime": self.relatime}
         own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE, "dirsync": self.dirsync}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
@@ -97,14 +98,22 @@ def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
             chosen[field] = value
         elif option.startswith("socket="):
             chosen["socket"] = option.removeprefix("socket=")
+        elif option.startswith("lockproto="):
+            chosen["lockproto"] = _lockproto(option.removeprefix("lockproto="))
         elif option.startswith("grace="):
             chosen["grace"] = _seconds(option.removeprefix("grace="))
         elif option not in WITHOUT_EFFECT and not option.startswith(PREFIXES_WITHOUT_EFFECT) and not sloppy:
             raise ClusterError(
                 f"corral has no mount option {option!r}; use {', '.join(SWITCHES)}, socket=PATH, grace=SECONDS, "
-                "or an option of mount(8) and systemd"
+                "lockproto=NAME, or an option of mount(8) and systemd"
             )
     return MountOptions(**chosen)  # type: ignore[arg-type]
+
+
+def _lockproto(text: str) -> str:
+    if not re.fullmatch(rf"[\w.-]{{1,{NAME_MAX}}}", text, re.ASCII):
+        raise ClusterError(f"the mount option lockproto= takes a name that `corral providers` lists, not {text!r}")
+    return text
 
 
 def _seconds(text: str) -> int:

@@ -132,7 +132,9 @@ async def serve(
             damage.set_result(None)
 
     volume_options = _volume_options(options, withdrawn, damaged)
-    native = NativeMount(world, participant, disk, volume_options, succeeds=succession is not None)
+    native = NativeMount(
+        world, participant, disk, volume_options, succeeds=succession is not None, lockproto=options.lockproto
+    )
     cluster = InCluster(participant, socket, damage, succession)
     try:
         return await _serve(world, native, disk, cluster, device, mountpoint, options, withdrawn)

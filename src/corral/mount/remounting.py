@@ -16,7 +16,8 @@ from corral.mount.options import SWITCHES, MountOptions, parse
 
 NAME: Final = "corral-options:"
 # These are fields of MountOptions.
-FIXED: Final = frozenset({"local", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync"})
+FIXED: Final = frozenset({"lockproto", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync"})
+WITH_VALUES: Final = ("grace=", "lockproto=")
 
 
 def show_options(options: MountOptions) -> None:
@@ -41,8 +42,8 @@ def unchanged(mountpoint: str, texts: Sequence[str], *, sloppy: bool) -> Iterato
     """Yields a warning for each named option that a remount does not apply. Options that the mount has already pass,
     because mount(8) repeats those of /etc/fstab. A change of `discard` raises ClusterError unless `sloppy` is set; for
     the other options, existing scripts rely on exit status 0."""
-    words = [word for text in texts for word in text.split(",") if word in SWITCHES or word.startswith("grace=")]
-    fields = {word: SWITCHES[word][0] if word in SWITCHES else "grace" for word in words}
+    words = [word for text in texts for word in text.split(",") if word in SWITCHES or word.startswith(WITH_VALUES)]
+    fields = {word: SWITCHES[word][0] if word in SWITCHES else word.partition("=")[0] for word in words}
     named = {fields[word]: word for word in words if fields[word] in FIXED}
     present = _shown_options(mountpoint) if named else None
     for field, word in named.items():

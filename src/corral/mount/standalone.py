@@ -13,6 +13,7 @@ from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
 from corral.participant.localmount import LocalMount, ReadingMount
+from corral.participant.lockchoice import gives_of
 from corral.real.disk import RealDisk, is_read_only, may_be_shared
 from corral.real.process import boot_id
 from corral.real.world import RealWorld
@@ -25,7 +26,7 @@ def is_standalone(device: str, options: MountOptions) -> bool:
     if not options.recovery and not options.read_only:
         raise ClusterError("a mount with `norecovery` cannot write; use `-o ro,norecovery`")
     if not is_read_only(device):
-        return options.local or not options.recovery
+        return not options.recovery or not gives_of(options.lockproto).shared
     if not options.read_only:
         raise ClusterError(f"{device} cannot be written; mount it with `-o ro`, or make it writable")
     return True

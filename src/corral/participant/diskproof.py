@@ -27,7 +27,6 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs.disk.format import LOCKS_MAX
 from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, new_ticket
 from corral.gfs.disk.superblock import MountRefused, Superblock
 from corral.gfs.locking.glock import JOURNAL, lock_name
@@ -92,7 +91,8 @@ class DiskProof:
 
     async def admit(self) -> None:
         """Raises MountRefused, OSError, or ClusterError if the lockspace is lost."""
-        await identity_lock.hold_identity(self._world, self._locks.backend.submit, self._superblock)
+        submit = self._locks.backend.submit
+        await identity_lock.hold_identity(self._world, submit, self._superblock, self._ownership.lockproto)
         self.waits_for = "another mount that is starting"
         entry = await self._locks.lock(ENTRY, EX)
         self._proof = await self._locks.lock(PROOF, NL)
@@ -259,5 +259,5 @@ class DiskProof:
         return number, state
 
     async def _give_proof(self, number: int, state: int) -> None:
-        value = VALUE.pack(number, state).ljust(LOCKS_MAX, b"\0")
+        value = VALUE.pack(number, state)
         await self._locks.complete(Request("convert", mode=NL, flags=VALBLK, lock=self._proof, value=value))

@@ -23,7 +23,6 @@ from corral.api.dlm import EXPEDITE, NL, NODLCKWT, NOQUEUE, PR, PW, Completion, 
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs.disk.format import LOCKS_MAX
 from corral.gfs.freezing import Freezing
 from corral.ipc.freezes import Freeze, FreezeState
 from corral.participant.mountlocks import MountLocks
@@ -38,7 +37,7 @@ _LENGTH: Final = Struct("<H")
 
 def pack_note(freeze: Freeze) -> bytes:
     packed = msgspec.msgpack.encode(freeze)
-    return (_LENGTH.pack(len(packed)) + packed).ljust(LOCKS_MAX, b"\0")
+    return _LENGTH.pack(len(packed)) + packed
 
 
 def unpack_note(value: bytes, *, is_held: bool) -> Freeze | None:

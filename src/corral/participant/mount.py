@@ -5,7 +5,7 @@ member's slot in the second group is the number of its journal. When a round sta
 replayed. Until the round finishes, the gate of the glock layer is closed.
 
 Between the two joins the mount is admitted (diskproof.py): it proves that it sees the disk of the other mounts, and
-that no other cluster uses that disk.
+that no other cluster uses that disk. Then it opens the lock manager that it has chosen for files (lockchoice.py).
 
 Errors in a round
   before this member's first one has finished   `open` raises an error message. If nothing was written to the disk the
@@ -23,41 +23,45 @@ Errors in a round
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from errno import EIO
 from functools import partial
 from typing import Any, Final, final
 
 from corral.api.cman import FILESYSTEM_PREFIX, LEVEL_GFS
-from corral.api.dlm import PR, VALUE_SIZE, Request, SpaceEvent, SpaceState, offers_records
+from corral.api.dlm import PR, VALUE_SIZE
 from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
-from corral.base.errors import Busy, ClusterError
+from corral.api.lockproto import DEFAULT
+from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.text import shell_word
 from corral.base.time import FOREVER, SECOND, Instant, Nanoseconds
 from corral.base.view import Round
 from corral.base.world import OpenedDisk, World
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import LOCKS_MAX, BlockDamaged
-from corral.gfs.disk.owner import Ownership, Writer
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.owner import Ownership, Writer, other_lockproto
 from corral.gfs.disk.superblock import MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.journal.replay import JournalDamaged
-from corral.gfs.locking.features import RANGES, SUPPORTED, Features, lock_of
+from corral.gfs.locking.features import BLOCKS, Features, lock_of
+from corral.gfs.locking.needs import features_with, no_record_locks
 from corral.gfs.mount import attach, begin
 from corral.gfs.tools.claim import WATCH
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.control import DiskState
-from corral.locks.space import Blocking, Completed, LockSpace, PendingLock
 from corral.participant.backend import NativeBackend
 from corral.participant.devicesights import DeviceSights
 from corral.participant.directwriters import DirectWriters
 from corral.participant.diskproof import DiskProof
+from corral.participant.filespace import FileSpace
 from corral.participant.freezer import Freezer
 from corral.participant.gracekeeper import GraceKeeper
+from corral.participant.identitylock import compare_identity
+from corral.participant.lockchoice import VALUE_SIZES, LockChoice
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.misfits import OtherValueSize
 from corral.participant.mountanswers import MountAnswers
@@ -100,45 +104,6 @@ def _name_in_use(name: str, other: OtherValueSize) -> str:
 
 
 @final
-class _Unclosed:
-    """The lockspace for the filesystem, which must not end it: `NativeMount` does so after it has left the group."""
-
-    def __init__(self, backend: NativeBackend, space: LockSpace) -> None:
-        self._backend = backend
-        self._space = space
-        self.has_records: Final = backend.has_records
-
-    @property
-    def name(self) -> str:
-        return self._backend.name
-
-    @property
-    def value_size(self) -> int:
-        return self._backend.value_size
-
-    def lock(self, *arguments: object, **named: object) -> PendingLock:
-        return self._space.lock(*arguments, **named)  # type: ignore[arg-type]
-
-    def submit(
-        self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
-    ) -> list[int]:
-        return self._backend.submit(requests, completed, blocking)
-
-    @property
-    def state(self) -> SpaceState:
-        return self._space.state
-
-    def watch(self) -> AsyncIterator[SpaceEvent]:
-        return self._space.watch()
-
-    async def close(self) -> None:
-        """Does nothing, because `NativeMount.close` releases the locks."""
-
-    async def release(self, force: int = 0) -> None:
-        raise Busy(f"lockspace {self.name} belongs to a mounted filesystem; unmount it")
-
-
-@final
 class NativeMount:
     """Implements `service.Service` for `gfs:NAME`."""
 
@@ -151,10 +116,12 @@ class NativeMount:
         *,
         gives_up: bool = True,
         succeeds: bool = False,
+        lockproto: str = DEFAULT,
     ) -> None:
         """Prepares a mount. `gives_up`: the end of the filesystem waits only `recover` for a quorum, which may never
         come back when all machines are being shut down. Then it withdraws, and this process has to end. `succeeds`: the
-        kernel knows files from an earlier process, so none is freed before `restarting.resume`."""
+        kernel knows files from an earlier process, so none is freed before `restarting.resume`. `lockproto` names the
+        lock manager for the locks of files."""
         self.superblock: Superblock
         self.filesystem: GfsFilesystem | None = None
         self.answers: MountAnswers
@@ -162,6 +129,8 @@ class NativeMount:
         self.keeper: GraceKeeper
         self.restarting: Restarting
         self._succeeds: Final = succeeds
+        self._lockproto: Final = lockproto
+        self._choice: LockChoice
         self._world: Final = world
         self._participant: Final = participant
         self._opened: Final = disk
@@ -177,7 +146,7 @@ class NativeMount:
         self._sights: DeviceSights
         self._writers: DirectWriters
         self._parcels: Parcels
-        self._lockspace: _Unclosed
+        self._lockspace: FileSpace
         self._ownership: Ownership
         self._proof: DiskProof | None = None
         self._waits: RecordWaits | None = None  # from the end of `open` to `close`
@@ -208,15 +177,16 @@ class NativeMount:
                 f"this filesystem belongs to cluster {self.superblock.cluster!r}, not to {cluster!r}; mount it there, "
                 "or without a cluster with `-o ro,norecovery` or `-o lockproto=lock_nolock`"
             )
-        self._native = NativeLockspace(self._world, self._participant, self.superblock.name, value_size=LOCKS_MAX)
+        self._choice = choice = LockChoice(self._world, self._participant, self._lockproto)
+        choice.ended = self._withdraw
+        self._native = self._own_lockspace(choice.value_size)
         self._features = self._native.features = Features(self._world, self._holders, self._detect_ns)
         try:
             await self._native.open()
         except OtherValueSize as error:
-            raise ClusterError(_name_in_use(self.superblock.name, error)) from None
+            raise ClusterError(await self._explain(error)) from None
         self._backend = NativeBackend(self._world, self._native)
         self._locks = MountLocks(self._world, self._backend)
-        self._lockspace = _Unclosed(self._backend, LockSpace(self._world, self._backend))
         group = group_of(self.superblock.name)
         send = partial(self._participant.send, group)
         self._sights = DeviceSights(
@@ -227,7 +197,10 @@ class NativeMount:
         self.keeper = GraceKeeper(self._world, self._participant.me, self._features, send)
         try:
             await self._admit()
-            await self._participant.register(group, LEVEL_GFS, self, slots=self.superblock.journals)
+            await choice.open(self.superblock)
+            self._lockspace = FileSpace(self._world, choice, self._backend)
+            slots = self.superblock.journals
+            await choice.unless_failed(self._participant.register(group, LEVEL_GFS, self, slots=slots))
         except ClusterError:
             if not self._wrote:
                 await self._leave_bounded(group)
@@ -238,7 +211,7 @@ class NativeMount:
         self._native.answers.name_of = self.answers.name_lock
         try:
             await self._ownership.verify()
-            await self.freezer.go_live()
+            await choice.unless_failed(self.freezer.go_live())
         except UNMOUNTABLE as error:
             raise ClusterError(sentence(error)) from None
         self._waits = RecordWaits(self._world, self.filesystem.records, send)
@@ -248,21 +221,47 @@ class NativeMount:
         )
         return self.filesystem
 
+    def _own_lockspace(self, value_size: int) -> NativeLockspace:
+        return NativeLockspace(self._world, self._participant, self.superblock.name, value_size=value_size)
+
+    async def _explain(self, misfit: OtherValueSize) -> str:
+        """Returns the reason why the lockspace has another size of values. If that size is one of mounts, this process
+        joins with it for a moment, to read the name of their lock manager."""
+        if misfit.value_size in VALUE_SIZES:
+            with suppress(ClusterError, TimeoutError):
+                try:
+                    async with asyncio.timeout(self._recover_ns() / SECOND):
+                        self._native = self._own_lockspace(misfit.value_size)
+                        await self._native.open()
+                        self._backend = NativeBackend(self._world, self._native)
+                        locks = MountLocks(self._world, self._backend)
+                        await compare_identity(self._world, locks, self.superblock, self._choice.stored)
+                except MountRefused as error:
+                    return str(error)
+                finally:
+                    await self._give_up()
+        if misfit.value_size == VALUE_SIZES[0]:  # The first release does not take the lock `identity`.
+            return str(other_lockproto(b"", self._choice.stored))
+        return _name_in_use(self.superblock.name, misfit)
+
+    def _withdraw(self, reason: str) -> None:
+        if self._attached is not None:
+            self._attached.withdraw(reason)
+
     async def _admit(self) -> None:
         """Raises ClusterError. Time without a lease does not count towards the limit, because no step can end then."""
         world, participant = self._world, self._participant
         identity = participant.identity
         me = Writer(identity.cluster_uuid, identity.me.incarnation, identity.me.node)
-        self._ownership = Ownership(world, self._disk, self.superblock.uuid, me, self._lease)
+        self._ownership = Ownership(world, self._disk, self.superblock.uuid, me, self._lease, self._choice.stored)
         self._proof = proof = DiskProof(
             world, self._locks, self.superblock, self._ownership, writes=not self._options.read_only
         )
 
         async def admit() -> str:
             try:
-                for feature in SUPPORTED:
-                    if feature != RANGES or offers_records(self._lockspace):
-                        await self._locks.lock(lock_of(feature), PR)
+                for feature in features_with(self._choice.gives):
+                    await self._locks.lock(lock_of(feature), PR)
                 await proof.admit()
             except (*UNMOUNTABLE, ClusterError) as error:
                 return sentence(error)
@@ -344,6 +343,7 @@ class NativeMount:
         try:
             with suppress(TimeoutError, ClusterError):
                 async with asyncio.timeout(limit):
+                    await self._choice.close()
                     if self._proof is not None:
                         await self._proof.leave()
                     # The backend first ends the locks of the admission, for which the lockspace would wait.
@@ -364,12 +364,13 @@ class NativeMount:
         self._sights.close()
         with suppress(ClusterError):
             await self._participant.leave(group)
+            await self._choice.close()
             if self._proof is not None:
                 await self._proof.leave()
             await self._backend.close()
 
     async def close(self, last: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Unmounts: a clean leave of both groups. After a withdrawal it leaves nothing, because other nodes replay the
+        """Unmounts: a clean leave of all groups. After a withdrawal it leaves nothing, because other nodes replay the
         journal and must not get the locks before that. This process then has to end. `last()` is called when
         everything is written, directly before the leave."""
         if self._waits is not None:
@@ -436,7 +437,9 @@ class NativeMount:
             self._attached.volume.features = self._features
             self._attached.superblocks.peers = self._sights
             self._writers.attach(self._attached.glimpses)
-            self._parcels.attach(self._attached.volume)
+            if BLOCKS in features_with(self._choice.gives):
+                self._parcels.attach(self._attached.volume)
+            self._attached.file_locks.no_records = no_record_locks(self._choice.name, self._choice.gives)
             self._attached.volume.graces.awaits_kernel = self._succeeds
             self.keeper.attach(self._attached.volume.graces, self._attached.resuming.look_for_unlinked)
             await begin(self._attached, self._ownership)
@@ -486,7 +489,7 @@ class NativeMount:
     def blocked_by(self) -> str:
         """Called several times in each `detect`. Progress of input and output counts as a cause for waiting, because a
         long journal needs its time."""
-        if cause := self._needs or self._features.delay or self.keeper.waits_for:
+        if cause := self._needs or self._features.delay or self.keeper.waits_for or self._choice.blocked_by():
             return cause
         if self._participant.hold.number:
             return "corrald to change the keys of its disk"

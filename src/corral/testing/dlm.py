@@ -8,6 +8,7 @@ RANGES       a lock may cover a part of its resource
 QUERIES      `submit` answers "query". Without them a query completes with -EINVAL
 TOKENS       each grant has a higher token. Without them every token is 0
 VALUE_SIZES  a lockspace may have value blocks of another length than 32 bytes
+UNWRITTEN    a value that was never written can become invalid too
 """
 
 import asyncio
@@ -41,6 +42,7 @@ RANGES: Final = "ranges"
 QUERIES: Final = "queries"
 TOKENS: Final = "tokens"
 VALUE_SIZES: Final = "other lengths of value blocks"
+UNWRITTEN: Final = "invalid values that were never written"
 
 SECONDS: Final = 20.0  # for a lock that no other lock blocks
 ARRIVAL_SECONDS: Final = 0.05  # for a request to reach its queue, where no query can show that
@@ -97,6 +99,14 @@ async def _waiting(space: Any, resource: str, count: int) -> None:
     handle, completion = await Operation(space, Request("lock", resource.encode(), NL, NOQUEUE))
     if not completion.status:
         await Operation(space, Request("unlock", lock=handle))
+
+
+async def _keep_value(space: Any, resource: str) -> Any:
+    """Returns a lock that keeps a value, which can become invalid."""
+    keeper = await space.lock(resource, NL, timeout=SECONDS)
+    if is_lacking(UNWRITTEN):
+        await (await space.lock(resource, EX, timeout=SECONDS)).unlock(value=b"first")
+    return keeper
 
 
 # --- modes -----------------------------------------------------------------------------------------------------------
@@ -338,7 +348,7 @@ async def tokens_rise_with_every_grant(maker: Maker) -> None:
 async def the_locks_of_a_dead_client_are_released(maker: Maker) -> None:
     async with maker(1) as one, maker(2) as two:
         doomed, space = await one.lockspace("death"), await two.lockspace("death")
-        keeper = await space.lock("written", NL, timeout=SECONDS)
+        keeper = await _keep_value(space, "written")
         for resource in ("written", "plain"):
             await doomed.lock(resource, EX, timeout=SECONDS)
         waiting = Operation(space, Request("lock", b"plain", EX))
@@ -401,7 +411,7 @@ async def only_a_writer_changes_the_value(maker: Maker) -> None:
 async def a_writer_can_mark_the_value_invalid(maker: Maker) -> None:
     async with maker(1) as one, maker(2) as two:
         here, there = await one.lockspace("invalid"), await two.lockspace("invalid")
-        keeper = await here.lock("page", NL, timeout=SECONDS)
+        keeper = await _keep_value(here, "page")
         handle, _ = await Operation(there, Request("lock", b"page", EX))
         _, completion = await Operation(there, Request("unlock", flags=IVVALBLK, lock=handle))
         assert completion.status == EUNLOCK, f"an unlock ends with status {completion.status}"

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from corral.api.gfs import ROOT
+from corral.api.lockproto import DEFAULT
 from corral.base.causes import phrase
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
@@ -66,6 +67,7 @@ class MountsByHand(Cluster):
         self.switch_works = True
         self.devices: dict[NodeId, str] = {}  # other than DEVICE
         self.read_only: set[NodeId] = set()
+        self.lockprotos: dict[NodeId, str] = {}  # other than the default
         self.earlier: set[NodeId] = set()  # their mounts behave as those of version 0.1.0
         self.patience: dict[NodeId, int] = {}  # how long the program of that node waits for its files
         super().__init__(sim, 3, None)
@@ -90,7 +92,7 @@ class MountsByHand(Cluster):
 
             disk = await world.disk(self.devices.get(number, DEVICE))
             options = VolumeOptions(withdrawn=withdraw, read_only=number in self.read_only)
-            member = NativeMount(world, participant, disk, options)
+            member = NativeMount(world, participant, disk, options, lockproto=self.lockprotos.get(number, DEFAULT))
             check_passed_blocks(member, self.sim.disks[self.devices.get(number, DEVICE)])
             if number in self.earlier:
                 without_admission(member)

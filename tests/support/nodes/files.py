@@ -20,6 +20,7 @@ from errno import ENOENT, ESTALE
 from typing import Any
 
 from corral.api.gfs import ROOT, Caller, Changes, LockRange
+from corral.api.lockproto import DEFAULT
 from corral.base.errors import ClusterError
 from corral.base.hostfiles import MountedDisk
 from corral.base.ids import MemberId, NodeId
@@ -84,6 +85,7 @@ class Acknowledged:
 
 class FileCluster(Cluster):
     disk = MountedDisk("", 0)  # as the mounts name it to corrald
+    lockproto = DEFAULT
     think_ns = 40 * MILLISECOND  # at most, between two operations of a worker
 
     def __init__(self, sim: Simulation, count: int) -> None:
@@ -130,7 +132,7 @@ class FileCluster(Cluster):
     async def new_mount(self, world: World, participant: Participant, withdrawn: Any) -> NativeMount:
         disk = await world.disk(DEVICE)
         options = VolumeOptions(withdrawn=withdrawn.set_result, discard=discards_in(self.sim.seed))
-        member = NativeMount(world, participant, disk, options)
+        member = NativeMount(world, participant, disk, options, lockproto=self.lockproto)
         check_discards(disk, lambda: member.filesystem.volume)
         check_passed_blocks(member, self.sim.disks[DEVICE])
         return member

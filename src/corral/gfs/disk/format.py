@@ -351,7 +351,9 @@ WRITER: Final = StructLayout(
     "writer", ("cluster", "16s"), ("incarnation", "Q"), ("node", "I"), ("reserved", "4x"), ("host", "64s")
 )
 WRITER_AT: Final = 128
-OWNER_HEAD: Final = StructLayout("owner record", ("uuid", "16s"), ("flags", "I"), ("reserved", "12x"))
+OWNER_HEAD: Final = StructLayout(
+    "owner record", ("uuid", "16s"), ("flags", "I"), ("reserved", "12x"), ("lockproto", "64s")
+)
 
 STATFS: Final = StructLayout("statfs", ("total", "q"), ("free", "q"), ("dinodes", "q"))
 INUM: Final = StructLayout("inum", ("next", "Q"))

@@ -14,6 +14,7 @@ from errno import EIO
 from typing import Final, NamedTuple, final
 from uuid import UUID
 
+from corral.api.lockproto import DEFAULT
 from corral.base.time import SECOND, Instant
 from corral.base.world import Disk, World
 from corral.gfs.disk import format as fmt
@@ -57,11 +58,13 @@ UNNAMED: Final = Writer(bytes(16))  # earlier versions, commands, and the loser 
 
 
 class Record(NamedTuple):
-    """The content of the owner record. `ticket` is new in every write of the record."""
+    """The content of the owner record. `ticket` is new in every write of the record. `lockproto` names the lock
+    manager of the mounts, and is empty for that of earlier versions."""
 
     writer: Writer
     is_open: bool
     ticket: int
+    lockproto: bytes = b""
 
 
 NO_RECORD: Final = Record(UNNAMED, is_open=False, ticket=0)
@@ -87,14 +90,16 @@ async def read_record(device: Device, uuid: bytes) -> Record:
         ticket = fmt.check(block, fmt.OWNER, OWNER_AT)
     except BlockDamaged:
         return NO_RECORD
-    filesystem, flags = fmt.OWNER_HEAD.unpack_from(block, fmt.HEADER_SIZE)
-    return Record(Writer.read(block), bool(flags & fmt.OPEN), ticket) if filesystem == uuid else NO_RECORD
+    filesystem, flags, lockproto = fmt.OWNER_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+    if filesystem != uuid:
+        return NO_RECORD
+    return Record(Writer.read(block), bool(flags & fmt.OPEN), ticket, lockproto.rstrip(b"\0"))
 
 
-async def write_record(device: Device, uuid: bytes, writer: Writer, *, is_open: bool) -> None:
+async def write_record(device: Device, uuid: bytes, writer: Writer, *, is_open: bool, lockproto: bytes = b"") -> None:
     """Writes the owner record. All of it lies in the first sector of its block, so a power failure cannot tear it."""
     block = bytearray(fmt.BLOCK)
-    fmt.OWNER_HEAD.pack_into(block, fmt.HEADER_SIZE, uuid, fmt.OPEN if is_open else 0)
+    fmt.OWNER_HEAD.pack_into(block, fmt.HEADER_SIZE, uuid, fmt.OPEN if is_open else 0, lockproto)
     fmt.WRITER.pack_into(block, fmt.WRITER_AT, *writer)
     await device.write(OWNER_AT, [fmt.seal(block, fmt.OWNER, OWNER_AT, new_ticket(device.world))], flush=True)
 
@@ -109,13 +114,28 @@ def in_use(writer: Writer) -> MountRefused:
     )
 
 
+def other_lockproto(theirs: bytes, ours: bytes, *, may_have_failed: bool = False) -> MountRefused:
+    """Returns the refusal of a mount whose lock manager differs from that of the other mounts (GFS-86)."""
+    other, own = (name.decode(errors="replace") or DEFAULT for name in (theirs, ours))
+    step = "unmount it on every node first"
+    if may_have_failed:
+        step += ", or after a failure of all its mounts run `corral gfs tune --owner-is-off DEVICE`"
+    return MountRefused(
+        f"it is mounted with the lock manager {other}, and this mount uses {own}; mount it with "
+        f"`-o lockproto={other}`, or {step}"
+    )
+
+
 @final
 class Ownership:
     """The right of one mount to write to its disk. `lease` is the guard that every write of the mount passes first.
     A read-only mount of a cluster does not open the record, and may replay journals as long as no other owner has
-    appeared in it."""
+    appeared in it. `lockproto` is as in `Record`."""
 
-    def __init__(self, world: World, disk: Disk, uuid: bytes, me: Writer, lease: Guard | None = None) -> None:
+    def __init__(
+        self, world: World, disk: Disk, uuid: bytes, me: Writer, lease: Guard | None = None, lockproto: bytes = b""
+    ) -> None:
+        self.lockproto: Final = lockproto
         self.me: Final = me
         self.uuid: Final = uuid
         self.device: Final = Device(world, disk, lease)
@@ -137,9 +157,12 @@ class Ownership:
         return await read_record(self.device, self.uuid)
 
     def accept(self, record: Record) -> None:
-        """Notes the record that this mount finds when it begins. Raises MountRefused if another owner has it open."""
+        """Notes the record that this mount finds when it begins. Raises MountRefused if another owner has it open, or
+        mounts with another lock manager."""
         if record.is_open and self.is_foreign(record.writer):
             raise in_use(record.writer)
+        if record.is_open and record.lockproto != self.lockproto:
+            raise other_lockproto(record.lockproto, self.lockproto, may_have_failed=True)
         self._found = record
 
     async def open(self, *, beside: bool) -> None:
@@ -150,7 +173,7 @@ class Ownership:
             ticket = new_ticket(self._world)
             await self.device.write(CANDIDATE_AT, [fmt.seal(bytearray(fmt.BLOCK), fmt.CANDIDATE, CANDIDATE_AT, ticket)])
             self.accept(await self.read())
-            await write_record(self.device, self.uuid, self.me, is_open=True)
+            await write_record(self.device, self.uuid, self.me, is_open=True, lockproto=self.lockproto)
             if await read_ticket(self.device, fmt.CANDIDATE, CANDIDATE_AT) != ticket:
                 # The other mount may have won and may write. With this cluster's name in the record, the next mount
                 # here would go on at once.

@@ -1,5 +1,6 @@
 """Locks that applications take on files: record locks (`fcntl`), flock(2), and their end with the open file."""
 
+from errno import ENOLCK
 from typing import Final, final
 
 from corral.api.gfs import LockRange
@@ -16,7 +17,7 @@ from corral.gfs.volume import Volume
 @final
 class FileLocks:
     """Serves the lock requests of programs. `flocks` serves flock(2) if other nodes can mount the filesystem; otherwise
-    `records` does."""
+    `records` does. `no_records` is the reason why the lock manager cannot carry record locks, or empty."""
 
     def __init__(self, volume: Volume, handles: Handles, records: RecordLocks, flocks: Flocks) -> None:
         self.volume: Final = volume
@@ -24,9 +25,12 @@ class FileLocks:
         self.records: Final = records
         self.flocks: Final = flocks
         self.reads: Final = LockedReads(volume)
+        self.no_records = ""
 
     async def getlk(self, ino: int, handle: int, owner: int, lock: LockRange) -> LockRange:
         self.volume.refuse()
+        if self.no_records:
+            raise OSError(ENOLCK, self.no_records)
         conflict = await self.records.conflict(PLOCK, self.handles.inode_of(ino, handle).number, owner, lock)
         return conflict or LockRange(lock.start, lock.end, F_UNLCK)
 
@@ -34,7 +38,10 @@ class FileLocks:
         volume = self.volume
         volume.refuse()
         inode = self.handles.inode_of(ino, handle)
-        if not flock:
+        if not flock and self.no_records:
+            if lock.type != F_UNLCK:
+                raise OSError(ENOLCK, self.no_records)
+        elif not flock:
             await self.records.set(PLOCK, inode.number, owner, handle, lock, wait=wait)
         elif volume.locks.table.local:
             await self.records.set_whole(FLOCK, inode.number, owner, handle, lock, wait=wait)
