@@ -116,12 +116,14 @@ dlm-model: $(STAMP)  ## the lock engine against a dumb second one, random storie
 
 RUNS ?= 200
 NODES ?= 1
-providers: $(STAMP)  ## the suites of every contract, and the demo and the stories over each cluster that is installed here (root)
-	$(BIN)/pytest -n 2 -rs tests/conformance tests/sim/test_presence.py tests/unit/corrald
+providers: $(STAMP)  ## the suites of every contract, the examples, and the demo over each cluster, transport and lock manager that is installed here (root)
+	$(BIN)/pytest -n 2 -rs tests/conformance tests/sim/test_presence.py tests/sim/test_lock_managers.py tests/unit/corrald tests/unit/libdlm \
+		tests/unit/node/test_providertables.py tests/unit/cli/test_providers.py tests/unit/recipes/test_without_queries.py
 	$(BIN)/pytest -rs tests/integration/test_over.py
 	if command -v corosync; then $(BIN)/corral demo --quick --over corosync && OVER=corosync $(BIN)/pytest tests/integration/test_stories.py tests/integration/test_coherence.py; fi
 	if test -x /usr/libexec/heartbeat/heartbeat; then $(BIN)/corral demo --quick --over heartbeat; fi
 	$(BIN)/python -m tests.tipc
+	$(BIN)/pytest -rs tests/oracle/test_libdlm.py
 
 oracle: $(STAMP)  ## the lock engine against the DLM of a Linux in user mode, live: RUNS=200 SEED=1 NODES=1|2; skipped where its packages are missing
 	$(BIN)/python -m tests.oracle --runs $(RUNS) --seed $(SEED) --nodes $(NODES)

@@ -20,8 +20,8 @@ class Directory:
         silence: float = 2.0  # seconds until a node is absent
 
         def __post_init__(self) -> None:
-            if self.silence < 0.1:
-                raise ValueError("silence is at least 0.1 seconds")
+            if self.silence < 0.5:
+                raise ValueError("silence is at least 0.5 seconds")
 
     def __init__(self, config: Any, node: int, log: Callable[[str], None], settings: Settings) -> None:
         self.name = "directory"
@@ -51,7 +51,7 @@ class Directory:
             presence = Presence(present, quorate=2 * len(present) > len(self._nodes))
             if presence != last:
                 report(last := presence)
-            await asyncio.sleep(self._silence / 10)
+            await asyncio.sleep(0.1)
 
     def _is_present(self, node: int) -> bool:
         with suppress(FileNotFoundError):

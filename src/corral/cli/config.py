@@ -14,6 +14,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from corral.api.providers import LOCK_MANAGERS
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_TEXT_MAX
 from corral.base.text import quoted, shell_word
@@ -105,6 +106,9 @@ class _Cluster:
             )
         )
         print_lines(*_lines(_changes(table_of(bases[-1]), table_of(new))))
+        for name, settings in new.lockproto.items():
+            if settings != bases[-1].lockproto.get(name) and not LOCK_MANAGERS.is_installed(name):
+                tell(f"this machine has no lock manager {quoted(name)}; compare the name with `corral providers`")
         if new.version == bases[-1].version:
             print_lines(f"nothing differs; version {new.version} stays in effect")
         elif dry_run:

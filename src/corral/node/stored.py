@@ -79,4 +79,5 @@ def unpack(record: QuorumRecord) -> tuple[ClusterConfig, tuple[Revision, ...]]:
     try:
         return parse(stored.text, source), stored.history
     except ConfigurationError as error:
-        raise ConfigurationError(f"{error}; install the same version of corral as on the other nodes") from None
+        remedy = "install the same version of corral as on the other nodes, and the same providers"
+        raise ConfigurationError(f"{error}; {remedy}") from None

@@ -27,6 +27,7 @@ from corral.api.dlm import (
     NOQUEUE,
     PR,
     PW,
+    QUECVT,
     QUERY_ALL,
     QUERY_QUEUES,
     QUEUE_GRANT,
@@ -239,6 +240,22 @@ async def a_conversion_goes_before_new_requests(maker: Maker) -> None:
         handle, completion = await new
         assert completion.status == 0, f"a request that waited ends with status {completion.status}"
         await Operation(there, Request("unlock", lock=handle))
+
+
+async def a_conversion_with_quecvt_waits_behind_earlier_ones(maker: Maker) -> None:
+    """The readers of a `recipes.Register` let its writer in that way."""
+    async with maker(1) as one, maker(2) as two:
+        here, there = await one.lockspace("quecvt"), await two.lockspace("quecvt")
+        obstacle, reader = [await here.lock("page", mode, timeout=SECONDS) for mode in (PR, NL)]
+        writer = await there.lock("page", NL, timeout=SECONDS)
+        writing = asyncio.ensure_future(writer.convert(EX, timeout=SECONDS))
+        await _waiting(there, "page", 1)
+        await _refused(reader.convert(PR, wait=False, flags=QUECVT), WouldBlock, "QUECVT behind a waiting conversion")
+        await obstacle.unlock()
+        await writing
+        await writer.unlock()
+        await reader.convert(PR, timeout=SECONDS, flags=QUECVT)
+        await reader.unlock()
 
 
 async def a_request_that_must_not_wait_leaves_nothing(maker: Maker) -> None:
@@ -559,6 +576,7 @@ CHECKS: Final = (
     Check(two_conversions_that_wait_for_each_other_are_a_deadlock),
     Check(requests_are_granted_in_the_order_of_the_queue),
     Check(a_conversion_goes_before_new_requests),
+    Check(a_conversion_with_quecvt_waits_behind_earlier_ones),
     Check(a_request_that_must_not_wait_leaves_nothing),
     Check(a_request_ends_at_its_timeout),
     Check(a_cancelled_request_ends_and_is_not_granted),

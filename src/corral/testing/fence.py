@@ -83,19 +83,18 @@ async def program(
 @asynccontextmanager
 async def package(
     name: str,
-    parameters: Mapping[str, str] | None = None,
+    parameters: Callable[[NodeId], Mapping[str, str]] = lambda node: {},
     *,
     timeout: Seconds = 20.0,
     names: Mapping[NodeId, str] | None = None,
 ) -> AsyncIterator[Agent]:
-    """Works like `program`, for the agent with this name in the entry points `corral.fence`. Raises ClusterError when
-    corral would refuse the agent."""
+    """Works like `program`, for the agent with this name in the entry points `corral.fence`. `parameters(node)` returns
+    those for fencing that node. Raises ProviderError if the agent cannot be loaded."""
     world = RealWorld("/nonexistent", guest=True)
     try:
-        device = Device("device", name, dict(parameters or {}), PROOF_NAMES[declared_proof(name)], timeout)
+        device = Device("device", name, {}, PROOF_NAMES[declared_proof(name)], timeout)
         naming = Naming(names or {})
-        agent = PackageAgent(world, device, device.parameters, {node: naming.name(node) for node in (1, 2, 3)})
-        await agent.check([device.parameters])
+        agent = PackageAgent(world, device, parameters, {node: naming.name(node) for node in (1, 2, 3)})
         yield agent
     finally:
         await world.close()

@@ -8,6 +8,7 @@ import corral
 from corral import recipes
 from corral.api.dlm import CR, EX, Completion
 from corral.locks.local import LocalLocks
+from corral.recipes.waiting import Deadline, unique
 from tests.unit.dlm.spaces import simulated
 
 
@@ -99,6 +100,17 @@ async def rate_limit(space):
         await second
 
 
+async def the_parties_of_a_barrier_differ_without_tokens(space):
+    class Tokenless(WithoutQueries):
+        async def lock(self, *arguments, **options):
+            held = await self._space.lock(*arguments, **options)
+            held.token = 0
+            return held
+
+    numbers = {await unique(Tokenless(space), "b/i", Deadline(1), "a number") for _ in range(3)}
+    assert len(numbers) == 3
+
+
 @pytest.mark.parametrize(
     "story",
     [
@@ -110,6 +122,7 @@ async def rate_limit(space):
         semaphore_whose_waiter_is_of_a_released_version,
         free_permits_are_given_to_simultaneous_calls,
         rate_limit,
+        the_parties_of_a_barrier_differ_without_tokens,
     ],
 )
 def test_without_queries(story):

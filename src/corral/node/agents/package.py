@@ -5,7 +5,7 @@ has succeeded only if the process has answered that; its exit status alone prove
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, final
 
 import msgspec
@@ -47,10 +47,14 @@ class Answer(msgspec.Struct, frozen=True):
 
 @final
 class PackageAgent:
-    """One use of a device by one method. `names` has the name of each node."""
+    """The agent of a device. `parameters(node)` returns those for fencing that node."""
 
     def __init__(
-        self, world: World, device: Device, parameters: Mapping[str, str], names: Mapping[NodeId, str]
+        self,
+        world: World,
+        device: Device,
+        parameters: Callable[[NodeId], Mapping[str, str]],
+        names: Mapping[NodeId, str],
     ) -> None:
         self.proof: Final = device.proof_number
         self._world: Final = world
@@ -72,7 +76,7 @@ class PackageAgent:
         await self._run("check", NodeIncarnation(0, 0), uses, CHECK_NS)
 
     async def _act(self, action: Action, victim: NodeIncarnation) -> Answer:
-        return await self._run(action, victim, [self._parameters], from_seconds(self._device.timeout))
+        return await self._run(action, victim, [self._parameters(victim.node)], from_seconds(self._device.timeout))
 
     async def _run(
         self, action: Action, victim: NodeIncarnation, uses: Sequence[Mapping[str, str]], limit_ns: Nanoseconds

@@ -79,7 +79,7 @@ class Registry:
         device = self.config.device(use.device)
         if self._is_package(device.agent):
             names = {node: self._naming.name(node) for node in self.config.nodes}
-            return PackageAgent(self._world, device, self.config.parameters_of(use), names)
+            return PackageAgent(self._world, device, lambda _node: self.config.parameters_of(use), names)
         if device.agent not in BUILT_IN_PROOF:
             return self.program_agent(use)
         if device.name not in self._built_in:
