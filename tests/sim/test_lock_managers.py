@@ -16,7 +16,7 @@ from corral.libdlm.space import KernelSpace
 from corral.participant import lockchoice
 from corral.participant.mount import NativeMount
 from corral.sim import harness
-from tests.support.nodes import by_hand, freezes, linux_dlm, mounts
+from tests.support.nodes import by_hand, freezes, linux_dlm, mounts, restarts
 from tests.support.nodes.by_hand import Body, MountsByHand
 from tests.support.nodes.files import CALLER
 from tests.support.nodes.linux_dlm import NAME, Linux, LockModel
@@ -229,6 +229,6 @@ def test_a_node_of_another_cluster_of_kernels_is_refused_and_the_others_go_on() 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("body", [mounts.shared, freezes.shared], ids=["files", "freezes"])
+@pytest.mark.parametrize("body", [mounts.shared, freezes.shared, restarts.faults], ids=["files", "freezes", "restarts"])
 def test_applications_keep_their_promises_under_faults(body: harness.Body) -> None:
     harness.run(1, lambda sim: linux_dlm.over_model(sim, body))

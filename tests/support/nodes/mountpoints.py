@@ -35,7 +35,7 @@ from corral.participant.participant import Participant
 from corral.sim.process import Process
 from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.passed import check_passed_blocks
-from tests.support.nodes.files import DEVICE
+from tests.support.nodes.files import DEVICE, FileCluster
 from tests.support.nodes.lasting import BarredCalls, LastingKernel, Notifications, SimSession, SimStandIn
 from tests.support.nodes.nodes import PATHS, Violation
 
@@ -104,7 +104,9 @@ class Server:
             return 1
         withdrawn, disk = world.future(), await world.disk(DEVICE)
         options = serving._volume_options(serving.MountOptions(discard=discards_in(self.point.seed)), withdrawn)
-        native = self.native = NativeMount(world, participant, disk, options, succeeds=self.orders.go is not None)
+        native = self.native = NativeMount(
+            world, participant, disk, options, succeeds=self.orders.go is not None, lockproto=FileCluster.lockproto
+        )
         check_discards(disk, lambda: native.filesystem.volume)
         check_passed_blocks(native, disk._device)
         try:

@@ -23,6 +23,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from corral.api.lockproto import DEFAULT
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.time import MILLISECOND, SECOND
@@ -103,13 +104,14 @@ class Hold:
 
 class Holder(Program):
     """Holds the lock of a counter for long, and counts with few syncs. So a standby waits for it at most times. Counter
-    0 has an flock, and counter 1 has record locks."""
+    0 has an flock, and counter 1 has record locks if the lock manager can carry them."""
 
     async def hold(self) -> None:
         rng, calls = self.world.rng, self.calls
         number, kind = rng.randrange(COUNTERS), rng.choice((F_RDLCK, F_WRLCK, F_WRLCK))
         file = await calls.open(f"/counter{number}", os.O_RDONLY if kind == F_RDLCK else os.O_RDWR)
-        lock = partial(calls.lock, start=rng.randrange(5), end=rng.randrange(4, 20)) if number else calls.flock
+        has_ranges = number and FileCluster.lockproto == DEFAULT
+        lock = partial(calls.lock, start=rng.randrange(5), end=rng.randrange(4, 20)) if has_ranges else calls.flock
         with suppress(BlockingIOError):
             await lock(file, kind, wait=rng.random() < 0.8)
             holds, hold = self.cluster.holds[number], Hold(self, kind)
