@@ -4,10 +4,13 @@ import asyncio
 import json
 import sys
 from contextlib import suppress
+from itertools import count
 
 import corral
 
 Entry = tuple[int, str]  # the token of the writer's lock, and the value
+ENTRY_MAX = 4000  # characters of JSON
+PAGE = 250  # So many entries fit into one message.
 
 
 class Store:
@@ -18,6 +21,7 @@ class Store:
         self.entries: dict[str, Entry] = {}
         self.confirmations: dict[tuple[str, int], asyncio.Queue[bool]] = {}
         self.receiving: asyncio.Task[None] | None = None
+        self.has_joined = asyncio.Event()
 
     def stop(self) -> None:
         if self.receiving is not None:
@@ -26,8 +30,13 @@ class Store:
             waiting.put_nowait(False)
 
     async def start(self, round: corral.ServiceRound) -> None:
-        for state in (await round.barrier("merge", json.dumps(self.entries))).values():
-            for key, (token, value) in json.loads(state).items():
+        own = list(self.entries.items())
+        for first in count(0, PAGE):
+            pages = await round.barrier("merge", json.dumps(own[first : first + PAGE]))
+            entries = [entry for page in pages.values() for entry in json.loads(page)]
+            if not entries:
+                return
+            for key, (token, value) in entries:
                 self.apply(key, (token, value))
 
     def finish(self, round: corral.ServiceRound) -> None:
@@ -37,15 +46,21 @@ class Store:
         self.entries[key] = max(entry, self.entries.get(key, entry))
 
     async def receive(self, round: corral.ServiceRound) -> None:
-        async for message in round:
-            key, token, value = json.loads(message.data)
-            if value is not None:
-                self.apply(key, (token, value))
-                await round.send(json.dumps([key, token, None]), to=message.sender)
-            elif (key, token) in self.confirmations:
-                self.confirmations[key, token].put_nowait(True)
+        try:
+            async with asyncio.TaskGroup() as sending:
+                async for message in round:
+                    key, token, value = json.loads(message.data)
+                    if value is not None:
+                        self.apply(key, (token, value))
+                        sending.create_task(round.send(json.dumps([key, token, None]), to=message.sender))
+                    elif (key, token) in self.confirmations:
+                        self.confirmations[key, token].put_nowait(True)
+        except* corral.RoundEnded:
+            pass  # The writer sends its entry again in the next round.
 
     async def put(self, key: str, value: str) -> None:
+        if len(json.dumps([key, value])) > ENTRY_MAX:
+            raise corral.OutOfRange(f"an entry has at most {ENTRY_MAX} characters")
         async with self.locks.lock(key) as held:
             while True:
                 with suppress(corral.RoundEnded):
@@ -67,20 +82,36 @@ class Store:
         return self.entries[key][1] if key in self.entries else None
 
 
+async def answer(store: Store, line: str) -> str | None:
+    match line.strip().split(maxsplit=2):
+        case ["put", key, value]:
+            await store.put(key, value)
+            return "stored"
+        case ["get", key]:
+            return await store.get(key)
+    return "use `put KEY VALUE` or `get KEY`"
+
+
+async def stay_member(cluster: corral.Cluster, store: Store) -> None:
+    while True:
+        store.service = await cluster.service("store", store, lockspaces=["store"])
+        store.has_joined.set()
+        print("ready", flush=True)
+        await store.service.ended()  # A restart of corrald ends the membership.
+
+
 async def main() -> None:
-    async with corral.connect() as cluster:
+    async with corral.connect() as cluster, asyncio.TaskGroup() as tasks:
         store = Store(await cluster.lockspace("store"))
-        async with await cluster.service("store", store, lockspaces=["store"]) as store.service:
-            print("ready", flush=True)
-            while line := await asyncio.to_thread(sys.stdin.readline):
-                match line.strip().split(maxsplit=2):
-                    case ["put", key, value]:
-                        await store.put(key, value)
-                        print("stored", flush=True)
-                    case ["get", key]:
-                        print(await store.get(key), flush=True)
-                    case _:
-                        print("use `put KEY VALUE` or `get KEY`", flush=True)
+        member = tasks.create_task(stay_member(cluster, store))
+        await store.has_joined.wait()
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            try:
+                print(await answer(store, line), flush=True)
+            except corral.ClusterError as error:
+                print("failed:", error, flush=True)
+        member.cancel()
+        await store.service.leave()
 
 
 if __name__ == "__main__":

@@ -125,7 +125,7 @@ class Cluster:
 
     def changes(self) -> AsyncIterator[Members]:
         """Yields what `members` returns, now and for each item of `watch`, with the nodes that have come and gone."""
-        return membership.changes(self._link)
+        return membership.Changes(self._link)
 
     async def fence(self, node: NodeId | str, reason: str = "", *, timeout: Seconds = membership.FENCE_SECONDS) -> None:
         """Has the node with this id or name fenced, and returns when it can do no harm any more. Raises ClusterError if

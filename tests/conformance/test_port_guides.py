@@ -11,8 +11,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from bench.common import corralds
 
 import corral
+from corral.client.ports import connection
 from corral.monitor.health import Thresholds, verdict_of
 from corral.monitor.snapshot import take_snapshot
 from corral.testing.service import Recorder
@@ -49,21 +51,68 @@ def say(process: subprocess.Popen[str], line: str = "") -> str:
     return process.stdout.readline().strip()
 
 
+def restart(nodes: rigs.Corralds, node: int) -> None:
+    command = [Path(sys.executable).with_name("corral"), "node", "restart", str(node), "--dir", nodes.layout.root]
+    subprocess.run(command, check=True, timeout=60)
+
+
 def test_the_server_and_the_client_of_the_guide(nodes: rigs.Corralds) -> None:
     serving, asking = programs_of("ports.md")
     with program(nodes, 1, serving) as server, program(nodes, 2, asking) as client:
         assert say(client) == "b'HELLO'"
-        joined, to_all, to_one, left = (say(server) for _ in range(4))
-        assert (f"pid={client.pid}" in joined, "to all" in to_all, "quorate=True" in to_one) == (True, True, True)
+        to_all, to_one, left = (say(server) for _ in range(3))
+        assert (f"pid={client.pid}" in left, "to all" in to_all, "quorate=True" in to_one) == (True, True, True)
         assert "reason='leave'" in left
 
 
-def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs.Corralds) -> None:
-    async def causes(cluster: corral.Cluster) -> list[tuple[int | None, str]]:
-        await asyncio.sleep(0.3)
-        checks = verdict_of(await take_snapshot(cluster), Thresholds(wait_seconds=0)).checks
-        return [(check.node, check.cause) for check in checks if "service" in check.cause]
+def test_a_restart_of_corrald_ends_the_sessions_but_not_the_changes(nodes: rigs.Corralds) -> None:
+    async def main() -> None:
+        async with (
+            corral.connect(nodes.layout.node(1).socket) as one,
+            corral.connect(nodes.layout.node(3).socket) as three,
+        ):
+            staying, before = await one.port("again"), await three.port("again")
+            old = (await anext(before)).peer
+            with pytest.raises(RuntimeError, match="belongs to the thread"):
+                await asyncio.to_thread(asyncio.run, before.send("elsewhere"))
+            changes = one.changes()
+            await anext(changes)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(changes), 0.05)
+            await asyncio.to_thread(restart, nodes, 3)
+            assert [await anext(staying) for _ in range(2)][1].reason == "node down"
+            assert (await anext(changes)).lost == (3,)
+            after = await three.port("again")
+            assert (await anext(after)).peer.session >> 36 != old.session >> 36
 
+    asyncio.run(main())
+
+
+def test_a_close_and_a_fence_report_a_corrald_that_stands_still(
+    monkeypatch: pytest.MonkeyPatch, nodes: rigs.Corralds
+) -> None:
+    async def main() -> None:
+        async with corral.connect(nodes.layout.node(1).socket) as one:
+            port = await one.port("still")
+            (pid,) = corralds(nodes.layout, 1)
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                ends = await asyncio.gather(port.close(), one.fence(99, timeout=0.05), return_exceptions=True)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            assert [type(each) for each in ends] == [corral.TimedOut] * 2
+
+    monkeypatch.setattr(connection, "CLOSE_SECONDS", 0.05)
+    asyncio.run(main())
+
+
+async def causes(cluster: corral.Cluster) -> list[tuple[int | None, str]]:
+    await asyncio.sleep(0.3)
+    checks = verdict_of(await take_snapshot(cluster), Thresholds(wait_seconds=0)).checks
+    return [(check.node, check.cause) for check in checks if "service" in check.cause]
+
+
+def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs.Corralds) -> None:
     async def fail(_round: object) -> None:
         raise KeyError("the log")
 
@@ -87,15 +136,35 @@ def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs
     asyncio.run(main())
 
 
+def test_health_names_the_member_that_misses_a_barrier(nodes: rigs.Corralds) -> None:
+    async def main() -> None:
+        async with (
+            corral.connect(nodes.layout.node(1).socket) as one,
+            corral.connect(nodes.layout.node(2).socket) as two,
+        ):
+            await two.service("meeting", Recorder())
+            joining = asyncio.ensure_future(one.service("meeting", Recorder(lambda round: round.barrier("all"))))
+            ((_, cause),) = await causes(one)
+            assert cause.endswith("on node 2 has not reached the barrier all")
+            joining.cancel()
+
+    asyncio.run(main())
+
+
 def test_the_store_of_the_guide_recovers_in_its_turn(nodes: rigs.Corralds) -> None:
     assert STORE.read_text() in programs_of("services.md")
     watching, _ = programs_of("nodes.md")
     with ExitStack() as stack, corral.sync.connect(nodes.layout.node(1).socket) as cluster:
         one, two, three = (stack.enter_context(program(nodes, node, STORE.read_text())) for node in (1, 2, 3))
-        watcher = stack.enter_context(program(nodes, 2, watching))
         assert [say(each) for each in (one, two, three)] == ["ready"] * 3
-        assert [say(watcher).split()[-1] for _ in range(4)] == ["up", "up", "up", "True"]
         assert (say(three, "put color light blue"), say(one, "get color")) == ("stored", "light blue")
+
+        assert {say(one, f"put key{number} {'x' * 3900}") for number in range(300)} == {"stored"}
+        assert say(one, f"put long {'x' * 4000}").startswith("failed: an entry has at most")
+        restart(nodes, 2)
+        assert (say(two), say(two, "get color")) == ("ready", "light blue")
+        watcher = stack.enter_context(program(nodes, 2, watching))
+        assert [say(watcher).split()[-1] for _ in range(4)] == ["up", "up", "up", "True"]
 
         two.send_signal(signal.SIGKILL)
         assert say(one, "put size 7") == "stored"

@@ -1,10 +1,13 @@
 """Ports and services on whole nodes: a seed of the campaign's body, with a planted bug for each promise."""
 
+import asyncio
+
 import pytest
 
 from corral.base.time import SECOND
 from corral.client.ports import service
-from corral.client.ports.rounds import Mail
+from corral.client.ports.rounds import Mail, ServiceRound
+from corral.ipc.ports import MESSAGES
 from corral.node.ports.members import ServiceMembers
 from corral.sim import harness
 from corral.sim.simulation import Simulation
@@ -64,16 +67,27 @@ def test_plant_a_service_starts_beside_its_locks(patch: pytest.MonkeyPatch) -> N
 
 
 @caught_by("SERVICE-3", test_programs_talk_and_recover_under_faults)
-def test_plant_early_messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
+def test_plant_late_messages_reach_the_next_round(patch: pytest.MonkeyPatch) -> None:
     right = service.Rounds.arrived
 
     def arrived(self, session, packet, quorate) -> None:
-        if packet.number == self._begun:
-            right(self, session, packet, quorate)
+        if packet.kind == MESSAGES:
+            packet.number = max(packet.number, self._over + 1)
+        right(self, session, packet, quorate)
 
     patch.setattr(service.Rounds, "arrived", arrived)
 
 
 @caught_by("SERVICE-4", test_programs_talk_and_recover_under_faults)
 def test_plant_one_arrival_opens_a_barrier(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Mail, "missing", lambda self, name, members: [] if name in self.barriers else members)
+    right = Mail.missing
+    patch.setattr(
+        Mail,
+        "missing",
+        lambda self, name, members: [] if name and name in self.barriers else right(self, name, members),
+    )
+
+
+@caught_by("SERVICE-5", test_programs_talk_and_recover_under_faults)
+def test_plant_a_start_waits_for_no_other_stop(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ServiceRound, "all_stopped", lambda _self: asyncio.sleep(0))

@@ -68,17 +68,19 @@ class Port(Protocol):
     def peers(self) -> tuple[Peer, ...]:
         """The other members now. The iteration may be behind."""
 
-    async def send(self, data: bytes | str, *, to: Peer | None = None, wait: bool = True) -> None:
+    async def send(
+        self, data: bytes | str, *, to: Peer | None = None, wait: bool = True, timeout: Seconds | None = None
+    ) -> None:
         """Queues a message for one member, or for all `peers`. While one of them has WINDOW bytes that it has not
-        taken, this waits, or raises Busy if `wait` is False. Raises NotMember if the session with `to` has ended. After
-        an error, nothing was sent."""
+        taken, this waits up to `timeout`, or raises Busy if `wait` is False. Raises NotMember if the session with `to`
+        has ended. After an error, nothing was sent."""
 
     async def request(self, to: Peer, data: bytes | str, *, timeout: Seconds = REQUEST_SECONDS) -> PortMessage:
         """Sends a message and returns the reply. After TimedOut, and after Disconnected when the session has ended, the
         peer may or may not have received it."""
 
     async def reply(self, request: PortMessage, data: bytes | str) -> None:
-        """Answers a request. The answer is dropped if its asker has gone or waits no longer."""
+        """Answers a request, without waiting for its asker. The answer is dropped if that waits no longer."""
 
     async def close(self) -> None:
         """Leaves the port. Peers get the queued messages before their PeerLeft."""

@@ -69,8 +69,8 @@ class Handler(Protocol):
         """Block new work at once. This can come in any state, also twice."""
 
     async def start(self, round: ServiceRound) -> None:
-        """Recover. The failed members are no longer `valid`, their nodes are fenced if those have failed, and the named
-        lockspaces and filesystems have recovered. A newer round cancels this coroutine."""
+        """Recover. All members have stopped. The failed ones are no longer `valid`, failed nodes are fenced, and the
+        named lockspaces and filesystems have recovered. A newer round cancels this coroutine."""
 
     def finish(self, round: ServiceRound) -> None:
         """All members have returned from `start`, so resume work."""
@@ -92,6 +92,9 @@ class Service(Protocol):
 
     async def running(self) -> ServiceRound:
         """Waits until a round has finished and this member is `valid`. Raises NotMember when the membership ends."""
+
+    async def ended(self) -> str:
+        """Waits until the membership is over, and returns the reason."""
 
     async def leave(self) -> None:
         """Stops the handler, and leaves without a failure. Every other end of a member counts as its failure."""

@@ -1,15 +1,16 @@
 """The membership for programs: the nodes, their changes, and the request to fence one (api/members.py)."""
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Final
+from typing import Final, Self, final
 
 from corral.api.members import Members, NodeInfo, NodeState
 from corral.base.arguments import check_seconds
 from corral.base.errors import ClusterError, NotMember, TimedOut
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.text import quoted
-from corral.base.time import MILLISECOND, SECOND, Seconds
+from corral.base.time import MILLISECOND, Seconds
 from corral.base.view import View
 from corral.client.link import Link
 from corral.client.retry import Unreachable
@@ -25,7 +26,45 @@ async def present(link: Link) -> Members:
     return _members(status, link.view, is_quorate=link.view is not None and link.view.quorate, is_active=link.active)
 
 
-async def changes(link: Link) -> AsyncIterator[Members]:
+@final
+class Changes:
+    """An iterator whose step runs in a task of its own, so that a cancelled wait for it loses nothing."""
+
+    def __init__(self, link: Link) -> None:
+        self._link: Final = link
+        self._changes: Final = _changes(link)
+        self._step: asyncio.Task[Members | ClusterError | None] | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Members:
+        if self._step is None:
+            if self._link.ended:
+                return await anext(self._changes)
+            self._step = self._link.world.spawn(self._next(), "wait for a change of the members")
+        step = self._step
+        await asyncio.wait([step])
+        self._step = None
+        result = None if step.cancelled() else step.result()
+        if isinstance(result, Members):
+            return result
+        raise result or StopAsyncIteration
+
+    async def aclose(self) -> None:
+        if self._step is not None:
+            self._step.cancel()
+            await asyncio.wait([self._step])
+        await self._changes.aclose()
+
+    async def _next(self) -> Members | ClusterError | None:
+        try:
+            return await anext(self._changes, None)
+        except ClusterError as error:
+            return error
+
+
+async def _changes(link: Link) -> AsyncGenerator[Members, None]:
     status = await MEMBERSHIP.ask(link)
     before: set[NodeIncarnation] = set()
     async for view, is_active in link.watch():
@@ -43,22 +82,27 @@ async def fence(link: Link, node: NodeId | str, reason: str, timeout: Seconds) -
     if isinstance(node, bool) or not isinstance(node, int | str):
         raise TypeError(f"node is the id or the name of a node, not {type(node).__name__}")
     check_seconds(timeout)
-    world = link.world
-    began = world.now()
-    nodes = (await MEMBERSHIP.ask(link)).nodes
-    victim = next((each.id for each in nodes if node != "" and node in (each.id, each.name)), None)
-    if victim is None:
-        raise ClusterError(f"the cluster has no node {quoted(node)}; `members()` lists its nodes")
-    earlier = (await FENCING.ask(link)).history
-    await link.ask("fence.node", node=victim, reason=reason or f"process {world.process.me.pid} asked for it")
-    while True:
-        state = await FENCING.ask(link)
-        if any(record.node == victim and record not in earlier for record in state.history):
-            return
-        if (world.now() - began) / SECOND >= timeout:
-            cause = state.waits_for or "`corral fence status` shows the progress"
-            raise TimedOut(f"node {victim} is not fenced after {timeout:g} s, and the request stays: {cause}")
-        await world.sleep_until(world.now() + FENCE_POLL_NS)
+    progress = "corrald has not confirmed the request"
+    try:
+        async with asyncio.timeout(timeout):
+            victim = _find(await MEMBERSHIP.ask(link), node)
+            state = earlier = await FENCING.ask(link)
+            await link.ask(
+                "fence.node", node=victim, reason=reason or f"process {link.world.process.me.pid} asked for it"
+            )
+            while not any(record.node == victim and record not in earlier.history for record in state.history):
+                progress = f"the request stays: {state.waits_for or '`corral fence status` shows the progress'}"
+                await link.world.sleep_until(link.world.now() + FENCE_POLL_NS)
+                state = await FENCING.ask(link)
+    except TimeoutError:
+        raise TimedOut(f"node {node} is not fenced after {timeout:g} s, and {progress}") from None
+
+
+def _find(status: MembershipState, node: NodeId | str) -> NodeId:
+    for each in status.nodes:
+        if node != "" and node in (each.id, each.name):
+            return each.id
+    raise ClusterError(f"the cluster has no node {quoted(node)}; `members()` lists its nodes")
 
 
 def _ids(members: set[NodeIncarnation]) -> tuple[NodeId, ...]:

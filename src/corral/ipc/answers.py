@@ -292,13 +292,15 @@ class DiskWait(msgspec.Struct, frozen=True):
 
 
 class ServiceWait(msgspec.Struct, frozen=True):
-    """A member of a service whose start has not returned. `cause` is a `ports.Delay`, and `detail` is foreign text."""
+    """A member of a service whose start has not returned. `cause` is a `ports.Delay`, and `detail` is foreign text.
+    `awaited` has the node and the pid of a member for which it waits."""
 
     service: str
     pid: int
     waited_ns: int
     cause: str
     detail: str
+    awaited: tuple[int, int] | None = None
 
 
 class DiskOfNode(msgspec.Struct, frozen=True):

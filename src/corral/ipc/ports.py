@@ -20,7 +20,7 @@ PORT_PREFIX: Final = "port/"
 
 GroupName = Annotated[str, msgspec.Meta(min_length=1, max_length=SERVICE_GROUP_MAX)]
 Text = Annotated[str, msgspec.Meta(max_length=WAITS_MAX)]
-Delay = Literal["failed", "handler", "members", "below"]  # The first ones are the more exact causes.
+Delay = Literal["failed", "handler", "below", "members"]  # The first ones are the more exact causes.
 
 # --- to corrald ------------------------------------------------------------------------------------------------------
 
@@ -47,11 +47,13 @@ class Started(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
 
 class Delayed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The start of a round waits for this cause from now on. After `failed`, corrald requests a new round."""
+    """The start of a round waits for this cause from now on. After `failed`, corrald requests a new round.
+    `awaited` has the node and the pid of a member for which this one waits."""
 
     round: int
     cause: Delay
     detail: Text
+    awaited: tuple[int, int] | None = None
 
 
 class Resumed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -99,6 +101,8 @@ REQUEST: Final = 2
 REPLY: Final = 3
 CREDIT: Final = 4
 BARRIER: Final = 5
+UNHEARD: Final = 6  # This answers a request to a member with `receive=False`.
+STOPPED: Final = ""  # The members reach the barrier of this name when they have stopped, before their start.
 ITEM_COST: Final = 32  # An item counts this much in a window, besides its bytes.
 
 

@@ -589,27 +589,32 @@ class ServicesWait(HealthFinding, frozen=True):
 
 
 class ServiceDelay(HealthFinding, frozen=True):
-    """The round of a program's service waits for the process `pid`. `delay` is a `ports.Delay`."""
+    """The round of a program's service waits for the process `pid`. `delay` is a `ports.Delay`. `awaited` has the
+    node and the pid of a member for which that process waits."""
 
     name: str
     seconds: float
     pid: int
     delay: str
     detail: str
+    awaited: tuple[int, int] | None
     kind: Literal["service"] = "service"
 
     def cause(self, site: Site, node: NodeId) -> str:
         process = f"process {self.pid} on {site.node(node)}"
+        if self.awaited is not None:
+            process = f"process {self.awaited[1]} on {site.node(self.awaited[0])}"
         cause = {
             "failed": f"the handler of {process} has failed: {self.detail}",
             "handler": f"the handler of {process} has not returned from its start",
-        }.get(self.delay, f"{process} waits for {self.detail}")
+        }.get(self.delay, f"{process} {'has not reached' if self.awaited else 'waits for'} {self.detail}")
         return f"service {self.name} has been stopped for {self.seconds:.0f} s, because {cause}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        return site.step(
-            node, "read the log of that program, and end it to let the others go on", f"ps -f -p {self.pid}"
-        )
+        if self.awaited is None and self.delay in ("below", "members"):
+            return site.step(node, "that process is not at fault; look for the cause", site.corral(node, "status"))
+        node, pid = self.awaited or (node, self.pid)
+        return site.step(node, "read the log of that program, and end it to let the others go on", f"ps -f -p {pid}")
 
 
 class DeadlockFound(HealthFinding, frozen=True):

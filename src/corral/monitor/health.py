@@ -412,7 +412,7 @@ def _program_services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     waits.sort(key=lambda each: order.index(each[1].cause) if each[1].cause in order else len(order), reverse=True)
     long = {wait.service: (node, wait) for node, wait in waits if wait.waited_ns >= thresholds.wait_seconds * SECOND}
     for name, (node, wait) in sorted(long.items()):
-        delay = findings.ServiceDelay(name, wait.waited_ns / SECOND, wait.pid, wait.cause, wait.detail)
+        delay = findings.ServiceDelay(name, wait.waited_ns / SECOND, wait.pid, wait.cause, wait.detail, wait.awaited)
         yield CheckCode.LONG_WAIT, node, delay
 
 

@@ -81,7 +81,7 @@ class Switch:
         self._closing: Final[set[int]] = set()  # These members have left, and their last packets wait.
         self._ports: Final[dict[str, dict[int, Member]]] = {}  # by name and session
         self._links: Final[dict[NodeId, NodeLink]] = {}
-        self._sessions = 0
+        self._sessions = me.incarnation % (1 << 24) << 36  # A program may still have sessions of an earlier corrald.
 
     def nodes_with_members(self) -> list[MemberId]:
         return [link.peer for link in self._links.values() if link.members]

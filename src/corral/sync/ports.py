@@ -32,8 +32,10 @@ class Port:
     def peers(self) -> tuple[Peer, ...]:
         return self._loop.call(_peers(self._port))
 
-    def send(self, data: bytes | str, *, to: Peer | None = None, wait: bool = True) -> None:
-        self._loop.call(self._port.send(data, to=to, wait=wait))
+    def send(
+        self, data: bytes | str, *, to: Peer | None = None, wait: bool = True, timeout: Seconds | None = None
+    ) -> None:
+        self._loop.call(self._port.send(data, to=to, wait=wait, timeout=timeout))
 
     def request(self, to: Peer, data: bytes | str, *, timeout: Seconds = REQUEST_SECONDS) -> PortMessage:
         return self._loop.call(self._port.request(to, data, timeout=timeout))

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from corral.api.group import LEAVE
 from corral.api.port import MESSAGE_MAX, WINDOW, PeerJoined, PeerLeft, PortMessage
-from corral.base.errors import Busy, Disconnected, NotMember, TimedOut
+from corral.base.errors import Busy, ClusterError, Disconnected, NotMember, TimedOut
 from corral.testing.suite import Check, Maker, eventually, raised
 
 
@@ -86,6 +86,7 @@ async def a_full_window_delays_only_its_own_session(maker: Maker) -> None:
         slow, quick = await second.port("window"), await second.port("window")
         peer = await _peer(one, slow)
         sent = await _fill(one, peer)
+        assert await raised(one.send(b"-1", to=peer, timeout=0.05), TimedOut), "a send has no time limit"
         waiting = asyncio.ensure_future(one.send(b"%d" % sent, to=peer))
         await one.send(b"past", to=await _peer(one, quick))
         assert (await _messages(quick, 1))[0].data == b"past", "a slow peer delays another one"
@@ -114,6 +115,19 @@ async def each_request_gets_its_own_reply(maker: Maker) -> None:
         for request in reversed(await _messages(two, 10)):
             await two.reply(request, b"to " + request.data)
         assert [each.data for each in await asking] == [b"to %d" % number for number in range(10)], "replies are mixed"
+
+
+async def a_reply_passes_a_full_window(maker: Maker) -> None:
+    async with maker(1) as first, maker(2) as second, await first.port("past") as one:
+        two = await second.port("past")
+        peer = await _peer(two, one)
+        await _fill(one, await _peer(one, two))
+        asking = asyncio.gather(*(two.request(peer, b"") for _ in range(12)))
+        for request in await _messages(one, 12):
+            await one.reply(request, bytes(MESSAGE_MAX))
+        assert {len(each.data) for each in await asking} == {MESSAGE_MAX}, "a reply has changed"
+        deaf = await _peer(one, await second.port("past", receive=False))
+        assert await raised(asyncio.wait_for(one.request(deaf, b""), 10), ClusterError), "a request waits in vain"
 
 
 async def a_request_ends_with_its_time_or_its_session(maker: Maker) -> None:
@@ -146,6 +160,7 @@ CHECKS: Final = (
     Check(a_full_window_delays_only_its_own_session),
     Check(a_waiting_sender_learns_that_its_peer_has_left),
     Check(each_request_gets_its_own_reply),
+    Check(a_reply_passes_a_full_window),
     Check(a_request_ends_with_its_time_or_its_session),
     Check(a_message_has_its_limit),
 )

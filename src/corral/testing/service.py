@@ -56,6 +56,7 @@ async def each_change_is_a_round_with_stable_slots(maker: Maker) -> None:
         assert (alone.slot, alone.left, alone.failed) == (1, (one.me,), ()), f"the round after a leave is {alone}"
         assert (handler.calls[-1], one.valid, two.valid) == ("stop", False, True), "a member runs after it has left"
         assert await raised(one.running(), NotMember), "a member that has left waits for a round"
+        await one.ended()
         await two.leave()
 
 

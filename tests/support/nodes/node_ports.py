@@ -4,7 +4,7 @@
 
 Each node has a worker with locks, and a program of `corral.connect()` that outlives its corrald. The program is a
 member of a port, and of a service above the workers' lockspace. Its handler sometimes raises or is slow, and it
-sometimes leaves or gives up. PORT-1, PORT-2 and SERVICE-1 to SERVICE-4 are checked through the public interface.
+sometimes leaves or gives up. PORT-1, PORT-2 and SERVICE-1 to SERVICE-5 are checked through the public interface.
 """
 
 import asyncio
@@ -46,6 +46,7 @@ class Program:
         self.raises = False  # in its next start
         self.answered: dict[NodeId, int] = {}  # when each node has last replied
         self.tasks: list[asyncio.Task[None]] = []
+        self.me: MemberId | None = None
 
     async def run(self) -> None:
         while True:
@@ -128,6 +129,7 @@ class Program:
                 await self.pause(40)
 
     def stop(self) -> None:
+        self.nodes.in_round.pop(self.me, None)
         while self.tasks:
             self.tasks.pop().cancel()
 
@@ -141,6 +143,9 @@ class Program:
     async def recover(self, round: Any) -> None:
         self.nodes.check_failed({each.member for each in round.failed})
         self.nodes.check_below(self.number, round.id)
+        self.me, self.nodes.in_round[round.me] = round.me, round.id
+        if running := [each for each in round.member_ids if self.nodes.in_round.get(each, round.id) < round.id]:
+            raise Violation(f"SERVICE-5 {round.me} starts {round} before {running[0]} has stopped")
         self.tasks = [self.world.spawn(each(round), "talk in a round") for each in (self.speak, self.listen)]
         for step in range(2):
             await self.pause(2000 if self.chance(0.05) else 20)
@@ -179,6 +184,7 @@ class Nodes(Cluster):
         self.calm = False
         self.running: dict[NodeId, Program] = {}
         self.reached: dict[tuple[int, int], set[MemberId]] = {}
+        self.in_round: dict[MemberId | None, int] = {}  # from a start to the next stop
         super().__init__(sim, count, lock_worker)
 
     def install(self, number: NodeId) -> Machine:

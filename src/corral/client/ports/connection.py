@@ -2,11 +2,10 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Final, Protocol, final
 
 from corral.api.port import MESSAGE_MAX, Peer
-from corral.base.errors import ClusterError, OutOfRange, PeerError
+from corral.base.errors import ClusterError, OutOfRange, PeerError, TimedOut
 from corral.base.world import Connection, ConnectionHandler, World
 from corral.client.ports.outbox import Outbox, Session
 from corral.client.retry import Unreachable
@@ -45,7 +44,7 @@ class PortConnection:
         self._is_disowned = False
         self._others: list[Session] | None = None
         self._welcome: Final[asyncio.Future[wire.Welcome | ClusterError]] = world.future()
-        self._over: Final = asyncio.Event()
+        self.over: Final = asyncio.Event()
 
     @property
     def others(self) -> list[Session]:
@@ -67,6 +66,7 @@ class PortConnection:
         return welcome
 
     async def close(self) -> None:
+        """Raises TimedOut if corrald does not take the last messages."""
         if self._is_disowned:
             return
         if not self.is_closing:
@@ -75,9 +75,13 @@ class PortConnection:
             self.outbox.flush()
             self.end.send(wire.Close())
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_SECONDS):
-                    await self._over.wait()
+            async with asyncio.timeout(CLOSE_SECONDS):
+                await self.over.wait()
+        except TimeoutError:
+            raise TimedOut(
+                f"corrald has not confirmed a close in {CLOSE_SECONDS:g} s, so the last messages may be lost, and the "
+                "other members may see a failure; `corral health` shows the state of the node"
+            ) from None
         finally:
             self.end.close()
 
@@ -141,7 +145,7 @@ class PortConnection:
         if not self._welcome.done():
             self._welcome.set_result(Unreachable(reason))
         self._end_sessions()
-        self._over.set()
+        self.over.set()
         self._member.ended(reason)
 
 
@@ -150,7 +154,10 @@ def checked(data: bytes | bytearray | memoryview | str) -> bytes:
     if isinstance(data, str):
         data = data.encode()
     elif not isinstance(data, bytes):
-        data = bytes(memoryview(data))
+        try:
+            data = bytes(memoryview(data))
+        except TypeError:
+            raise TypeError(f"a message is bytes or text, not {type(data).__name__}") from None
     if len(data) > MESSAGE_MAX:
         raise OutOfRange(f"a message has at most {MESSAGE_MAX} bytes, not {len(data)}; send it in parts")
     return data

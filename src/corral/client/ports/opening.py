@@ -1,13 +1,14 @@
 """Opens the ports and services of one program, and ends them with its connection to the cluster."""
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.api.service import SERVICE_PREFIX, SLOTS_MAX, Handler
 from corral.base.arguments import check_name, to_integer
-from corral.base.errors import NotMember, OutOfRange
+from corral.base.errors import NotMember, OutOfRange, TimedOut
 from corral.base.ids import NAME_MAX
 from corral.base.text import quoted
 from corral.base.time import Instant
@@ -20,6 +21,8 @@ from corral.client.retry import Retry, once
 from corral.ipc import ports as wire
 
 Lease = Callable[[wire.Welcome], Callable[[], Instant]]  # It returns the reader of a member's lease.
+
+log = logging.getLogger("corral")
 
 
 @final
@@ -50,6 +53,8 @@ class Ports:
         below = _groups(LOCKSPACE_PREFIX, lockspaces, "lockspaces") + _groups(
             FILESYSTEM_PREFIX, filesystems, "filesystems"
         )
+        if path := next((each for each in filesystems if each.startswith("/")), ""):
+            raise OutOfRange(f"{quoted(path)} is a path; give the name of the filesystem, as `corral status` shows it")
         request = wire.Open(SERVICE_PREFIX + name, to_integer(slots, "slots", 1, SLOTS_MAX), below)
 
         async def attempt() -> Service:
@@ -71,6 +76,8 @@ class Ports:
         opened, self._open = self._open, {}
         try:
             await asyncio.gather(*(connection.close() for connection, is_port in opened.items() if is_port))
+        except TimedOut as error:  # The close of the cluster must go on.
+            log.warning("%s", error)
         finally:
             for connection in opened:
                 connection.end.close(self._ended)

@@ -1,7 +1,8 @@
 """The sending side of a member: the windows of its sessions, its waiting senders, and the packets of one loop turn.
 
 Invariant:
-  PORT-4  A peer has at most WINDOW and one message that it has not taken. A full window delays no other session.
+  PORT-4  A peer has at most WINDOW and one message that it has not taken, besides replies.
+          A full window delays no other session.
 """
 
 import asyncio
@@ -21,12 +22,15 @@ PACKET_COST: Final = 32  # This covers the fields of a packet.
 
 @final
 class Session:
-    """`used` is the cost of what the peer has not taken. `owed` is that of what was taken here and not credited yet."""
+    """`used` is the cost of what the peer has not taken. `owed` is that of what was taken here and not credited yet.
+    `replies` is the way of replies to the same peer. It has no window, because the peer has asked for them."""
 
-    __slots__ = ("alone", "is_open", "owed", "peer", "used", "waiting")
+    __slots__ = ("alone", "has_window", "is_open", "owed", "peer", "replies", "used", "waiting")
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: Peer, *, has_window: bool = True) -> None:
         self.peer: Final = peer
+        self.has_window: Final = has_window
+        self.replies: Final[list[Session]] = [Session(peer, has_window=False)] if has_window else []
         self.alone: Final[list[Session]] = [self]  # These are the targets of a message to this peer.
         self.is_open = True
         self.used = 0
@@ -132,6 +136,8 @@ class Outbox:
         self._advance(stalled)
 
     def ended(self, session: Session) -> None:
+        for replies in session.replies:
+            self.ended(replies)
         session.is_open, session.used = False, 0
         self._stalled.pop(session, None)
         waiting = list(session.waiting)
@@ -158,7 +164,7 @@ class Outbox:
     def _use(self, targets: list[Session], cost: int) -> None:
         self._unsent += cost
         for session in targets:
-            if session.is_open:
+            if session.is_open and session.has_window:
                 session.used += cost
 
     def _advance(self, sessions: list[Session]) -> None:

@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from threading import get_ident
 from types import TracebackType
 from typing import Final, Self, final
 
-from corral.api.port import REQUEST_SECONDS, Peer, PeerJoined, PeerLeft, PortItem, PortMessage
+from corral.api.port import REQUEST_SECONDS, WINDOW, Peer, PeerJoined, PeerLeft, PortItem, PortMessage
 from corral.base.arguments import check_seconds
-from corral.base.errors import Busy, Disconnected, NotMember, TimedOut
+from corral.base.errors import Busy, ClusterError, Disconnected, NotMember, TimedOut
 from corral.base.time import Seconds
 from corral.base.world import World
 from corral.client.ports.connection import PortConnection, checked
@@ -26,11 +28,12 @@ class Port:
     def __init__(self, world: World, name: str, *, receive: bool) -> None:
         self.name: Final = name
         self._world: Final = world
+        self._thread: Final = get_ident()
         self._receive: Final = receive
         self._connection: Final = PortConnection(world, _Events(self))
         self._outbox: Final = self._connection.outbox
         self._inbox: Final[Inbox[PortItem]] = Inbox(self._outbox)
-        self._requests: Final[dict[Session, dict[int, asyncio.Future[PortMessage | None]]]] = {}
+        self._requests: Final[dict[Session, dict[int, asyncio.Future[PortMessage | ClusterError]]]] = {}
         self._last_request = 0
 
     @property
@@ -42,17 +45,28 @@ class Port:
         """The other members now. The iteration may be behind."""
         return tuple(session.peer for session in self._connection.others)
 
-    async def send(self, data: bytes | str, *, to: Peer | None = None, wait: bool = True) -> None:
+    async def send(
+        self, data: bytes | str, *, to: Peer | None = None, wait: bool = True, timeout: Seconds | None = None
+    ) -> None:
         """Queues a message of up to 1 MiB for one member, or for all `peers`. While one of them has not taken its
-        earlier messages, this waits, or raises Busy with `wait=False`. Raises NotMember if `to` has left."""
+        earlier messages, this waits up to `timeout`, or raises Busy with `wait=False`. Raises NotMember if `to` has
+        left. After each of these errors, nothing was sent."""
         content = checked(data)
+        if timeout is not None:
+            check_seconds(timeout)
         self._check_open()
         targets = self._connection.others if to is None else self._session(to).alone
         if not targets or self._outbox.try_add(targets, wire.MESSAGES, 0, content):
             return
         if not wait:
             raise Busy(f"earlier messages to port {self.name} have not been taken yet; send this one later")
-        if not await self._outbox.add(targets, wire.Packet(wire.MESSAGES, 0, [content])):
+        sent = self._outbox.enqueue(targets, wire.Packet(wire.MESSAGES, 0, [content]))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._outbox.wait_sent(targets, sent)
+        if sent.cancelled():
+            raise TimedOut(f"a message to port {self.name} has waited {timeout:g} s for {_slowest(targets)}")
+        if not sent.result():
             self._check_open()
             if to is not None:
                 raise NotMember(self._gone(to))
@@ -65,7 +79,7 @@ class Port:
         self._check_open()
         session = self._session(to)
         number = self._last_request = self._last_request + 1
-        answer: asyncio.Future[PortMessage | None] = self._world.future()
+        answer: asyncio.Future[PortMessage | ClusterError] = self._world.future()
         pending = self._requests.setdefault(session, {})
         pending[number] = answer
         try:
@@ -77,12 +91,13 @@ class Port:
             raise TimedOut(f"member {to.member} of port {self.name} has not replied in {timeout:g} s") from None
         finally:
             del pending[number]
-        if reply is None:
-            raise Disconnected(f"{self._gone(to)}; it may or may not have received the request")
+        if isinstance(reply, ClusterError):
+            raise reply
         return reply
 
     async def reply(self, request: PortMessage, data: bytes | str) -> None:
-        """Answers a message whose `request` is not 0. The answer is dropped if the asker has gone."""
+        """Answers a message whose `request` is not 0. This waits for the network, but not for the asker. The answer
+        is dropped if the asker has gone."""
         content = checked(data)
         if not isinstance(request, PortMessage) or not request.request:
             raise ValueError("only a message of `request` has a reply; answer another one with `send`")
@@ -90,11 +105,12 @@ class Port:
         session = self._connection.sessions.get(request.sender.session)
         if session is None or session.peer != request.sender:
             return
-        if not self._outbox.try_add(session.alone, wire.REPLY, request.request, content):
-            await self._outbox.add(session.alone, wire.Packet(wire.REPLY, request.request, [content]))
+        if not self._outbox.try_add(session.replies, wire.REPLY, request.request, content):
+            await self._outbox.add(session.replies, wire.Packet(wire.REPLY, request.request, [content]))
 
     async def close(self) -> None:
-        """Leaves the port after the queued messages. Items that have arrived can still be taken."""
+        """Leaves the port after the queued messages. Items that have arrived can still be taken. Raises TimedOut if
+        corrald stands still."""
         await self._connection.close()
 
     def __aiter__(self) -> AsyncIterator[PortItem]:
@@ -105,6 +121,8 @@ class Port:
             if self._connection.is_closing:
                 raise StopAsyncIteration
             self._check_open()
+            if not self._receive:
+                raise ValueError(f"port {self.name} was opened with `receive=False`, so it has no items")
             await self._inbox.wait()
         return item
 
@@ -121,7 +139,9 @@ class Port:
         if connection.is_closing:
             raise NotMember(f"this program has closed port {self.name}")
         if connection.end.reason:
-            raise NotMember(f"port {self.name} has ended: {connection.end.reason}; open it again")
+            raise NotMember(f"port {self.name} has ended: {connection.end.reason}")
+        if get_ident() != self._thread:
+            raise RuntimeError("a port belongs to the thread that opened it; corral.sync is for several threads")
 
     def _session(self, peer: object) -> Session:
         if not isinstance(peer, Peer):
@@ -144,7 +164,13 @@ class Port:
     def _end_requests(self, session: Session) -> None:
         for answer in self._requests.pop(session, {}).values():
             if not answer.done():
-                answer.set_result(None)
+                gone = self._gone(session.peer)
+                answer.set_result(Disconnected(f"{gone}; it may or may not have received the request"))
+
+
+def _slowest(targets: list[Session]) -> str:
+    full = [session.peer for session in targets if session.used >= WINDOW]
+    return f"process {full[0].pid} on node {full[0].node} to take its messages" if full else "earlier messages to leave"
 
 
 @final
@@ -166,12 +192,18 @@ class _Events:
         if packet.kind in (wire.MESSAGES, wire.REQUEST):
             number = packet.number if packet.kind == wire.REQUEST else 0
             port._keep([PortMessage(data, peer, quorate, number) for data in packet.items], session, cost)
+            if number and not port._receive:  # If the network is full, the asker waits for its time limit.
+                port._outbox.try_add(session.replies, wire.UNHEARD, number, b"")
             return
-        port._outbox.taken_here(session, cost)
-        if packet.kind == wire.REPLY and packet.items and session in port._requests:
-            answer = port._requests[session].get(packet.number)
-            if answer is not None and not answer.done():
-                answer.set_result(PortMessage(packet.items[0], peer, quorate))
+        answer = port._requests.get(session, {}).get(packet.number)
+        if answer is None or answer.done():
+            return
+        if packet.kind == wire.REPLY and packet.items:
+            answer.set_result(PortMessage(packet.items[0], peer, quorate))
+        elif packet.kind == wire.UNHEARD:
+            answer.set_result(
+                ClusterError(f"member {peer.member} of port {port.name} has `receive=False`; ask another")
+            )
 
     def round_changed(self, message: wire.Stop | wire.Start | wire.Finish) -> None:
         """A port has no rounds."""

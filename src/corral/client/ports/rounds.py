@@ -3,6 +3,7 @@
 Invariants:
   SERVICE-3  A member receives in a round a beginning of what each other member has sent to it in that round.
   SERVICE-4  No member passes a barrier before every member of the round has reached it.
+  SERVICE-5  No member starts a round before every member of it has stopped its earlier one.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Final, final
 
+from corral.api.port import Peer
 from corral.api.service import RoundMessage
 from corral.base.arguments import check_name, check_seconds
 from corral.base.errors import NotMember, RoundEnded, TimedOut
@@ -21,6 +23,7 @@ from corral.client.ports.inbox import Inbox
 from corral.client.ports.outbox import Outbox, Session, cost_of_items
 from corral.ipc import ports as wire
 
+Waits = Callable[[str, Peer | None], None]
 Arrival = tuple[bytes, Session, int]  # This is the data of a member at a barrier, with its session and cost.
 
 
@@ -72,11 +75,9 @@ class Mail:
 @final
 class ServiceRound:
     """Implements `api.service.ServiceRound`. It sends only in the `sessions` of its start, which decides SERVICE-3.
-    `waits(text)` reports for which members it waits, or with an empty text that the wait is over."""
+    `waits(barrier, peer)` reports a member that has not reached a barrier, or with an empty text the end of that."""
 
-    def __init__(
-        self, round: Round, me: MemberId, sessions: dict[MemberId, Session], mail: Mail, waits: Callable[[str], None]
-    ) -> None:
+    def __init__(self, round: Round, me: MemberId, sessions: dict[MemberId, Session], mail: Mail, waits: Waits) -> None:
         self.id: Final = round.id
         self.members: Final = round.members
         self.failed: Final = round.failed
@@ -107,6 +108,8 @@ class ServiceRound:
         """Queues a message of up to 1 MiB for one member, or for all others. Raises RoundEnded."""
         content = checked(data)
         self._check()
+        if to is not None and not isinstance(to, MemberId):
+            raise TypeError(f"`to` is one of the `member_ids` of the round, not a {type(to).__name__}")
         if to is not None and to not in self._sessions:
             raise NotMember(f"{to!r} is not among the `member_ids` of {self._round}")
         targets = self._others if to is None else self._sessions[to].alone
@@ -128,6 +131,13 @@ class ServiceRound:
         content = checked(data)
         if timeout is not None:
             check_seconds(timeout)
+        return await self._barrier(name, content, timeout)
+
+    async def all_stopped(self) -> None:
+        """Returns when every member has called this, after its stop. This decides SERVICE-5."""
+        await self._barrier(wire.STOPPED, b"", None)
+
+    async def _barrier(self, name: str, content: bytes, timeout: Seconds | None) -> dict[MemberId, bytes]:
         self._check()
         if name in self._waiting:
             raise ValueError(f"another task of this member waits at the barrier {name}; use another name")
@@ -135,19 +145,22 @@ class ServiceRound:
         self._waiting.add(name)
         try:
             async with asyncio.timeout(timeout):
-                self._waits(f"the other members at the barrier {name}")
                 if name not in self._reached:
                     await self._send(self._others, wire.Packet(wire.BARRIER, self.id, [key, content]), name)
-                while self._mail.missing(key, others):
+                awaited = None
+                while missing := self._mail.missing(key, others):
+                    if awaited != missing[0]:
+                        awaited = missing[0]
+                        self._waits(f"the barrier {name}" if name else "its start", self._sessions[awaited].peer)
                     self._mail.changed.clear()
                     await self._mail.changed.wait()
                     self._check()
         except TimeoutError:
-            missing = ", ".join(map(str, self._mail.missing(key, others))) or "a member with unread messages"
-            raise TimedOut(f"the barrier {name} has waited {timeout:g} s for {missing}") from None
+            late = ", ".join(map(str, self._mail.missing(key, others))) or "a member with unread messages"
+            raise TimedOut(f"the barrier {name} has waited {timeout:g} s for {late}") from None
         finally:
             self._waiting.discard(name)
-            self._waits("")
+            self._waits("", None)
         return dict(sorted((self._mail.pass_barrier(key) | {self.me: self._reached.pop(name)}).items()))
 
     def __aiter__(self) -> AsyncIterator[RoundMessage]:
@@ -159,13 +172,13 @@ class ServiceRound:
         except RoundEnded:
             raise StopAsyncIteration from None
 
-    async def _send(self, targets: list[Session], packet: wire.Packet, barrier: str = "") -> None:
+    async def _send(self, targets: list[Session], packet: wire.Packet, barrier: str | None = None) -> None:
         """A member that has gone gets nothing, because its failure ends this round soon."""
         sent = self._mail.outbox.enqueue(targets, packet)
         try:
             await self._mail.outbox.wait_sent(targets, sent)
         finally:
-            if barrier and not sent.cancelled():
+            if barrier is not None and not sent.cancelled():
                 self._reached[barrier] = packet.items[1]
         self._check()
 

@@ -1,11 +1,14 @@
 """A program as a member of a service: it runs the handler in the rounds that corrald announces (api/service.py)."""
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Callable
+from functools import partial
 from types import TracebackType
 from typing import Final, Self, final
 
+from corral.api.port import Peer
 from corral.api.service import Handler
 from corral.base.errors import NotMember
 from corral.base.ids import MemberId
@@ -92,10 +95,16 @@ class Rounds:
         async with self._in_handler:  # An earlier start may outlive its cancellation.
             sessions = await self._wait_sessions(round)
             mail, me = self._mail_of(round.id), self.connection.own.peer.member
-            started = ServiceRound(round, me, sessions, mail, lambda text: self._waits(round.id, text))
+            started = ServiceRound(round, me, sessions, mail, partial(self._waits, round.id))
             try:
                 self._handler.stop()
-                await self._handler.start(started)
+            except Exception as error:
+                return self._failed(round.id, "stop", error)
+            try:
+                await started.all_stopped()
+                if not inspect.isawaitable(starting := self._handler.start(started)):
+                    raise TypeError("the method start of a handler is a coroutine, so define it with `async`")
+                await starting
             except Exception as error:
                 self._failed(round.id, "start", error)
             except asyncio.CancelledError as error:
@@ -138,10 +147,11 @@ class Rounds:
         log.error("service %s: the handler has raised an exception in %s", self.name, method, exc_info=error)
         self.connection.end.send(wire.Delayed(round_id, "failed", excerpt(f"{error!r} in {method}", WAITS_MAX // 2)))
 
-    def _waits(self, round_id: int, text: str) -> None:
+    def _waits(self, round_id: int, text: str, peer: Peer | None = None) -> None:
         if self._started is None and round_id > self._over:
             cause: wire.Delay = "members" if text else "handler"
-            self.connection.end.send(wire.Delayed(round_id, cause, excerpt(text, WAITS_MAX // 2)))
+            awaited = None if peer is None else (peer.node, peer.pid)
+            self.connection.end.send(wire.Delayed(round_id, cause, excerpt(text, WAITS_MAX // 2), awaited))
 
     def _mail_of(self, round_id: int) -> Mail:
         if round_id not in self._mail:
@@ -196,6 +206,11 @@ class Service:
                 return rounds.finished
             else:
                 await self._world.sleep_until(self._world.now() + LEASE_POLL_NS)
+
+    async def ended(self) -> str:
+        """Waits until the membership is over, for example by a restart of corrald, and returns the reason."""
+        await self._connection.over.wait()
+        return self._connection.end.reason
 
     async def leave(self) -> None:
         """Stops the handler, and leaves without a failure. A second call does nothing."""

@@ -9,7 +9,7 @@ Invariants:
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple, final
+from typing import Final, NamedTuple, final, get_args
 
 from corral.api.cman import LEVEL_USER
 from corral.api.service import SERVICE_PREFIX
@@ -67,6 +67,7 @@ class ServiceMember:
         self.is_held = False  # The Start of `round` waits for the groups below.
         self.since: Instant | None = None  # It has not completed a start since then.
         self.delay: tuple[wire.Delay, str] = "handler", ""
+        self.awaited: tuple[int, int] | None = None
         self.failing_since: Instant | None = None  # Its handler has raised then, and has not finished a round since.
         self.pause = PAUSE_MIN
 
@@ -85,7 +86,7 @@ class ServiceMembers:
         self._is_closed = True
 
     def waits(self) -> list[ServiceWait]:
-        """Returns the members that delay their rounds, the longest first."""
+        """Returns the member with the most exact cause for each service that waits, the longest first."""
         now, found = self._world.now(), []
         for member in self._members.values():
             if member.since is not None and member.round is not None:
@@ -93,8 +94,10 @@ class ServiceMembers:
                 if member.is_held:
                     cause, detail = "below", ", ".join(self._below(member))
                 name = member.group.removeprefix(SERVICE_PREFIX)
-                found.append(ServiceWait(name, member.pid, now - member.since, cause, excerpt(detail, WAITS_MAX)))
-        return sorted(found, key=lambda each: -each.waited_ns)[:WAITS_SHOWN]
+                detail, awaited = excerpt(detail, WAITS_MAX), member.awaited if cause == "members" else None
+                found.append(ServiceWait(name, member.pid, now - member.since, cause, detail, awaited))
+        most_exact = {each.service: each for each in sorted(found, key=_exactness)}
+        return sorted(most_exact.values(), key=lambda each: -each.waited_ns)[:WAITS_SHOWN]
 
     # --- from the programs -------------------------------------------------------------------------------------------
 
@@ -135,7 +138,7 @@ class ServiceMembers:
             self._world.call_at(now + member.pause, lambda: self._repeat(member, message.round))
             member.pause = min(2 * member.pause, PAUSE_MAX)
         if message.cause == "failed" or member.delay[0] != "failed":  # The exception stays the cause in later rounds.
-            member.delay = message.cause, message.detail
+            member.delay, member.awaited = (message.cause, message.detail), message.awaited
 
     def _repeat(self, member: ServiceMember, round_id: int) -> None:
         """Requests a round with the same members. Coordinators of all versions begin one for a lost session."""
@@ -186,6 +189,10 @@ class ServiceMembers:
             if member.delay[0] != "failed":
                 member.delay = "handler", ""
             member.end.send(wire.Start(member.round))
+
+
+def _exactness(wait: ServiceWait) -> tuple[int, int]:
+    return -get_args(wire.Delay).index(wait.cause), wait.waited_ns
 
 
 def _runs(member: ServiceMember, round_id: int) -> bool:

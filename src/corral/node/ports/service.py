@@ -40,7 +40,7 @@ class PortService:
         self.services: Final = services
         self.is_quorate: Final = is_quorate
         self.last_number = 0
-        self._is_closed = False
+        self.is_closed = False
         self.members: Final[dict[int, PortCaller]] = {}
         self.callers: Final[dict[PortCaller, None]] = {}
         self._world: Final = world
@@ -49,7 +49,7 @@ class PortService:
     def accept(self, connection: Connection) -> "PortCaller":
         caller = PortCaller(self, connection)
         self.callers[caller] = None
-        if self._is_closed:
+        if self.is_closed:
             caller.end.close()  # The program tries again, and may reach the next corrald.
         elif len(self.callers) > CALLERS_MAX:
             caller.end.refuse(f"the programs of this node have {MEMBERS_MAX} ports and services open; close one first")
@@ -60,7 +60,7 @@ class PortService:
         return pipe.join(handler, self.accept, Credentials(self._world.process.me.pid, 0, 0))
 
     def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         self.services.close()
         for caller in list(self.callers):
             caller.connection.close()
@@ -124,7 +124,8 @@ class PortCaller:
 
     def _close(self, *, clean: bool) -> None:
         service = self._service
-        if service.members.pop(self._number, None) is not None:
+        # If corrald ends, the program may still run. So the other nodes report NODE_DOWN for it.
+        if service.members.pop(self._number, None) is not None and not service.is_closed:
             service.switch.close(self._number, clean=clean)
             if self._member is not None:
                 service.services.depart(self._member, clean=clean)
