@@ -26,6 +26,7 @@ CUTS: Final = "a network that can be cut"
 
 SECONDS: Final = 20.0  # for each step
 SILENCE_SECONDS: Final = 2.0  # An attempt without an answer is given up after this time.
+CUT_SECONDS: Final = 7.0  # A network may change its answer when it has noticed the cut.
 BLOCKED_SECONDS: Final = 2.0  # A call that takes longer has blocked.
 POLL_SECONDS: Final = 0.01
 INVALID: Final = ("", "no-port", ":7400", "host:70000", "::1:7400", "\udcff:7400")
@@ -187,9 +188,11 @@ async def a_machine_that_is_cut_off_does_not_refuse(maker: Maker) -> None:
     async with maker(1) as one, maker(2) as two:
         with closing(await one.transport.listen(f"{one.host}:0", ())) as listening:
             async with _connection(two, one, listening), one.cut():
-                for _ in range(2):  # The second attempt comes after the network may have noticed the cut.
+                end = time.monotonic() + CUT_SECONDS
+                while time.monotonic() < end:
                     error = await _failure(two, listening.address)
                     assert not isinstance(error, ConnectionRefusedError), "a live process is reported as gone"
+                    await asyncio.sleep(10 * POLL_SECONDS)
 
 
 async def hanging_up_does_not_wait_for_a_peer_that_does_not_read(maker: Maker) -> None:
