@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest import mock
 
 from corral.api.dlm import CR, EX, NOQUEUE, PR, Request
 from corral.api.lockproto import Mounting
@@ -26,6 +27,7 @@ from corral.libdlm.library import CLUSTER, LibraryDevice
 from corral.libdlm.locks import KernelLocks
 from corral.libdlm.provider import LockLibdlm, lockspace_name
 from corral.libdlm.space import KernelSpace
+from corral.localcluster.demo import story as demo_story
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
 from corral.locks.space import LockSpace
@@ -36,6 +38,7 @@ from corral.testing.suite import Lacking, eventually
 SHARED = Path("/mnt")
 LACKS = {dlm.RANGES, dlm.QUERIES, dlm.TOKENS, dlm.VALUE_SIZES, dlm.UNWRITTEN}
 DETECT = 3  # A guest has one slow processor for all its nodes.
+WORK_SECONDS = 20
 SECONDS = 60
 
 
@@ -244,8 +247,15 @@ def mounts() -> None:
 
 
 def demo() -> None:
-    timers = ("--set", f"detect={DETECT}", "--set", f"recover={5 * DETECT}")
-    assert "without FUSE" not in corral("demo", "--quick", "--lockproto", "lock_libdlm", *timers)
+    """Runs the steps and checks of `corral demo --quick --lockproto lock_libdlm`. The writers work for longer than in
+    that command, because they could end before the guest has started all programs and killed the node."""
+    timers = [("detect", str(DETECT)), ("recover", str(5 * DETECT))]
+    with mock.patch.object(demo_story, "QUICK_WORK_SECONDS", WORK_SECONDS):
+        steps = demo_story.Demo(
+            Path.cwd(), lambda _what, _result: None, print, fuse=True, quick=True, over="native",
+            lockproto="lock_libdlm", assignments=timers,
+        )  # fmt: skip
+    steps.run()
     assert lockspaces(), "the kernel keeps the lockspace of a killed mount"
 
 
