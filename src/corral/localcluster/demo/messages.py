@@ -34,6 +34,7 @@ async def talk(socket: str, name: str, directory: Path, seconds: float) -> None:
             complete = asyncio.Event()
             reading = asyncio.create_task(_read(group, received, complete))
             await complete.wait()
+            (directory / f"{name}.begun").touch()
             await _send(group, name, sent, time.monotonic() + seconds)
             await asyncio.sleep(QUIET_SECONDS)
             reading.cancel()
@@ -75,6 +76,11 @@ class Talkers:
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
+
+    def waiting(self) -> list[str]:
+        """Names the programs that have not seen the whole group yet. After a kill, they would wait for ever."""
+        begun = {path.stem for path in self._directory.glob("*.begun")}
+        return [f"the sender on node {node}" for node in self._processes if f"n{node}" not in begun]
 
     def check(self, survivors: Iterable[NodeId], seconds: float) -> str:
         """Waits until the programs have ended. Raises Failed unless the survivors have the same messages in the same

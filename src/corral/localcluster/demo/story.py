@@ -189,7 +189,7 @@ class Demo:
     def _wait_for_writers(self) -> None:
         acknowledged = self._writers.acknowledged
         deadline = time.monotonic() + BEGIN_SECONDS
-        while idle := sorted(set(self._writers.processes) - set(acknowledged.at)):
+        while idle := sorted(set(self._writers.processes) - set(acknowledged.at)) + self._talkers.waiting():
             if time.monotonic() > deadline or acknowledged.stopped:
                 raise Failed(
                     f"{', '.join(idle)} had nothing acknowledged in {BEGIN_SECONDS:g} s {acknowledged.stopped}"
