@@ -1,6 +1,7 @@
-"""Runs in the guest: three corralds on a real bearer, with hosts that are only names. A lock's holder is cut off."""
+"""Runs in the guest: three corralds move from TCP to a real bearer of TIPC. Then the holder of a lock is cut off."""
 
 import asyncio
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -36,20 +37,48 @@ async def lock_on_node_3(layout: Layout) -> None:
     print("node 3 has joined again, and has the lock")
 
 
+def config(*arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", "from corral.cli.main import main; main()", "config", *map(str, arguments)]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+
+
+def require_done(*arguments: object) -> None:
+    done = config(*arguments)
+    assert done.returncode == 0, done.stdout
+
+
+def start(cluster: LocalCluster, *nodes: int) -> None:
+    for node in nodes:
+        with on_node(node):
+            cluster.start(node)
+    cluster.wait_ready(HOSTS, SECONDS)
+
+
+def move_to_tipc(cluster: LocalCluster) -> None:
+    """After the first change, the stored record has a configuration with TCP, which the moved file must overrule."""
+    layout = cluster.layout
+    require_done("set", "recover=16", "--dir", layout.root)
+    refusal = config("set", "comm.provider=tipc", "--dir", layout.root).stdout
+    assert "corral config move" in refusal, refusal
+    for node in HOSTS:
+        cluster.stop(node)
+    names = [f"node.{node}.address={host}:7400" for node, host in HOSTS.items()]
+    require_done("move", "--file", layout.config, "comm.provider=tipc", *names)
+    start(cluster, *HOSTS)
+    require_done("set", "recover=15", "--dir", layout.root)
+    assert (layout.load().version, layout.load().comm.provider) == (2, "tipc")
+    print("the cluster has moved from tcp to tipc, where its hosts are only names")
+
+
 def main() -> None:
     layout = Layout(Path(sys.argv[1]))
-    addresses = [(f"node.{node}.address", f"{host}:7400") for node, host in HOSTS.items()]
-    config = make(layout, len(HOSTS), detect=3, transport="tipc", assignments=addresses)
-    cluster = LocalCluster(layout, config, print)
+    addresses = [(f"node.{node}.address", f"192.0.2.{node}:7400") for node in HOSTS]
+    cluster = LocalCluster(layout, make(layout, len(HOSTS), detect=3, assignments=addresses), print)
     try:
-        for node in HOSTS:
-            with on_node(node):
-                cluster.start(node)
-        cluster.wait_ready(HOSTS, SECONDS)
+        start(cluster, *HOSTS)
+        move_to_tipc(cluster)
         asyncio.run(hand_over(layout))
-        with on_node(3):
-            cluster.start(3)
-        cluster.wait_ready(HOSTS, SECONDS)
+        start(cluster, 3)
         asyncio.run(lock_on_node_3(layout))
     finally:
         for node in HOSTS:

@@ -237,8 +237,8 @@ def unset(keys: Sequence[str], dry_run: bool, directory: Path) -> None:
 @click.option("--file", type=click.Path(path_type=Path), default="/etc/corral/cluster.toml", show_default=True)
 @click.pass_obj
 def move(socket: str, assignments: Sequence[str], file: Path) -> None:
-    """Change addresses in the file of a stopped cluster whose old addresses no longer work. Then copy the file to all
-    nodes.
+    """Change the transport in the file of a stopped cluster, or addresses that no longer work. Then copy the file to
+    all nodes.
 
     \b
     corral config move node.1.address=192.0.2.21:7400 node.2.address=192.0.2.22:7400"""

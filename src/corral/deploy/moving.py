@@ -1,7 +1,7 @@
-"""Writes new addresses into the cluster.toml of a cluster that is stopped (docs/guide/change-settings.md).
+"""Writes new addresses or another transport into the cluster.toml of a stopped cluster (docs/guide/change-settings.md).
 
 The file keeps its version and gets a valid checksum. corrald then prefers it to that version in its quorum record,
-because the two differ only in addresses (`node/stored.py`).
+because the two differ only in these (`node/stored.py`).
 """
 
 import asyncio
@@ -9,13 +9,15 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from corral.asking import is_served
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.deploy import edits
-from corral.node.config import ClusterConfig, load
+from corral.node.config import ClusterConfig, CommTable, load, require_installed
 from corral.node.configtext import is_edited, stamped
 from corral.node.revisions.rewrite import rewritten
-from corral.node.stored import differ_only_in_addresses
+from corral.node.stored import differ_only_in_network
 from corral.real.atomic import write_file
 
 
@@ -33,12 +35,16 @@ def move(path: Path, assignments: Iterable[tuple[str, str]], socket: str) -> tup
         raise ConfigurationError(
             f"{path} has an edit that is not in effect; undo that edit, or copy the file from another node"
         )
-    new = edits.assigned(old, assignments)
-    if not differ_only_in_addresses(old, new):
+    assignments = list(assignments)
+    switches = dict(assignments).get("comm.provider", old.comm.provider) != old.comm.provider
+    # The settings of the former transport mean nothing to the next one.
+    new = edits.assigned(replace(old, comm=CommTable()) if switches else old, assignments)
+    if not differ_only_in_network(old, new):
         raise ConfigurationError(
-            "only `address` and `links` of nodes can change while the cluster is stopped; `corral config set` changes "
-            "other keys when it runs"
+            "only `address` and `links` of nodes and [comm] can change while the cluster is stopped; "
+            "`corral config set` changes other keys when it runs"
         )
+    require_installed(new)
     if old.version:
         new = stamped(new, old.version)
     text = rewritten(path.read_text(encoding="utf-8"), old, new)

@@ -248,8 +248,11 @@ def fixed_setting(old: ClusterConfig, new: ClusterConfig) -> str:
         return f"`uuid` stays {old.uuid}, because the state of the nodes and the keys on the disks belong to it"
     if new.cman.provider != old.cman.provider:
         return f"`cman.provider` stays {old.cman.provider}, because all members must have one source of the membership"
-    if new.comm.provider != old.comm.provider:
-        return f"`comm.provider` stays {old.comm.provider}, because nodes with different transports cannot connect"
+    if new.comm != old.comm:
+        return (
+            "[comm] cannot change while the cluster runs, because nodes that differ in it cannot connect; stop corrald "
+            "on all nodes, and use `corral config move`"
+        )
     return ""
 
 

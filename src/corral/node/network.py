@@ -99,6 +99,8 @@ class Networked(Protocol):
     control: ControlSocket
     supervisor: Supervisor
 
+    def end(self, reason: str, *, again: bool = False) -> None: ...
+
 
 @final
 class NodeNetwork:
@@ -112,6 +114,7 @@ class NodeNetwork:
         self._core: Final = core
         self._note: Final = note
         self._node: Final = comm.me.node
+        self._transport: Final = roster.config.comm  # An incarnation and its participants keep one transport.
         self._own = self._addresses(roster.config)
         self._passing: dict[str, Instant] = {}  # own addresses outside the configuration, each with its end
         self._reported: dict[str, str] = {}  # the errors of listeners that are in the log
@@ -125,7 +128,7 @@ class NodeNetwork:
         """Listens, and connects to the other nodes. One own address is enough, because the network of another may come
         later. Raises ClusterError."""
         config = self._roster.config
-        self._world.network.use(self._roster.comm.provider, self._roster.comm.settings)
+        self._world.network.use(self._transport.provider, self._transport.settings)
         self._own = self._addresses(config)
         failures = [(each, error) for each in self._own if (error := await self._listen(each)) is not None]
         for address, error in failures:
@@ -162,6 +165,9 @@ class NodeNetwork:
 
     def _follow(self, config: ClusterConfig) -> None:
         if not self._running or self._node not in config.node_ids:
+            return
+        if config.comm != self._transport:  # A change that was under way before a move has taken effect.
+            self._core.end(f"version {config.version} of the configuration has another [comm]", again=True)
             return
         now, comm = self._world.now(), self._comm
         comm.retime(config.detect_ns, config.recover_ns)

@@ -592,8 +592,8 @@ class Node:
             waits_for_writes=True,
             poll=self.config.polls,
             ports=self.config.ports_of(self.node),
-            transport=self.roster.comm.provider,
-            transport_settings=self.roster.comm.settings if member else {},
+            transport=self.config.comm.provider,
+            transport_settings=self.config.comm.settings if member else {},
             lockproto=self.config.lockproto if member else {},
         )
 

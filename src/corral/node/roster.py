@@ -2,7 +2,7 @@
 
 The quorum record holds the configuration from its first change on. Until then the file counts. So does a file that
 corrald has written for a later version than the record of this node has, because a new node and one that was away need
-it to reach the others. A file from `corral config move` replaces the addresses of its own version.
+it to reach the others. A file from `corral config move` replaces the addresses and the transport of its own version.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from corral.cman.quorum import check_unchanged, shortest_lease_ns
 from corral.cman.timing import Timing
 from corral.node.config import ClusterConfig
 from corral.node.configtext import is_edited, stamped
-from corral.node.stored import Revision, differ_only_in_addresses, pack, record_of, unpack
+from corral.node.stored import Revision, differ_only_in_network, pack, record_of, unpack
 
 Watcher = Callable[[ClusterConfig, ClusterConfig], None]
 Objection = Callable[[ClusterConfig, ClusterConfig], Awaitable[str]]
@@ -65,7 +65,6 @@ class Roster:
         self._node: Final = node
         self._least = 0 if is_edited(file) else file.version  # A record with a lower number is outdated.
         self._file: Final = file
-        self.comm: Final = file.comm  # corrald keeps the transport of its start, and its participants need the same.
         self._packed = b""
         self._installed: View | None = None
         self._watchers: Final[list[Watcher]] = []
@@ -101,7 +100,7 @@ class Roster:
                     f"node {self._node} was removed from cluster {config.name}; "
                     "`corral node add` adds this machine again"
                 )
-            moved = self._least == self._file.version == config.version and differ_only_in_addresses(self._file, config)
+            moved = self._least == self._file.version == config.version and differ_only_in_network(self._file, config)
             self.config, self.history = self._file if moved else config, history
             self._least, self._packed = record.number, record.configuration
         following = record.next

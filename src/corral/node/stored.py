@@ -9,7 +9,7 @@ from corral.base.errors import ConfigurationError, PeerError
 from corral.base.view import QuorumRecord
 from corral.cman.quorum import CONFIGURATION_MAX, first_record
 from corral.cman.timing import Timing
-from corral.node.config import ClusterConfig, parse
+from corral.node.config import ClusterConfig, CommTable, parse
 from corral.node.configtext import dumps
 from corral.wire.codec import MESSAGE_MAX, Codec
 
@@ -42,12 +42,12 @@ def record_of(config: ClusterConfig) -> QuorumRecord:
     )
 
 
-def differ_only_in_addresses(one: ClusterConfig, other: ClusterConfig) -> bool:
-    """Returns whether the configurations are equal apart from their versions and the addresses of their nodes."""
+def differ_only_in_network(one: ClusterConfig, other: ClusterConfig) -> bool:
+    """Returns whether the configurations are equal apart from their versions, addresses and transports."""
 
     def rest(config: ClusterConfig) -> ClusterConfig:
         nodes = tuple(msgspec.structs.replace(node, address="", links=[]) for node in config.nodes)
-        return msgspec.structs.replace(config, nodes=nodes, version=0, checksum="")
+        return msgspec.structs.replace(config, nodes=nodes, comm=CommTable(), version=0, checksum="")
 
     return rest(one) == rest(other)
 

@@ -1,10 +1,10 @@
-"""`corral config move` writes only addresses, and only into a file that is in effect."""
+"""`corral config move` writes only addresses and the transport, and only into a file that is in effect."""
 
 import pytest
 
 from corral.base.errors import ConfigurationError
 from corral.deploy.moving import move
-from corral.node.config import load
+from corral.node.config import CommTable, load
 from corral.node.configtext import dumps, is_edited
 from tests.unit.node.configs import config_of
 
@@ -18,6 +18,18 @@ def test_the_file_keeps_its_version_comments_and_mode(tmp_path, version):
     found = load(path)
     assert (found.version, found.node(2).address, is_edited(found)) == (version, "new:2", False)
     assert (path.read_text().startswith("# mine"), path.stat().st_mode & 0o777) == (True, 0o640)
+
+
+def test_the_transport_changes_and_takes_its_settings_with_it(tmp_path):
+    path, socket = tmp_path / "cluster.toml", str(tmp_path / "none")
+    path.write_text(dumps(config_of(4)))
+    move(path, [("comm.provider", "tipc"), ("comm.settings.realm", "blue")], socket)
+    assert (load(path).comm, is_edited(load(path))) == (CommTable("tipc", {"realm": "blue"}), False)
+    with pytest.raises(ConfigurationError, match="installed package"):
+        move(path, [("comm.provider", "absent")], socket)
+    move(path, [("comm.provider", "tcp")], socket)
+    assert load(path) == config_of(4)
+    assert "comm" not in path.read_text(), "earlier versions refuse that table"
 
 
 @pytest.mark.parametrize(

@@ -123,4 +123,4 @@ def test_a_built_in_membership_has_no_settings():
 
 def test_a_running_cluster_keeps_its_transport(installed):
     old = parse(PLAIN, "f")
-    assert "`comm.provider` stays tcp" in fixed_setting(old, edits.assigned(old, [("comm.provider", "own")]))
+    assert "`corral config move`" in fixed_setting(old, edits.assigned(old, [("comm.provider", "own")]))

@@ -7,7 +7,7 @@ from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeIncarnation, ViewId
 from corral.base.time import SECOND
 from corral.base.view import View
-from corral.node.config import NodeConfig
+from corral.node.config import CommTable, NodeConfig
 from corral.node.configtext import stamped
 from corral.node.roster import Roster
 from corral.node.stored import pack, record_of
@@ -38,6 +38,15 @@ def test_a_moved_file_replaces_only_the_addresses_of_its_own_version():
         assert roster.config == expected
         roster.follow(record_with(config_of(5)))
         assert roster.config == config_of(5)
+
+
+def test_the_transport_of_a_file_counts_after_a_move_and_not_after_an_edit():
+    stored = config_of(4)
+    edited = replace(stored, comm=CommTable("tipc"))
+    for file, expected in ((stamped(edited, 4), "tipc"), (edited, "tcp")):
+        roster = Roster(None, file, 1)
+        roster.follow(record_with(stored))
+        assert roster.config.comm.provider == expected
 
 
 def test_the_quorum_overrules_a_node_with_a_later_version():
