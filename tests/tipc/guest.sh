@@ -32,7 +32,10 @@ sockets() { "$PYTHON" -m tests.tipc.sockets; }
 
 cluster() { "$PYTHON" -m tests.tipc.cluster /run/cluster || { cp -r /run/cluster /mnt/cluster-files; false; }; }
 
-demo() { "$PYTHON" -c 'from corral.cli.main import main; main()' demo --quick --transport tipc --keep-logs /mnt/demo-files; }
+demo() { # On a busy host, the guest stands still for longer than the demo's own `detect`.
+    "$PYTHON" -c 'from corral.cli.main import main; main()' demo --quick --transport tipc --set detect=4 --set recover=20 \
+        --keep-logs /mnt/demo-files
+}
 
 until_reports() { # a node, its newest members; fails when that takes longer than a minute
     tries=300

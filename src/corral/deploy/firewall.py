@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from corral.node.config import ClusterConfig, NodeConfig, least_ports
+from corral.node.config import TCP, ClusterConfig, NodeConfig, least_ports
 
 PORTS: Final = 16
 
@@ -15,6 +15,8 @@ def default_ports(nodes: Sequence[NodeConfig]) -> int:
 
 def firewall_lines(config: ClusterConfig) -> list[str]:
     """Returns one line for all nodes that use the same ports."""
+    if config.comm.provider != TCP:
+        return [f"The transport {config.comm.provider} must connect all nodes before corrald starts."]
     nodes: dict[str, list[str]] = {}
     for entry in config.nodes:
         nodes.setdefault(config.open_ports(entry.id), []).append(entry.name or f"node {entry.id}")

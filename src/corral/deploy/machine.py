@@ -16,7 +16,7 @@ from corral.deploy.ssh import checks, probe, steps
 from corral.deploy.ssh.checks import Facts, Met
 from corral.deploy.ssh.survey import ANSWER_SECONDS
 from corral.mount.options import MountOptions
-from corral.node.config import ClusterConfig
+from corral.node.config import TCP, ClusterConfig
 
 STEP_SECONDS: Final = 900.0  # An unmount may have much to write.
 
@@ -77,6 +77,12 @@ class Machine:
         for share in shares:
             table = f"{config.name}:{share.filesystem}"
             yield from checks.share_problems(self.name, self.examine(share), table, share.device, share.mountpoint)
+        if config.comm.provider == TCP:  # The probe knows only IP. corrald reports the faults of other transports.
+            yield from self._network_problems(config, node, members, facts)
+
+    def _network_problems(
+        self, config: ClusterConfig, node: NodeId, members: Collection[NodeId], facts: Facts
+    ) -> Iterator[str]:
         address = config.node(node).address
         others = {entry.id: entry for entry in config.nodes if entry.id in members and entry.id != node}
         called = (f"{entry.id}={entry.address}" for entry in others.values())

@@ -20,7 +20,7 @@ from corral.deploy.ssh import checks, disk, probe
 from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.remote import Machines, Remote
-from corral.node.config import ClusterConfig, load, parse
+from corral.node.config import TCP, ClusterConfig, load, parse
 from corral.node.configtext import is_edited
 
 ANSWER_SECONDS: Final = 60.0
@@ -164,7 +164,7 @@ class Survey:
     async def _let_meet(self, config: ClusterConfig) -> None:
         """Nodes that are not running yet listen at their addresses and call each other."""
         addresses = {node: config.node(node).address for node, fact in self.facts.items() if not fact.running}
-        if len(addresses) < 2:
+        if len(addresses) < 2 or config.comm.provider != TCP:  # The probe knows only IP.
             return
         given = [f"{node}={address}" for node, address in addresses.items()]
         output = await self._machines.on_each(

@@ -1,0 +1,23 @@
+"""The tools that test or describe IP ports leave a cluster with another transport alone."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from corral.deploy.firewall import firewall_lines
+from corral.deploy.machine import Machine
+from corral.deploy.ssh import checks
+from corral.node.config import CommTable
+from tests.unit.node.configs import config_of
+
+
+@pytest.mark.parametrize("transport", ["tcp", "tipc"])
+def test_ports_are_probed_and_named_only_for_tcp(monkeypatch, transport):
+    config = replace(config_of(1), comm=CommTable(transport))
+    monkeypatch.setattr(checks, "machine_problems", lambda *_: ())
+    monkeypatch.setattr(Machine, "examine", lambda *_, **__: SimpleNamespace(cluster="", running=False))
+    monkeypatch.setattr(Machine, "_probe", lambda *_: '{"listen": "", "unreached": {"1": "refused"}, "unheard": []}')
+    problems = list(Machine(SimpleNamespace(host="new", name="new"), "/opt").problems(config, 2, (), [1]))
+    assert len(problems) == (transport == "tcp")
+    assert ("TCP" in firewall_lines(config)[0]) == (transport == "tcp")
