@@ -13,6 +13,7 @@ from corral.comm.contact import Route
 from corral.comm.engine import CommEngine
 from corral.comm.session import SessionEngine
 from corral.node import network
+from corral.node.config import CommTable
 from corral.node.network import NodeNetwork
 from corral.sim import harness
 from corral.sim.links import Cut, Loss, Narrow
@@ -123,6 +124,22 @@ def test_a_node_that_was_away_is_found_although_all_addresses_have_changed(away:
         await cluster.keep_running(cluster.sim.now + 2 * RECOVER)
         assert cluster.settled()
         assert cluster.nodes[away].config == first.config
+
+    story(body, on("a"))
+
+
+@pytest.mark.slow
+def test_a_node_starts_again_when_a_version_with_another_transport_takes_effect() -> None:
+    async def body(cluster: Linked) -> None:
+        before = dict(cluster.nodes)
+        first = before[1]
+        changing = first.roster.change(replace(first.config, comm=CommTable("tipc")), (), first.view.id)
+        await cluster.call(1, changing)
+        await cluster.keep_running(cluster.sim.now + 4 * RECOVER)
+        assert cluster.settled()
+        for number, node in cluster.nodes.items():
+            assert node.me.incarnation > before[number].me.incarnation
+            assert node.attached(None, 0).transport == "tipc"
 
     story(body, on("a"))
 
