@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
+from corral.api.transport import uses_ip
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
-from corral.base.world import DEFAULT_TRANSPORT
 from corral.corrald.remounting import OF_THE_UNIT
 from corral.ipc import joining
 from corral.ipc.joining import Invitation, Invited, StoredInvitation
@@ -69,7 +69,7 @@ class Invitations:
             invitation = msgspec.convert(arguments, Invitation, builtin_types=(bytes,))
         except msgspec.ValidationError as error:
             raise ClusterError(f"{joining.INVITE.what}: {error}") from None
-        if (transport := self._node.config.comm.provider) != DEFAULT_TRANSPORT:
+        if not uses_ip(transport := self._node.config.comm.provider):
             raise ClusterError(
                 f"`corral join` calls a member by TCP, and this cluster uses the transport {transport}; "
                 "add the node with `corral node add`"

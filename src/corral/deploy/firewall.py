@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from corral.node.config import TCP, ClusterConfig, NodeConfig, least_ports
+from corral.api.transport import uses_ip
+from corral.node.config import ClusterConfig, NodeConfig, least_ports
 
 PORTS: Final = 16
 
@@ -15,7 +16,7 @@ def default_ports(nodes: Sequence[NodeConfig]) -> int:
 
 def firewall_lines(config: ClusterConfig) -> list[str]:
     """Returns one line for all nodes that use the same ports."""
-    if config.comm.provider != TCP:
+    if not uses_ip(config.comm.provider):
         return [f"The transport {config.comm.provider} must connect all nodes before corrald starts."]
     nodes: dict[str, list[str]] = {}
     for entry in config.nodes:

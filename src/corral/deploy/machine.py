@@ -8,6 +8,7 @@ from typing import Final, final
 
 import msgspec
 
+from corral.api.transport import uses_ip
 from corral.base.ids import NodeId
 from corral.deploy import agents, archives, member
 from corral.deploy.member import Said, Share, Task
@@ -16,7 +17,7 @@ from corral.deploy.ssh import checks, probe, steps
 from corral.deploy.ssh.checks import Facts, Met
 from corral.deploy.ssh.survey import ANSWER_SECONDS
 from corral.mount.options import MountOptions
-from corral.node.config import TCP, ClusterConfig
+from corral.node.config import ClusterConfig
 
 STEP_SECONDS: Final = 900.0  # An unmount may have much to write.
 
@@ -77,7 +78,7 @@ class Machine:
         for share in shares:
             table = f"{config.name}:{share.filesystem}"
             yield from checks.share_problems(self.name, self.examine(share), table, share.device, share.mountpoint)
-        if config.comm.provider == TCP:  # The probe knows only IP. corrald reports the faults of other transports.
+        if uses_ip(config.comm.provider):  # corrald reports the faults of other transports.
             yield from self._network_problems(config, node, members, facts)
 
     def _network_problems(

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
+from corral.api.transport import uses_ip
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles
@@ -20,7 +21,7 @@ from corral.deploy.ssh import checks, disk, probe
 from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.remote import Machines, Remote
-from corral.node.config import TCP, ClusterConfig, load, parse
+from corral.node.config import ClusterConfig, load, parse
 from corral.node.configtext import is_edited
 
 ANSWER_SECONDS: Final = 60.0
@@ -164,7 +165,7 @@ class Survey:
     async def _let_meet(self, config: ClusterConfig) -> None:
         """Nodes that are not running yet listen at their addresses and call each other."""
         addresses = {node: config.node(node).address for node, fact in self.facts.items() if not fact.running}
-        if len(addresses) < 2 or config.comm.provider != TCP:  # The probe knows only IP.
+        if len(addresses) < 2 or not uses_ip(config.comm.provider):
             return
         given = [f"{node}={address}" for node, address in addresses.items()]
         output = await self._machines.on_each(

@@ -29,6 +29,7 @@ KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket
 @final
 class TcpTransport:
     guarantees: Final = "works on every IP network; the end of a process is noticed at once"
+    uses_ip: Final = True
 
     def __init__(self, settings: NoSettings, warn: Warn) -> None:
         self._loop = asyncio.get_running_loop()
