@@ -22,6 +22,7 @@ import pytest
 import corral
 from corral import recipes
 from corral.base.ids import NodeIncarnation
+from corral.ipc.joining import NUMBER_BYTES
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
 from corral.testing import dlm, fence, presence, transport
@@ -236,6 +237,9 @@ def test_a_cluster_runs_with_all_providers_and_fences_a_node(tmp_path):
     async def a_lock_passes_on_after_the_fence():
         async with corral.connect(layout.node(1).socket) as one, corral.connect(layout.node(3).socket) as three:
             here, there = await one.lockspace("s"), await three.lockspace("s")
+            token = {"number": bytes(NUMBER_BYTES), "digest": bytes(32), "name": "new", "seconds": 1, "details": b""}
+            with pytest.raises(corral.ClusterError, match="add the node with `corral node add`"):
+                await one.ask("join.invite", **token)
             await there.lock("r")
             with pytest.raises(corral.WouldBlock):
                 await here.lock("r", wait=False)

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
+from corral.api.providers import LOCK_MANAGERS
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.base.world import World
@@ -47,6 +48,13 @@ class Gives(NamedTuple):
     queries: bool = False
     tokens: bool = False
     """The upper half of a token changes whenever the value of its resource may have been lost."""
+
+
+def gives_of(name: str) -> Gives:
+    """Raises ProviderError if the lock manager cannot be loaded."""
+    provider = LOCK_MANAGERS.load(name)
+    with LOCK_MANAGERS.blaming(name, "declare its guarantees"):
+        return Gives(*provider.gives)
 
 
 class Mounting(NamedTuple):

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
+from corral.api.lockproto import gives_of
+from corral.base.errors import ProviderError
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
 from corral.fuse.mounttable import SUBTYPE, absolute, mounts, unescape
@@ -117,9 +119,16 @@ class RealHostMounts:
 
     def _uses_this_corrald(self, options: list[str]) -> bool:
         values = dict(option.partition("=")[::2] for option in options)  # the last one applies
-        if values.get("lockproto") == "lock_nolock" or "norecovery" in values:
+        if "norecovery" in values or ("lockproto" in values and _needs_no_cluster(values["lockproto"])):
             return False
         return os.path.realpath(values.get("socket") or DEFAULT_SOCKET) == os.path.realpath(self._socket)
+
+
+def _needs_no_cluster(lockproto: str) -> bool:
+    try:
+        return not gives_of(lockproto).shared
+    except ProviderError:
+        return False  # Its mount fails, and health reports it as missing.
 
 
 def _options(field: str) -> list[str]:

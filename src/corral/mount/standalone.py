@@ -8,12 +8,12 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from corral.api.lockproto import gives_of
 from corral.base.errors import ClusterError
 from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
 from corral.participant.localmount import LocalMount, ReadingMount
-from corral.participant.lockchoice import gives_of
 from corral.real.disk import RealDisk, is_read_only, may_be_shared
 from corral.real.process import boot_id
 from corral.real.world import RealWorld

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar, final
 
 from corral.api.cman import LEVEL_DLM
-from corral.api.lockproto import DEFAULT, Gives, LockProto, Mounting
+from corral.api.lockproto import DEFAULT, LockProto, Mounting, gives_of
 from corral.api.providers import LOCK_MANAGERS
 from corral.base.errors import ClusterError, ProviderError
 from corral.base.time import MILLISECOND, SECOND
@@ -40,13 +40,6 @@ POLL: Final = 10 * MILLISECOND
 T = TypeVar("T")
 
 log = logging.getLogger("corral.files")
-
-
-def gives_of(name: str) -> Gives:
-    """Raises ProviderError if the lock manager cannot be loaded."""
-    provider = LOCK_MANAGERS.load(name)
-    with LOCK_MANAGERS.blaming(name, "declare its guarantees"):
-        return Gives(*provider.gives)
 
 
 @final

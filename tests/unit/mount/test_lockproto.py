@@ -4,13 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from corral.api.lockproto import Gives
+from corral.api.lockproto import Gives, gives_of
 from corral.base.errors import ClusterError
 from corral.gfs.locking.features import BLOCKS, RANGES, SUPPORTED
 from corral.gfs.locking.needs import features_with, no_record_locks
 from corral.mount.options import parse
 from corral.mount.standalone import is_standalone
-from corral.participant.lockchoice import gives_of
 
 
 def test_the_last_name_applies_and_only_the_default_is_not_written() -> None:
