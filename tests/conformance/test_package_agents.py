@@ -123,7 +123,7 @@ def test_an_agent_gets_the_victim_the_names_and_its_typed_settings():
 @pytest.mark.parametrize(
     ("parameters", "sentence"),
     [
-        ({"off": "1 / 0"}, "the fence agent scripted cannot do `off` for node 1 (ZeroDivisionError: division by zero)"),
+        ({"off": "1 / 0"}, "the fence agent scripted cannot do `off` (ZeroDivisionError: division by zero)"),
         ({"off": "False"}, "`off` has returned a value of the type bool, and not None"),
         ({"off": "exit(0)"}, "(SystemExit: 0)"),
         ({"off": "int(self.settings.password)", "password": "hunter2"}, "with base 10: '***')"),

@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from corral.api.providers import LOCK_MANAGERS
+from corral.api.redaction import HIDDEN
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_TEXT_MAX
 from corral.base.text import quoted, shell_word
@@ -28,7 +29,6 @@ from corral.cli.local import dir_option
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
 from corral.deploy import changing, edits
 from corral.ipc.changes import RESET, PastVersion
-from corral.node.agents.redaction import HIDDEN
 from corral.node.config import ClusterConfig, read_document
 from corral.node.revisions.secrets import masked, secrets_of
 from corral.node.revisions.tables import Table, differences, dotted, table_of

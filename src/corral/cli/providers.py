@@ -91,7 +91,7 @@ def _described(kind: Kind, entry: Provider) -> Provider:
     provider: Any = kind.load(entry.name)
     with kind.blaming(entry.name, "describe itself"):
         fields = msgspec.structs.fields(getattr(provider, "Settings", NoSettings))
-        guarantees = excerpt(str(getattr(provider, "guarantees", "")), NOTICE_MAX)
+        guarantees = excerpt(str(getattr(provider, "guarantees", None) or ""), NOTICE_MAX)
     return entry._replace(
         guarantees=f"{guarantees} {NO_LEASE}".lstrip() if kind is MEMBERSHIPS else guarantees,
         proof=PROOF_NAMES[declared_proof(entry.name)] if kind is FENCE_AGENTS else "",

@@ -67,7 +67,7 @@ async def _perform(order: Order) -> bool | None:
 
 
 async def _answer(order: Order) -> Answer:
-    task = "be used" if order.action == "check" else f"do `{order.action}` for node {order.victim.node}"
+    task = "be used" if order.action == "check" else f"do `{order.action}`"
     try:
         return Answer("", await _perform(order))
     except ProviderError as error:

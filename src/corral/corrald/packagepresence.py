@@ -5,6 +5,7 @@ this node sees no other node and no quorum, status and log have one sentence, an
 """
 
 import asyncio
+import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, final
@@ -12,7 +13,7 @@ from typing import Any, Final, final
 import msgspec
 
 from corral.api.cman import Presence
-from corral.api.providers import MEMBERSHIPS
+from corral.api.providers import FAULTS, MEMBERSHIPS
 from corral.base.ids import NodeId
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
@@ -51,7 +52,7 @@ class PackageProvider:
         if not self._fault and self._provider is not None:
             try:
                 return self._shown(self._provider.trouble or "")
-            except Exception as error:
+            except FAULTS as error:
                 self._fail(self._failed, "name its trouble", error)
         return self._fault and f"the membership {self.name}, which {self._fault}"
 
@@ -68,9 +69,9 @@ class PackageProvider:
                 self._provider.reconfigure(config)
             elif added := sorted(set(config.node_ids) - set(before.node_ids)):
                 self._log(f"{self.name} cannot be told of node {added[0]}: restart corrald if that node does not join")
-            elif config.cman.settings != before.cman.settings:
+            if config.cman.settings != before.cman.settings:
                 self._log(f"{self.name} keeps its former settings: restart corrald to use the new ones")
-        except Exception as error:
+        except FAULTS as error:
             self._fail(self._failed, "follow the new configuration", error)
 
     async def close(self) -> None:
@@ -103,9 +104,11 @@ class PackageProvider:
             if hasattr(self._factory, "Settings"):
                 arguments.append(MEMBERSHIPS.settings(self.name, self._config.cman.settings, ("cman", "settings")))
             self._provider = self._factory(*arguments)
+            if inspect.iscoroutinefunction(self._provider.start):
+                raise TypeError("`start` must not wait, so define it without `async`")
             # A report leaves the provider's call first, so that a bug of corrald does not count as the provider's.
             self._provider.start(partial(asyncio.get_running_loop().call_soon_threadsafe, self._reported, failed))
-        except Exception as error:
+        except FAULTS as error:
             self._fail(failed, "start", error)
         self._tasks = asyncio.all_tasks() - before
         for task in self._tasks:
@@ -124,7 +127,7 @@ class PackageProvider:
     async def _close(self, provider: Any) -> None:
         try:
             await provider.close()
-        except Exception as error:
+        except FAULTS as error:
             if not self._fault:  # Otherwise it is probably a consequence.
                 self._log(f"the membership {self.name} {self._cause('close', error)}")
 

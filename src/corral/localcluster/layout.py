@@ -252,6 +252,7 @@ def _fill(layout: Layout, config: ClusterConfig) -> ClusterConfig:
             program = Underlay.of(layout.underlay, config).make()
             config = msgspec.structs.replace(config, cman=msgspec.structs.replace(config.cman, program=program))
         # This file is written last: a directory with cluster.toml has a complete cluster.
+        temporary.touch(0o600)  # The file may have passwords.
         write(config, temporary)
         os.replace(temporary, layout.config)
     except BaseException:

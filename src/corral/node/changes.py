@@ -38,7 +38,7 @@ from corral.ipc.changes import (
 from corral.ipc.condition import FileCondition
 from corral.node.agreement import Agreement
 from corral.node.config import ClusterConfig, parse
-from corral.node.configtext import dumps, stamped
+from corral.node.configtext import checked, dumps, stamped
 from corral.node.host import NodeHost
 from corral.node.relay import LIMIT_MAX_NS
 from corral.node.revisions import history
@@ -257,7 +257,7 @@ def fixed_setting(old: ClusterConfig, new: ClusterConfig) -> str:
 
 
 def _proposed(request: ChangeRequest | CheckRequest) -> ClusterConfig:
-    return stamped(parse(unpack(request.text), "the new configuration"), request.base + 1)
+    return stamped(checked(parse(unpack(request.text), "the new configuration")), request.base + 1)
 
 
 def _result_of(answer: NodeAnswer, base: int) -> CheckResult | None:

@@ -470,10 +470,13 @@ def read_fencing(path: Path, nodes: int) -> FenceConfig:
 
 
 def _of_document(document: Document, for_node: bool) -> ClusterConfig:
+    """An upgrade of a package can make its settings wrong. The tools and corrald are needed to correct them, so this
+    checks only those without which a node cannot run."""
     try:
-        config = of_table(document.table)
+        config = _of_table(document.table)
         if for_node:
             require_installed(config)
+            _check_node_settings(config)
     except WrongSetting as error:
         raise document.located(error) from None
     return config
@@ -497,7 +500,16 @@ def require_installed(config: ClusterConfig) -> None:
 
 
 def of_table(table: dict[str, Any]) -> ClusterConfig:
-    """Checks the tables of a file. Raises WrongSetting."""
+    """Checks the tables of a new configuration, also by the installed providers. Raises WrongSetting."""
+    config = _of_table(table)
+    check_parameters(config.fence)
+    _check_node_settings(config)
+    for name, settings in config.lockproto.items():
+        check_settings(LOCK_MANAGERS, name, settings, ("lockproto", name))
+    return config
+
+
+def _of_table(table: dict[str, Any]) -> ClusterConfig:
     file = convert(table, _File)
     cluster = _complete(file.cluster)
     _check_nodes(file.node)
@@ -507,18 +519,19 @@ def of_table(table: dict[str, Any]) -> ClusterConfig:
     ids = [node.id for node in nodes]
     decided = bool(file.cman.tie_breaker) or len({node.votes for node in nodes}) > 1
     fence = parse_fencing(with_declared_proofs(file.fence), ids, witnesses=witnesses, votes_decide=decided)
-    check_parameters(fence)
     _check_provider(file.cman, fence, nodes)
     config = ClusterConfig(**_in_memory(cluster), nodes=nodes, fence=fence, cman=file.cman)
     lockproto = {name: settings for name, settings in file.lockproto.items() if settings}
     config = msgspec.structs.replace(config, certificates=file.certificates, comm=file.comm, lockproto=lockproto)
     _check_votes(config)
     check_form(table)
-    _check_settings(config)
+    for name in config.lockproto:
+        if not _PROVIDER.fullmatch(name):
+            raise wrong(("lockproto", name), "the name of a lock manager that `corral providers` lists", name)
     return config
 
 
-def _check_settings(config: ClusterConfig) -> None:
+def _check_node_settings(config: ClusterConfig) -> None:
     cman, comm = config.cman, config.comm
     if cman.provider not in PROVIDERS and not cman.program:
         check_settings(MEMBERSHIPS, cman.provider, cman.settings, ("cman", "settings"))
@@ -527,10 +540,6 @@ def _check_settings(config: ClusterConfig) -> None:
         raise WrongSetting(("cman", "settings"), sentence)
     if comm != CommTable():
         check_settings(TRANSPORTS, comm.provider, comm.settings, ("comm", "settings"))
-    for name, settings in config.lockproto.items():
-        if not _PROVIDER.fullmatch(name):
-            raise wrong(("lockproto", name), "the name of a lock manager that `corral providers` lists", name)
-        check_settings(LOCK_MANAGERS, name, settings, ("lockproto", name))
 
 
 def _check_votes(config: ClusterConfig) -> None:

@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from corral.api.providers import Kind
+from corral.api.redaction import Redactor, is_public, secrets_of
 from corral.base.errors import ProviderError
 from corral.base.settings import dotted
 from corral.base.toml import Path, WrongSetting
-from corral.node.agents.redaction import Redactor, is_public
 
 SETTINGS_MAX: Final = 8192  # bytes of all these tables as JSON; each participant receives them in one message
 _SHOWN_VALUE: Final = re.compile(r""", got ['"\[].*""", re.DOTALL)
@@ -88,7 +88,7 @@ def check_settings(kind: Kind, name: str, table: Mapping[str, Any], path: tuple[
         kind.settings(name, table, path)
     except (WrongSetting, ProviderError) as error:
         place: Path = error.path if isinstance(error, WrongSetting) else path
-        redactor = Redactor(holder[index] for _, holder, index in secret_places(path, table))
+        redactor = Redactor(secrets_of(table))
         sentence = _SHOWN_VALUE.sub("", str(error))
         head = dotted(place) if sentence.startswith(dotted(place)) else ""
         raise WrongSetting(place, (head or f"{dotted(place)}: ") + redactor.text(sentence[len(head) :])) from None

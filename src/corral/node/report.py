@@ -7,11 +7,11 @@ from typing import Any, Final, final
 import msgspec
 from msgspec.structs import replace
 
+from corral.api.redaction import HIDDEN, Redactor, is_public, secrets_in
 from corral.base.errors import ClusterError
 from corral.base.text import quoted
 from corral.ipc.questions import check_question
 from corral.ipc.report import REDACTED, NodeRecords
-from corral.node.agents.redaction import HIDDEN, Redactor, is_public, secrets_in
 from corral.node.config import ClusterConfig
 from corral.node.control import Answerer
 from corral.node.providertables import Place, secret_places

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, final
 
 from corral.api.cman import LEVEL_DLM
 from corral.api.lockproto import DEFAULT, LockProto, Mounting, gives_of
-from corral.api.providers import LOCK_MANAGERS
+from corral.api.providers import FAULTS, LOCK_MANAGERS
 from corral.base.errors import ClusterError, ProviderError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.toml import WrongSetting
@@ -55,11 +55,12 @@ class LockChoice:
             raise ClusterError(reason)
         if not self.gives.shared:
             raise ClusterError(f"a mount of a cluster needs locks of all nodes, and the lock manager {name} has none")
+        self._table: Final = participant.identity.lockproto.get(name, {})
         try:
-            settings = LOCK_MANAGERS.settings(name, participant.identity.lockproto.get(name, {}), ("lockproto", name))
+            settings = LOCK_MANAGERS.settings(name, self._table, ("lockproto", name))
         except WrongSetting as error:
             raise ClusterError(str(error)) from None
-        with LOCK_MANAGERS.blaming(name, "be made"):
+        with LOCK_MANAGERS.blaming(name, "be made", self._table):
             self._provider: Final[LockProto] = LOCK_MANAGERS.load(name)(settings)
         self.stored: Final = b"" if name == DEFAULT else name.encode()
         self.value_size: Final = VALUE_SIZES[bool(self.stored)]
@@ -75,7 +76,7 @@ class LockChoice:
         world, participant = self._world, self._participant
         key = participant.identity.cluster_uuid + superblock.uuid
         mounting = Mounting(world, superblock.name, key, participant.me, participant.lease_until, participant.lost)
-        with LOCK_MANAGERS.blaming(self.name, "open its lockspace"):
+        with LOCK_MANAGERS.blaming(self.name, "open its lockspace", self._table):
             self.backend = await self._bounded(self._provider.open(mounting), lambda: "its lockspace")
         if self.backend is None:
             return
@@ -122,7 +123,7 @@ class LockChoice:
         self.backend.lost.remove_done_callback(self._lost)
         await self._participant.leave(self._group)
         try:
-            with LOCK_MANAGERS.blaming(self.name, "close"):
+            with LOCK_MANAGERS.blaming(self.name, "close", self._table):
                 await self._bounded(self.backend.close(), lambda: "the end of its locks")
         except ProviderError as error:
             log.warning("%s", error)  # The journal is clean, and the locks end as after a crash.
@@ -136,9 +137,9 @@ class LockChoice:
             self._failed.set_result(reason)
             self.ended(reason)
 
-    def blame(self, task: str, error: Exception) -> str:
+    def blame(self, task: str, error: BaseException) -> str:
         """Ends the mount because of an exception of the provider, and returns the sentence."""
-        reason = str(LOCK_MANAGERS.blame(self.name, task, error))
+        reason = str(LOCK_MANAGERS.blame(self.name, task, error, self._table))
         self._fail(reason)
         return reason
 
@@ -146,7 +147,7 @@ class LockChoice:
         """Runs code of the provider, and returns None after an exception."""
         try:
             return step()
-        except Exception as error:
+        except FAULTS as error:
             self.blame(task, error)
             return None
 
@@ -159,7 +160,7 @@ class LockChoice:
     async def start(self, round: Round) -> None:
         assert self.backend is not None
         try:
-            with LOCK_MANAGERS.blaming(self.name, "recover"):
+            with LOCK_MANAGERS.blaming(self.name, "recover", self._table):
                 await self.backend.start(round)
         except ProviderError as error:
             raise StartFailed(str(error)) from None

@@ -9,10 +9,10 @@ from urllib.parse import quote
 import pytest
 from click.testing import CliRunner
 
+from corral.api.redaction import Redactor, secrets_in
 from corral.base.errors import ClusterError
 from corral.cli.main import main
 from corral.corrald import records
-from corral.node.agents.redaction import Redactor, secrets_in
 from corral.node.config import parse
 from corral.node.report import ReportAnswers
 from tests.support.reports import unpacked

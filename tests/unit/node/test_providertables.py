@@ -5,7 +5,8 @@ import pytest
 from msgspec.structs import replace
 
 from corral.api.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
-from corral.base.errors import ConfigurationError
+from corral.base.errors import ConfigurationError, ProviderError
+from corral.base.toml import parse as parse_toml
 from corral.deploy import edits
 from corral.node.changes import fixed_setting
 from corral.node.config import parse
@@ -47,6 +48,8 @@ class Own:
                 raise ValueError(f"{self.token} is no token")
             if self.port == 13:
                 raise KeyError("unlucky")
+            if self.port == 14:
+                raise SystemExit("fatal")
 
 
 @pytest.fixture
@@ -84,12 +87,13 @@ def test_a_table_survives_the_file_the_record_and_a_change(installed, table):
         ("port = nan", "^f:13: TABLE.port: expected text, true, false, or a finite number"),
         ('token = "bad-secret"', r"^f:12: TABLE: \*\*\* is no token$"),
         ("port = 13", r"^f:12: TABLE: the .* own cannot check its settings \(KeyError: 'unlucky'\)$"),
+        ("port = 14", r"^f:12: TABLE: the .* own cannot check its settings \(SystemExit: fatal\)$"),
         (f"spare = {['x' * 100] * 100}", r"^f:12: \S+ the settings of all providers have more than 8192 bytes"),
     ],
 )
 def test_a_wrong_setting_is_refused_with_its_line(installed, table, line, sentence):
     with pytest.raises(ConfigurationError, match=sentence.replace("TABLE", table)):
-        parse(PLAIN + HEADS[table] + line, "f")
+        edits.from_document(parse_toml(PLAIN + HEADS[table] + line, "f"), parse(PLAIN, "f"))
 
 
 @each_table
@@ -124,3 +128,36 @@ def test_a_built_in_membership_has_no_settings():
 def test_a_running_cluster_keeps_its_transport(installed):
     old = parse(PLAIN, "f")
     assert "`corral config move`" in fixed_setting(old, edits.assigned(old, [("comm.provider", "own")]))
+
+
+def test_outdated_settings_stop_neither_a_tool_nor_a_node_that_can_run(installed):
+    for table in HEADS:
+        parse(PLAIN + HEADS[table] + "former = 1\n", "f", for_node=False)
+    outdated = parse(PLAIN + HEADS["lockproto.own"] + "former = 1\n", "f")
+    with pytest.raises(ConfigurationError, match="former is unknown"):
+        edits.assigned(outdated, [("detect", "3")])
+    assert edits.without(outdated, ["lockproto.own.former"]).lockproto == {}
+
+
+def test_other_packages_do_not_decide_which_provider_is_loaded(installed, monkeypatch, tmp_path, capsys):
+    def package(name, entries):
+        (tmp_path / f"{name}-1.dist-info").mkdir()
+        (tmp_path / f"{name}-1.dist-info/METADATA").write_text(f"Name: {name}\n")
+        (tmp_path / f"{name}-1.dist-info/entry_points.txt").write_text(entries)
+
+    package("damaged", "[console_scripts]\nno equals sign\n")
+    package("rival", "[corral.transport]\nown = rival:Own\nloud = loud_provider:Loud\n")
+    (tmp_path / "loud_provider.py").write_text("print('a banner')\nLoud = 7\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert (MEMBERSHIPS.load("own"), TRANSPORTS.load("loud"), capsys.readouterr().out) == (Own, 7, "")
+    with pytest.raises(ProviderError, match=r"rival:Own and .*:Own both provide"):
+        TRANSPORTS.load("own")
+
+
+def test_a_fault_of_a_provider_shows_none_of_its_secrets():
+    table = {"port": "7400", "login": {"keys": ["swordfish"]}}
+    with (
+        pytest.raises(ProviderError, match=r"\(SystemExit: \*\*\* at 7400\)"),
+        TRANSPORTS.blaming("own", "start", table),
+    ):
+        raise SystemExit("swordfish at 7400")

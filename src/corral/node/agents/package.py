@@ -11,13 +11,13 @@ from typing import Final, Literal, final
 import msgspec
 
 from corral.api.fence_config import Device
+from corral.api.redaction import Redactor, secrets_in
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
 from corral.base.time import SECOND, Nanoseconds, from_seconds, to_seconds
 from corral.base.world import Completed, World
-from corral.node.agents.redaction import Redactor, secrets_in
 
 COMMAND: Final = (sys.executable, "-P", "-m", "corral.corrald.fenceagent")
 CHECK_NS: Final = 10 * SECOND

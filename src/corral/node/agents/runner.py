@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from corral.api.fence import KEYED, KILLED, NONE, POWERED, PROOF_NAMES, WAITED
 from corral.api.fence_config import FALSE, NETWORK_SWITCH, PROGRAM_PROOF, Device, is_set, parameter_name, program_name
+from corral.api.redaction import Redactor, secrets_in
 from corral.base.errors import ConfigurationError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.text import printable
@@ -33,7 +34,6 @@ from corral.base.time import SECOND, Nanoseconds, from_seconds
 from corral.base.world import Completed, World
 from corral.node.agents.declared import may_be_package
 from corral.node.agents.metadata import KEY, MISSING_AS_OFF, NAMING_VICTIM, Metadata, parse_metadata
-from corral.node.agents.redaction import Redactor, secrets_in
 
 DIRECTORIES: Final = ("/usr/sbin", "/usr/local/sbin", "/sbin", "/usr/bin", "/usr/local/bin")
 METADATA_TIMEOUT: Final[Nanoseconds] = 10 * SECOND

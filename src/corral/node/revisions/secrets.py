@@ -1,6 +1,6 @@
 """Masks the secrets of a configuration for history and output, and puts them back for a change.
 
-`node/agents/redaction.py` decides which parameters of a fence agent are public. The arguments of a membership program
+`api/redaction.py` decides which parameters of a fence agent are public. The arguments of a membership program
 are secrets, because corral does not know their meaning, and so are the texts in the settings of providers.
 A secret is identified by its key, so it survives a change of the order of devices or methods.
 """
@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from corral.api.fence_config import RESERVATIONS, WATCHDOG
+from corral.api.redaction import HIDDEN, Redactor, is_public
 from corral.base.toml import WrongSetting
-from corral.node.agents.redaction import HIDDEN, Redactor, is_public
 from corral.node.providertables import Place, secret_places, tables_of_providers
 from corral.node.report import SHORT_NUMBER
 from corral.node.revisions.tables import Key, Table, dotted

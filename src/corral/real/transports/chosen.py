@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from socket import SOCK_STREAM, socket
 from typing import Any, Final, final
 
-from corral.api.providers import TRANSPORTS
+from corral.api.providers import FAULTS, TRANSPORTS
 from corral.api.transport import Bound, Transport, Warn
 from corral.base.errors import ProviderError
 from corral.base.toml import WrongSetting
@@ -28,7 +28,7 @@ class ChosenTransport:
             settings = TRANSPORTS.settings(name, table, ("comm", "settings"))
         except WrongSetting as error:
             raise ProviderError(f"{error}; install the same version of the transport {name} everywhere") from None
-        with TRANSPORTS.blaming(name, "start"):
+        with TRANSPORTS.blaming(name, "start", table):
             try:
                 self.provider: Final[Transport] = TRANSPORTS.load(name)(settings, warn)
             except OSError as error:
@@ -41,8 +41,8 @@ class ChosenTransport:
             yield
         except OSError:
             raise
-        except Exception as error:
-            sentence = str(TRANSPORTS.blame(self.name, task, error))
+        except FAULTS as error:
+            sentence = str(TRANSPORTS.blame(self.name, task, error, self.table))
             self._warn(task, sentence)
             raise TransportFault(errno.EPROTO, sentence) from None
 
@@ -51,8 +51,8 @@ class ChosenTransport:
         """Lets no exception pass."""
         try:
             yield
-        except Exception as error:
-            self._warn(task, str(TRANSPORTS.blame(self.name, task, error)))
+        except FAULTS as error:
+            self._warn(task, str(TRANSPORTS.blame(self.name, task, error, self.table)))
 
     def opened(self, bound: Bound) -> tuple[tuple[socket, ...], str]:
         """Returns the sockets and the address, or closes them and raises. Call it within `blaming`."""

@@ -1,4 +1,4 @@
-"""Removes the secrets of fence devices from texts, before they are logged or leave their node.
+"""Removes the secrets of fence devices and providers from texts, before they are logged or leave their node.
 
 Any parameter of any agent may be a password. So a value is public only if its name is in PUBLIC and it has the form of
 an address, a path or a number. A text loses every other value, and also its parts and its escaped forms, because an
@@ -37,6 +37,18 @@ def is_public(name: str, value: str) -> bool:
 
 def secrets_in(parameters: Mapping[str, str]) -> Iterator[str]:
     return (value for name, value in parameters.items() if not is_public(name, value))
+
+
+def secrets_of(settings: object, name: str = "") -> Iterator[str]:
+    """Returns the secret texts in the table of a provider, also those of nested tables and arrays."""
+    if isinstance(settings, Mapping):
+        for key, value in settings.items():
+            yield from secrets_of(value, key)
+    elif isinstance(settings, list):
+        for value in settings:
+            yield from secrets_of(value)
+    elif isinstance(settings, str) and settings and not is_public(name, settings):
+        yield settings
 
 
 @final
