@@ -11,6 +11,8 @@ from corral.api.providers import FENCE_AGENTS
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
+from corral.base.toml import parse as parse_toml
+from corral.deploy.edits import from_document
 from corral.fence.events import RunAttempt
 from corral.node.agents import package
 from corral.node.agents.service import FenceAgents
@@ -80,7 +82,11 @@ def installed(monkeypatch, tmp_path):
 
 def config_with(agent="scripted", more="", **parameters):
     lines = "".join(f'parameters.{name} = """{value}"""\n' for name, value in ({"plug": 4} | parameters).items())
-    return parse(f'{CONFIG}agent = "{agent}"\n{lines}{more}', "f")
+    return applied(f'{CONFIG}agent = "{agent}"\n{lines}{more}')
+
+
+def applied(text):
+    return from_document(parse_toml(text, "f"), parse(text, "f"))
 
 
 def with_agents(config, work):
@@ -177,7 +183,7 @@ def test_wrong_parameters_are_refused_with_their_line():
     with pytest.raises(ConfigurationError, match=r"^f:13: .*parameters\.plug: expected a whole number"):
         config_with(plug="four")
     with pytest.raises(ConfigurationError, match=r"^f:9: .*parameters\.plug is missing"):
-        parse(CONFIG + 'agent = "scripted"', "f")
+        applied(CONFIG + 'agent = "scripted"')
 
 
 def test_the_declared_proof_travels_and_counts_in_the_checks():

@@ -14,7 +14,6 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest import mock
 
 from corral.api.dlm import CR, EX, NOQUEUE, PR, Request
 from corral.api.lockproto import Mounting
@@ -27,7 +26,6 @@ from corral.libdlm.library import CLUSTER, LibraryDevice
 from corral.libdlm.locks import KernelLocks
 from corral.libdlm.provider import LockLibdlm, lockspace_name
 from corral.libdlm.space import KernelSpace
-from corral.localcluster.demo import story as demo_story
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
 from corral.locks.space import LockSpace
@@ -38,7 +36,6 @@ from corral.testing.suite import Lacking, eventually
 SHARED = Path("/mnt")
 LACKS = {dlm.RANGES, dlm.QUERIES, dlm.TOKENS, dlm.VALUE_SIZES, dlm.UNWRITTEN}
 DETECT = 3  # A guest has one slow processor for all its nodes.
-WORK_SECONDS = 20
 SECONDS = 60
 
 
@@ -199,6 +196,26 @@ def lockspaces() -> list[str]:
     return [path.name for path in (CLUSTER / "spaces").iterdir()]
 
 
+def grow_clone_and_limit(layout: Layout) -> None:
+    one, two = layout.node(1).mount, layout.node(2).mount
+    before = os.statvfs(two).f_blocks
+    os.truncate(layout.disk, 512 << 20)
+    corral("gfs", "grow", one)
+    until(lambda: os.statvfs(two).f_blocks > before, "the other mount sees the new space")
+
+    image = os.urandom(2 << 20)
+    (one / "image").write_bytes(image)
+    corral("gfs", "clone", one / "image", one / "clone")
+    with (two / "clone").open("r+b") as clone:
+        clone.write(b"own")
+    assert ((two / "image").read_bytes(), (one / "clone").read_bytes()) == (image, b"own" + image[3:])
+
+    (one / "limited").mkdir()
+    corral("gfs", "quota", "on", one)
+    corral("gfs", "quota", "set", "--directory", "--size", "1M", one / "limited")
+    assert error_of(lambda: (two / "limited/large").write_bytes(image)) in (errno.EDQUOT, errno.ENOSPC)
+
+
 def mounts() -> None:
     layout = Layout(Path("cluster").absolute())
     here = ("--dir", layout.root)
@@ -238,6 +255,7 @@ def mounts() -> None:
     until(lambda: cluster.is_served(2), "a successor serves the mount")
     assert subprocess.check_output(["cat", two / "file"]) == b"durable"
 
+    grow_clone_and_limit(layout)
     for node in (1, 2):
         cluster.unmount(node)
     assert asyncio.run(is_free(lockspace, lock_name(JOURNAL, 0))), "the unmount has left a lock"
@@ -247,15 +265,8 @@ def mounts() -> None:
 
 
 def demo() -> None:
-    """Runs the steps and checks of `corral demo --quick --lockproto lock_libdlm`. The writers work for longer than in
-    that command, because they could end before the guest has started all programs and killed the node."""
-    timers = [("detect", str(DETECT)), ("recover", str(5 * DETECT))]
-    with mock.patch.object(demo_story, "QUICK_WORK_SECONDS", WORK_SECONDS):
-        steps = demo_story.Demo(
-            Path.cwd(), lambda _what, _result: None, print, fuse=True, quick=True, over="native",
-            lockproto="lock_libdlm", assignments=timers,
-        )  # fmt: skip
-    steps.run()
+    timers = ("--set", f"detect={DETECT}", "--set", f"recover={5 * DETECT}")
+    corral("demo", "--quick", "--lockproto", "lock_libdlm", *timers)
     assert lockspaces(), "the kernel keeps the lockspace of a killed mount"
 
 

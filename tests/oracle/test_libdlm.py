@@ -61,4 +61,4 @@ def test_mounts_are_refused_restarted_and_recovered(tmp_path: Path) -> None:
 
 
 def test_the_demo_passes(tmp_path: Path) -> None:
-    assert "total time" in play(tmp_path, "demo")
+    assert "every check passed" in play(tmp_path, "demo")

@@ -23,6 +23,7 @@ from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.asking import ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.time import SECOND
 from corral.fuse.mounting import why_not_here
 from corral.ipc import log
 from corral.ipc.answers import MEMBERSHIP
@@ -44,6 +45,7 @@ VICTIM: Final = 3
 DISK_SIZE: Final = 512 << 20
 WORK_SECONDS: Final = 12.0
 QUICK_WORK_SECONDS: Final = 5.0
+WORK_DETECTS: Final = 7  # A slow machine gets a longer `detect`, and the work lasts at least so many times as long.
 KILL_AFTER: Final = 1 / 3  # of that time
 BEGIN_SECONDS: Final = 30.0  # for the first acknowledgement of every writer
 JOB_SECONDS: Final = 120.0
@@ -86,7 +88,7 @@ class Demo:
         self._transport = transport
         self._lockproto = lockproto
         self._assignments = assignments
-        self._work_seconds: Final = QUICK_WORK_SECONDS if quick else WORK_SECONDS
+        self._work_seconds = QUICK_WORK_SECONDS if quick else WORK_SECONDS
         self._writers = Writers()
         self._talkers = Talkers(directory / "messages")
         self._cluster: LocalCluster
@@ -100,6 +102,7 @@ class Demo:
         began = time.monotonic()
         self._step(1, "start three daemons that form a cluster" + self._below())
         config = make(self.layout, NODES, over=self._over, transport=self._transport, assignments=self._assignments)
+        self._work_seconds = max(self._work_seconds, WORK_DETECTS * config.detect_ns / SECOND)
         cluster = self._cluster = LocalCluster(self.layout, config, self._tell)
         if self._lockproto:
             self._choose_lock_manager()
