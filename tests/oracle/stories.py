@@ -255,6 +255,7 @@ def mounts() -> None:
     until(lambda: cluster.is_served(2), "a successor serves the mount")
     assert subprocess.check_output(["cat", two / "file"]) == b"durable"
 
+    assert layout.node(2).mount_log.read_text().count("a program has got ENOLCK") == 1
     grow_clone_and_limit(layout)
     for node in (1, 2):
         cluster.unmount(node)
@@ -264,6 +265,26 @@ def mounts() -> None:
     corral("down", *here)
 
 
+def stopped() -> None:
+    """The kernel stops the lockspace for a while, and then corosync ends."""
+    layout = Layout(Path("cluster").absolute())
+    corral("up", "--dir", layout.root, "--nodes", 1, "--mount", "--detect", DETECT, "--lockproto", "lock_libdlm")
+    node, control = layout.node(1), Path("/sys/kernel/dlm", *lockspaces(), "control")
+
+    def touch(name: str, logged: str) -> "subprocess.Popen[bytes]":
+        program = subprocess.Popen(["touch", node.mount / name])
+        until(lambda: logged in node.mount_log.read_text(), f"the log of the mount has: {logged}")
+        return program
+
+    control.write_text("0")
+    program = touch("late", "waits for Linux's DLM, which has stopped")
+    control.write_text("1")
+    assert program.wait(SECONDS) == 0
+    os.kill(int(subprocess.check_output(["pidof", "corosync"])), signal.SIGKILL)
+    until(lambda: not (CLUSTER / "spaces").exists() or not lockspaces(), "dlm_controld gives the lockspace up")
+    touch("never", "corosync or dlm_controld has ended")
+
+
 def demo() -> None:
     timers = ("--set", f"detect={DETECT}", "--set", f"recover={5 * DETECT}")
     corral("demo", "--quick", "--lockproto", "lock_libdlm", *timers)
@@ -271,4 +292,4 @@ def demo() -> None:
 
 
 if __name__ == "__main__":
-    {story.__name__: story for story in (suite, machines, mounts, demo)}[sys.argv[1]]()
+    {story.__name__: story for story in (suite, machines, mounts, stopped, demo)}[sys.argv[1]]()

@@ -60,5 +60,9 @@ def test_mounts_are_refused_restarted_and_recovered(tmp_path: Path) -> None:
     play(tmp_path, "mounts")
 
 
+def test_a_mount_reports_that_the_kernel_has_stopped_its_lockspace(tmp_path: Path) -> None:
+    play(tmp_path, "stopped")
+
+
 def test_the_demo_passes(tmp_path: Path) -> None:
     assert "every check passed" in play(tmp_path, "demo")

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from errno import EAGAIN, ENOLCK
+from errno import EAGAIN, ENOLCK, ENOMEM
 from typing import Any
 from unittest import mock
 
@@ -12,6 +12,7 @@ from corral.api.gfs import ROOT, LockRange
 from corral.base.time import SECOND
 from corral.gfs.disk import owner
 from corral.gfs.locking.posix.ranges import F_UNLCK, F_WRLCK, OFFSET_MAX
+from corral.libdlm.locks import KernelLocks
 from corral.libdlm.space import KernelSpace
 from corral.participant import lockchoice
 from corral.participant.mount import NativeMount
@@ -198,6 +199,31 @@ def test_an_exception_of_the_provider_is_one_sentence(kind: type, method: str, t
         await cluster.work(2, b"file")
 
     run(body)
+
+
+def test_a_backend_without_a_method_is_refused_before_the_disk_names_it() -> None:
+    async def body(cluster: MountsByHand) -> None:
+        with mock.patch.object(linux_dlm.Checked, "stop", None):
+            assert "its backend has no method `stop`" in await refusal(cluster, 1)
+        cluster.lockprotos[2] = "lock_dlm"
+        await cluster.mount(2)
+        await cluster.work(2, b"file")
+
+    run(body)
+
+
+def test_the_log_names_the_status_of_a_failed_request(caplog: pytest.LogCaptureFixture) -> None:
+    async def fails(filesystem: Any) -> None:
+        with pytest.raises(OSError, match="the lock manager refused"):
+            await filesystem.mkdir(ROOT, b"new", 0o755, CALLER)
+
+    async def body(cluster: MountsByHand) -> None:
+        await cluster.mount(1)
+        with mock.patch.object(KernelLocks, "_refusal", return_value=-ENOMEM):
+            await cluster.on(1, fails(cluster.mounted[1]))
+
+    run(body)
+    assert caplog.messages.count(f"the lock manager {NAME} has failed a request with ENOMEM") == 1
 
 
 def test_a_mount_withdraws_when_its_lock_manager_fails_and_keeps_its_locks() -> None:

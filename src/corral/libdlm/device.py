@@ -39,6 +39,8 @@ class Device(Protocol):
     """It gets the events in order, with the nodes as they were after the last of these events."""
     failed: Callable[[str], None]
     """It gets the reason why no further call is possible."""
+    waits_for: str
+    """This is the cause for which the calls stand still, or empty."""
 
     @property
     def owner(self) -> Owner: ...

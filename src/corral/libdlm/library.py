@@ -12,6 +12,7 @@ callback of libdlm does not name the requested mode.
 import asyncio
 import ctypes
 import errno
+import logging
 import os
 import select
 import signal
@@ -33,6 +34,9 @@ BATCH_MAX: Final = 256  # The thread alternates between so many calls and so man
 # The kernel returns these in place of the addresses of two callbacks. No code calls them.
 COMPLETION: Final = 1
 BLOCKING: Final = 2
+WATCH_SECONDS: Final = 2.0  # A call stands still if the thread has ended none between two looks.
+
+log = logging.getLogger("corral.locks")
 
 
 class Unavailable(Exception):
@@ -95,12 +99,14 @@ class LibraryDevice:
         self.received: Callable[[Nodes, list[Result | Wanted]], None] = lambda _nodes, _events: None
         self.failed: Callable[[str], None] = lambda _reason: None
         self.owner = Owner(0, 0)
+        self.waits_for = ""
         self._name: Final = name
         self._loop: Final = asyncio.get_running_loop()
         self._opened: Final[asyncio.Future[str]] = self._loop.create_future()
         self._ended: Final[asyncio.Future[str]] = self._loop.create_future()
         self._calls: Final[deque[Callable[[], None]]] = deque()  # Each lock has at most two calls here.
         self._wake = -1
+        self._call: Callable[[], None] | None = None  # The thread is in this one.
         # Only the thread uses the rest.
         self._space: int | None = None
         self._ids: Final[dict[int, int]] = {}  # These are the kernel's numbers of the locks, by handle.
@@ -119,6 +125,7 @@ class LibraryDevice:
             raise
         if failure:
             raise Unavailable(failure)
+        self._watch(None)
 
     def lock(self, handle: int, name: bytes, mode: int, flags: int, value: bytes) -> None:
         self._post(partial(self._lock, handle, name, mode, flags, value))
@@ -145,6 +152,21 @@ class LibraryDevice:
         if not self._ended.done():
             self._calls.append(call)
             os.eventfd_write(self._wake, 1)
+
+    def _watch(self, before: Callable[[], None] | None) -> None:
+        """Reports a call that blocks. It never returns if dlm_controld has given the lockspace up."""
+        if self._ended.done():
+            return
+        call = self._call
+        if call is None or call is not before:
+            self.waits_for = ""
+        elif not (CLUSTER / "spaces" / self._name / "nodes" / str(self.owner.node)).exists():
+            self.failed(f"corosync or dlm_controld has ended under the lockspace {self._name}; reboot this node")
+            return
+        elif not self.waits_for:
+            self.waits_for = f"Linux's DLM, which has stopped the lockspace {self._name}"
+            log.warning("this mount waits for %s; `dlm_tool ls` and `dlm_tool status` show why", self.waits_for)
+        self._loop.call_later(WATCH_SECONDS, self._watch, call)
 
     def _end(self, failure: str) -> None:
         os.close(self._wake)
@@ -196,7 +218,9 @@ class LibraryDevice:
             if not self._calls and any(ready == self._wake for ready, _ in poll.poll()):
                 os.eventfd_read(self._wake)
             for _ in range(min(len(self._calls), BATCH_MAX)):
-                self._calls.popleft()()
+                self._call = self._calls.popleft()
+                self._call()
+                self._call = None
                 if self._space is None:
                     return
             self._read(descriptor)

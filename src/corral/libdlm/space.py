@@ -91,7 +91,7 @@ class KernelSpace:
         return 0 if self.lost.done() else self._mounting.lease_until()
 
     def blocked_by(self) -> str:
-        return self._waits_for
+        return self._device.waits_for or self._waits_for
 
     def submit(
         self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None

@@ -86,7 +86,7 @@ def _wait_mounted(process: ProcessId, socket: str, mountpoint: Path, log: Path, 
         if not processes.is_alive(process):
             if processes.was_killed(process):
                 raise StartKilled(
-                    f"{mountpoint} is not mounted: its process {process.pid} was killed; `corral history` shows "
+                    f"{mountpoint} is not mounted: its process {process.pid} was killed; `corral cman history` shows "
                     "whether corrald has evicted it, and why"
                 )
             raise ClusterError(f"{mountpoint} is not mounted: {processes.last_line(log)}")

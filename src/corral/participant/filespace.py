@@ -1,15 +1,20 @@
 """The lockspace as a filesystem gets it from its mount."""
 
 from collections.abc import AsyncIterator, Sequence
+from errno import errorcode
+from functools import partial
 from typing import Final, final
 
-from corral.api.dlm import Request, SpaceEvent, SpaceState
+from corral.api.dlm import ECANCEL, EUNLOCK, Completion, Request, SpaceEvent, SpaceState
 from corral.base.errors import Busy, LockLost
 from corral.base.world import World
+from corral.dlm.modes import EAGAIN, EBUSY, EDEADLK, ENOENT, ETIMEDOUT
 from corral.gfs.locking.features import RANGES
 from corral.gfs.locking.needs import features_with
 from corral.locks.space import Backend, Blocking, Completed, LockSpace, PendingLock
 from corral.participant.lockchoice import LockChoice
+
+USUAL: Final = frozenset({0, EUNLOCK, ECANCEL, EAGAIN, EDEADLK, ETIMEDOUT, EBUSY, ENOENT})
 
 
 @final
@@ -37,6 +42,8 @@ class FileSpace:
     def submit(
         self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
     ) -> list[int]:
+        if self._choice.backend is not None and completed is not None:
+            completed = partial(self._completed, completed)
         try:
             return self._backend.submit(requests, completed, blocking)
         except LockLost:
@@ -45,6 +52,12 @@ class FileSpace:
             if self._choice.backend is None:
                 raise  # This is a bug of corral, which needs its traceback.
             raise LockLost(self._choice.blame("take a request", error)) from error
+
+    def _completed(self, completed: Completed, handle: int, completion: Completion) -> None:
+        if completion.status not in USUAL:
+            status = errorcode.get(-completion.status, completion.status)
+            self._choice.tell_once(f"the lock manager {self._choice.name} has failed a request with {status}")
+        completed(handle, completion)
 
     @property
     def state(self) -> SpaceState:

@@ -35,11 +35,23 @@ PREFIX: Final = "lm:"
 # These are the sizes of the values of `dlm:NAME`: with the lock manager of earlier versions, and with every other.
 VALUE_SIZES: Final = (LOCKS_MAX, LOCKS_MAX - 8)
 OPEN_WAIT: Final = 4  # A provider has so many times `recover` for each step of its opening.
+TOLD_MAX: Final = 16
 POLL: Final = 10 * MILLISECOND
 
 T = TypeVar("T")
 
 log = logging.getLogger("corral.files")
+
+
+def _complete(backend: "RecoverableBackend | None") -> "RecoverableBackend | None":
+    """Raises TypeError for a backend that cannot follow the rounds."""
+    for name in () if backend is None else ("submit", "stop", "start", "finish", "blocked_by", "close"):
+        method = getattr(backend, name, None)
+        if not callable(method):
+            raise TypeError(f"its backend has no method `{name}`")
+        if name not in ("start", "close") and asyncio.iscoroutinefunction(method):
+            raise TypeError(f"the method `{name}` of its backend must not wait, so define it without `async`")
+    return backend
 
 
 @final
@@ -70,6 +82,7 @@ class LockChoice:
         self._participant: Final = participant
         self._failed: Final[asyncio.Future[str]] = world.future()
         self._group = ""
+        self._told: Final[set[str]] = set()
 
     async def open(self, superblock: Superblock) -> None:
         """Returns when the provider grants locks. Raises ClusterError, after which `close` is needed too."""
@@ -77,7 +90,7 @@ class LockChoice:
         key = participant.identity.cluster_uuid + superblock.uuid
         mounting = Mounting(world, superblock.name, key, participant.me, participant.lease_until, participant.lost)
         with LOCK_MANAGERS.blaming(self.name, "open its lockspace", self._table):
-            self.backend = await self._bounded(self._provider.open(mounting), lambda: "its lockspace")
+            self.backend = _complete(await self._bounded(self._provider.open(mounting), lambda: "its lockspace"))
         if self.backend is None:
             return
         self.backend.lost.add_done_callback(self._lost)
@@ -142,6 +155,12 @@ class LockChoice:
         reason = str(LOCK_MANAGERS.blame(self.name, task, error, self._table))
         self._fail(reason)
         return reason
+
+    def tell_once(self, sentence: str) -> None:
+        """Logs the cause of an error, because programs get only its number."""
+        if sentence not in self._told and len(self._told) < TOLD_MAX:
+            self._told.add(sentence)
+            log.warning("%s", sentence)
 
     def _call(self, task: str, step: Callable[[], T]) -> T | None:
         """Runs code of the provider, and returns None after an exception."""

@@ -440,6 +440,7 @@ class NativeMount:
             if BLOCKS in features_with(self._choice.gives):
                 self._parcels.attach(self._attached.volume)
             self._attached.file_locks.no_records = no_record_locks(self._choice.name, self._choice.gives)
+            self._attached.file_locks.tell = self._choice.tell_once
             self._attached.volume.graces.awaits_kernel = self._succeeds
             self.keeper.attach(self._attached.volume.graces, self._attached.resuming.look_for_unlinked)
             await begin(self._attached, self._ownership)
@@ -498,7 +499,8 @@ class NativeMount:
             return ""
         glock = filesystem.volume.locks.awaited_by_recovery()
         if glock is not None:
-            return f"{name_glock(glock.name)}, which another mount holds"
+            holder = "another mount holds" if self._choice.backend is None else f"{self._choice.name} has not granted"
+            return f"{name_glock(glock.name)}, which {holder}"
         device, now = filesystem.volume.device, self._world.now()
         done = device.reads + device.writes + device.flushes
         if done != self._seen:

@@ -87,6 +87,7 @@ class ModelDevice:
         self.received: Callable[[Nodes, list[Result | Wanted]], None] = lambda _nodes, _events: None
         self.failed: Callable[[str], None] = lambda _reason: None
         self.owner = Owner(process.machine.node, process.pid)
+        self.waits_for = ""
         self._linux, self._process, self._client = linux, process, client
         self._events: list[Result | Wanted] = []
         self._is_open = True

@@ -1,5 +1,6 @@
 """Locks that applications take on files: record locks (`fcntl`), flock(2), and their end with the open file."""
 
+from collections.abc import Callable
 from errno import ENOLCK
 from typing import Final, final
 
@@ -17,7 +18,8 @@ from corral.gfs.volume import Volume
 @final
 class FileLocks:
     """Serves the lock requests of programs. `flocks` serves flock(2) if other nodes can mount the filesystem; otherwise
-    `records` does. `no_records` is the reason why the lock manager cannot carry record locks, or empty."""
+    `records` does. `no_records` is the reason why the lock manager cannot carry record locks, or empty.
+    `tell` gets it at each refusal."""
 
     def __init__(self, volume: Volume, handles: Handles, records: RecordLocks, flocks: Flocks) -> None:
         self.volume: Final = volume
@@ -26,11 +28,16 @@ class FileLocks:
         self.flocks: Final = flocks
         self.reads: Final = LockedReads(volume)
         self.no_records = ""
+        self.tell: Callable[[str], None] = lambda _sentence: None
+
+    def _refusal(self) -> OSError:
+        self.tell(f"a program has got ENOLCK, because {self.no_records}")
+        return OSError(ENOLCK, self.no_records)
 
     async def getlk(self, ino: int, handle: int, owner: int, lock: LockRange) -> LockRange:
         self.volume.refuse()
         if self.no_records:
-            raise OSError(ENOLCK, self.no_records)
+            raise self._refusal()
         conflict = await self.records.conflict(PLOCK, self.handles.inode_of(ino, handle).number, owner, lock)
         return conflict or LockRange(lock.start, lock.end, F_UNLCK)
 
@@ -40,7 +47,7 @@ class FileLocks:
         inode = self.handles.inode_of(ino, handle)
         if not flock and self.no_records:
             if lock.type != F_UNLCK:
-                raise OSError(ENOLCK, self.no_records)
+                raise self._refusal()
         elif not flock:
             await self.records.set(PLOCK, inode.number, owner, handle, lock, wait=wait)
         elif volume.locks.table.local:
