@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -118,7 +118,7 @@ RUNS ?= 200
 NODES ?= 1
 providers: $(STAMP)  ## the suites of every contract, the examples, and the demo over each cluster, transport and lock manager that is installed here (root)
 	$(BIN)/pytest -n 2 -rs tests/conformance tests/sim/test_presence.py tests/sim/test_lock_managers.py tests/unit/corrald tests/unit/libdlm \
-		tests/unit/node/test_providertables.py tests/unit/cli/test_providers.py tests/unit/recipes/test_without_queries.py
+		tests/unit/mount/test_lockproto.py tests/unit/node/test_providertables.py tests/unit/cli/test_providers.py tests/unit/recipes/test_without_queries.py
 	$(BIN)/pytest -rs tests/integration/test_over.py
 	if command -v corosync; then $(BIN)/corral demo --quick --over corosync && OVER=corosync $(BIN)/pytest tests/integration/test_stories.py tests/integration/test_coherence.py; fi
 	if test -x /usr/libexec/heartbeat/heartbeat; then $(BIN)/corral demo --quick --over heartbeat; fi
@@ -158,6 +158,9 @@ bench: $(STAMP)  ## what it costs: locks, recovery, files; one table, results in
 
 bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is installed (root; three minutes)
 	$(BIN)/python -m bench.group
+
+bench-ports: $(STAMP)  ## requests and messages of ports, beside ZeroMQ with encryption (four minutes)
+	$(BIN)/python -m bench.wheel ports
 
 bench-peers: $(STAMP)  ## file operations beside a C server without a cluster and MooseFS, where they are installed (root; five minutes)
 	$(BIN)/python -m bench.wheel peers
