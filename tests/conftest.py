@@ -9,6 +9,7 @@ import pytest
 from hypothesis import settings
 
 import corral
+from corral.testing import Lacking
 from tests.support.real import mountns, netns
 
 # A shell has the programs that it starts in the background ignore SIGINT, and their children inherit that.
@@ -73,9 +74,13 @@ def refuse_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport():
+def pytest_runtest_makereport(call):
+    raised = call.excinfo and call.excinfo.value
     report = yield
     refuse_skip(report)
+    if isinstance(raised, Lacking):  # This skip does not depend on the machine, so it is refused on every machine.
+        report.outcome = "failed"
+        report.longrepr = f"{raised}; leave the check out with `each` of tests/conformance/rigs.py"
     return report
 
 

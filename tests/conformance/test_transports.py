@@ -16,6 +16,7 @@ from corral.base.errors import ProviderError
 from corral.real.transports import tcp, tipc, udp
 from corral.real.transports.chosen import ChosenTransport
 from corral.testing import Check, transport
+from tests.conformance.rigs import each
 from tests.support.packages import install
 from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Acceptor, Bench, Recorder, eventually, on_loop
@@ -28,12 +29,13 @@ def on_tcp(node: int) -> Any:
     return transport.installed("tcp", f"127.0.0.{node}")
 
 
-@pytest.mark.parametrize("check", transport.CHECKS, ids=str)
+@each(transport.CHECKS, lacks={transport.CUTS})
 def test_tcp(check: Check) -> None:
-    check.run(on_tcp, lacks={transport.CUTS}, run=uvloop.run)
+    """tests/tipc runs the suite once more over `tcp`, on a network that it can cut."""
+    check.run(on_tcp, run=uvloop.run)
 
 
-@pytest.mark.parametrize("check", transport.CHECKS, ids=str)
+@each(transport.CHECKS, lacks={transport.CUTS})
 def test_the_example_of_the_guide(check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, test = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (tmp_path / "unix_transport.py").write_text(source)
