@@ -15,6 +15,9 @@ from bench.common import corralds
 
 import corral
 from corral.client.ports import connection
+from corral.monitor.explain.gathering import Gathering, ask_cluster
+from corral.monitor.explain.sentences import Report
+from corral.monitor.explain.target import find_target
 from corral.monitor.health import Thresholds, verdict_of
 from corral.monitor.snapshot import take_snapshot
 from corral.testing.service import Recorder
@@ -112,6 +115,12 @@ async def causes(cluster: corral.Cluster) -> list[tuple[int | None, str]]:
     return [(check.node, check.cause) for check in checks if "service" in check.cause]
 
 
+async def explained(cluster: corral.Cluster, text: str | None) -> list[dict]:
+    facts = await ask_cluster(cluster)
+    target = find_target(text, facts)
+    return Report(facts, target, await Gathering(cluster, facts).explain(target)).steps
+
+
 def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs.Corralds) -> None:
     async def fail(_round: object) -> None:
         raise KeyError("the log")
@@ -136,7 +145,7 @@ def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs
     asyncio.run(main())
 
 
-def test_health_names_the_member_that_misses_a_barrier(nodes: rigs.Corralds) -> None:
+def test_health_and_explain_name_the_member_that_misses_a_barrier(nodes: rigs.Corralds) -> None:
     async def main() -> None:
         async with (
             corral.connect(nodes.layout.node(1).socket) as one,
@@ -146,6 +155,16 @@ def test_health_names_the_member_that_misses_a_barrier(nodes: rigs.Corralds) -> 
             joining = asyncio.ensure_future(one.service("meeting", Recorder(lambda round: round.barrier("all"))))
             ((_, cause),) = await causes(one)
             assert cause.endswith("on node 2 has not reached the barrier all")
+            for target in (None, "meeting", "2", str(os.getpid())):
+                (step,) = await explained(one, target)
+                assert (step["kind"], step["service"], step["node"], step["pid"]) == (
+                    "service",
+                    "meeting",
+                    2,
+                    os.getpid(),
+                )
+                assert step["text"].endswith("has not reached the barrier all")
+            assert not await explained(one, "another")
             joining.cancel()
 
     asyncio.run(main())

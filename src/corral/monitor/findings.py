@@ -4,18 +4,21 @@ The fields of these classes are the `fields` of `corral health --json` (docs/gui
 """
 
 import datetime
-from typing import Final, Literal
+from collections.abc import Callable, Iterable
+from typing import Final, Literal, get_args
 
 import msgspec
 
 from corral.base.causes import ClosedPort, Probation, unpacked
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
+from corral.base.time import SECOND
 from corral.base.words import count
-from corral.ipc.answers import PackedCause
+from corral.ipc.answers import PackedCause, ServiceWait
 from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCondition, MountState
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze
+from corral.ipc.ports import Delay
 from corral.ipc.restart import WaitingMount
 from corral.monitor.remedies import remedy_of
 from corral.monitor.steps import NextStep, Site
@@ -601,9 +604,11 @@ class ServiceDelay(HealthFinding, frozen=True):
     kind: Literal["service"] = "service"
 
     def cause(self, site: Site, node: NodeId) -> str:
-        process = f"process {self.pid} on {site.node(node)}"
-        if self.awaited is not None:
-            process = f"process {self.awaited[1]} on {site.node(self.awaited[0])}"
+        return self.sentence(node, site.node)
+
+    def sentence(self, node: NodeId, name_of: Callable[[NodeId], str]) -> str:
+        node, pid = self.awaited or (node, self.pid)
+        process = f"process {pid} on {name_of(node)}"
         cause = {
             "failed": f"the handler of {process} has failed: {self.detail}",
             "handler": f"the handler of {process} has not returned from its start",
@@ -615,6 +620,17 @@ class ServiceDelay(HealthFinding, frozen=True):
             return site.step(node, "that process is not at fault; look for the cause", site.corral(node, "status"))
         node, pid = self.awaited or (node, self.pid)
         return site.step(node, "read the log of that program, and end it to let the others go on", f"ps -f -p {pid}")
+
+
+def service_delays(waits: Iterable[tuple[NodeId, ServiceWait]], seconds: float) -> list[tuple[NodeId, ServiceDelay]]:
+    """Returns the member with the most exact cause for each service that has waited for at least `seconds`."""
+    rank = {cause: place for place, cause in enumerate(get_args(Delay))}
+    ordered = sorted(waits, key=lambda each: rank.get(each[1].cause, len(rank)), reverse=True)
+    long = {wait.service: (node, wait) for node, wait in ordered if wait.waited_ns >= seconds * SECOND}
+    return [
+        (node, ServiceDelay(name, wait.waited_ns / SECOND, wait.pid, wait.cause, wait.detail, wait.awaited))
+        for name, (node, wait) in sorted(long.items())
+    ]
 
 
 class DeadlockFound(HealthFinding, frozen=True):

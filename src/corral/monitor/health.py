@@ -4,7 +4,7 @@ A fact that is not known fails a check, so the verdict is `ok` only if every mem
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple, get_args
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,7 +16,6 @@ from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
-from corral.ipc.ports import Delay
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
 from corral.monitor.ownmounts import waiting_for
@@ -406,13 +405,9 @@ def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
 
 
 def _program_services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
-    """Yields one check for each service that waits, with the member that has the most exact cause."""
-    order = get_args(Delay)
+    """Yields one check for each service that waits."""
     waits = [(node, wait) for node, state in snapshot.known.items() for wait in state.service_waits]
-    waits.sort(key=lambda each: order.index(each[1].cause) if each[1].cause in order else len(order), reverse=True)
-    long = {wait.service: (node, wait) for node, wait in waits if wait.waited_ns >= thresholds.wait_seconds * SECOND}
-    for name, (node, wait) in sorted(long.items()):
-        delay = findings.ServiceDelay(name, wait.waited_ns / SECOND, wait.pid, wait.cause, wait.detail, wait.awaited)
+    for node, delay in findings.service_delays(waits, thresholds.wait_seconds):
         yield CheckCode.LONG_WAIT, node, delay
 
 

@@ -14,7 +14,7 @@ from corral.api.locknames import inode_of, parse
 from corral.base.ids import MemberId, NodeId
 from corral.base.world import ProcessState
 from corral.gfs.locking.glock import FLOCK as FLOCK_KIND
-from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState
+from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState, ServiceWait
 from corral.ipc.condition import MountCondition
 from corral.ipc.freezes import Freeze
 from corral.ipc.waits import LISTED_MAX, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
@@ -77,6 +77,7 @@ class WaitFacts:
         self.not_known: Final[dict[NodeId, NotKnown]] = {}
         self.participants: Final[dict[MemberId, ParticipantWaits]] = {}
         self.conditions: Final[dict[NodeId, tuple[MountCondition, ...]]] = {}
+        self.service_waits: Final[list[tuple[NodeId, ServiceWait]]] = []
         self.processes: Final[dict[tuple[NodeId, int], ProcessState]] = {}
         self.ended: Final[set[tuple[NodeId, int]]] = set()
         self.no_details: Final[dict[NodeId, NotKnown]] = {}

@@ -78,17 +78,19 @@ class Gathering:
 
     async def explain(self, target: Target) -> Explanation:
         facts = self._facts
-        await asyncio.gather(self.list_waits(complete=True), self._list_mounts())
+        await asyncio.gather(self.list_waits(complete=True), self._list_states())
         await self.complete(lambda: explain(facts, target))
         found = explain(facts, target)
         await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
         return found
 
-    async def _list_mounts(self) -> None:
-        """Adds the conditions of the mounts, because one without a process reports no waits."""
+    async def _list_states(self) -> None:
+        """Adds the waits that no participant reports: those of mounts without a process, and of services."""
         with suppress(ClusterError):
             for node, state in (await ask_nodes(self._corrald, answers.NODE_STATE, limit_s=LIMIT_S)).items():
                 self._facts.conditions[node] = mounts_in(state) or ()
+                if not isinstance(state, NotKnown):
+                    self._facts.service_waits.extend((node, wait) for wait in state.service_waits)
 
     async def complete(self, look_up: Callable[[], object], rounds: int = ROUNDS_MAX) -> None:
         """Asks for the facts that `look_up` misses, until it misses none."""

@@ -18,6 +18,7 @@ from corral.monitor.explain.chains import Chain, End, Holder, Step
 from corral.monitor.explain.choice import Explanation, Target
 from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
 from corral.monitor.explain.mounts import Entry, mount_entries
+from corral.monitor.explain.services import service_entries
 from corral.monitor.remedies import remedy_of
 
 STATES: Final = {
@@ -124,6 +125,8 @@ class Report:
                 self._add_chain(Chain((), End(chains.CLUSTER, node)))
         for node, entry in mount_entries(facts, target):
             self._add({**entry, "text": f"on {self._names.node(node)}, {entry['text']}", "node": node})
+        for entry in service_entries(facts, target, self._names.node):
+            self._add(entry)
         for each in facts.own_participants:
             if each.waits_for and each.pid == target.pid:
                 self._add({"kind": "participant", "text": f"pid {each.pid} waits for {each.waits_for}"})
