@@ -189,7 +189,7 @@ def test_plant_a_failed_restart_keeps_participants_out(patch):
 
 @pytest.mark.parametrize("cause", [CHECK, BEGIN, "earlier mount", "earlier installation"])
 def test_force_stops_a_mount_that_cannot_be_kept(cause):
-    async def installed():
+    async def installed(_lock_managers):
         if cause == "earlier installation":
             raise NoSuccessor("it is an earlier one", keeps_mounts=False)
 

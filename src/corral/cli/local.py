@@ -2,6 +2,7 @@
 
 import os
 import re
+from contextlib import nullcontext
 from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -148,13 +149,13 @@ def up(
         tell(f"--disk-timeout is for a new cluster; this one keeps {kept:g}")
     if source("transport") is ParameterSource.COMMANDLINE and transport != config.comm.provider:
         tell(f"--transport is for a new cluster; this one keeps {config.comm.provider}")
-    if lockproto is not None:
-        layout.lockproto.write_text(f"{lockproto}\n")
     cluster = LocalCluster(layout, config, tell)
+    mounting = [entry.id for entry in config.nodes if not entry.witness]
     try:
-        cluster.up()
-        if mount:
-            cluster.mount_all(size)
+        with nullcontext() if lockproto is None else cluster.mounts.choosing(lockproto, mounting):
+            cluster.up()
+            if mount:
+                cluster.mount_all(size)
     except KeyboardInterrupt:
         tell(
             "",

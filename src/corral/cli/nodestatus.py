@@ -14,7 +14,7 @@ from corral.cli.output import print_json, print_lines, print_table, tell
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.ipc.answers import NodeState, plain
-from corral.ipc.condition import MountCondition, MountState
+from corral.ipc.condition import MountCondition, MountState, lock_manager_in
 from corral.monitor.health import verdict_of, waiting_lines
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
@@ -97,6 +97,7 @@ def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition
         for each in found or ():
             state = f"{each.state} (ro)" if each.read_only and each.served else each.shown_state
             state += " (discard)" if each.served and "discard" in each.options.split(",") else ""
+            state += f" ({name})" if (name := lock_manager_in(each.options)) else ""
             state += f" ({each.freeze.state})" if each.freeze else ""
             state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
             rows.append((names.label(node), state, _space(each), each.mountpoint, each.device))

@@ -43,6 +43,7 @@ from corral.ipc.restart import HAND_OVER_SECONDS
 from corral.node.config import ClusterConfig, load
 from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
+from corral.node.providertables import require_lock_manager
 from corral.node.restart import Restart
 from corral.real import systemd
 from corral.real.certificate import ends_of, load_certificate
@@ -89,6 +90,13 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--no-lock-service", action="store_true", help="do not run the lock service for light clients")
     parser.add_argument(
         restarting.CHECK_OPTION, action="store_true", help="only read the configuration and the certificates, and end"
+    )
+    parser.add_argument(
+        restarting.LOCKPROTO_OPTION,
+        action="append",
+        default=[],
+        metavar="NAME",
+        help=f"with {restarting.CHECK_OPTION}, also load this lock manager and check its settings; may be repeated",
     )
     return parser
 
@@ -376,6 +384,8 @@ def main(argv: list[str] | None = None) -> None:
             encoded_length(str(path), "a path of corrald")
         certificate = load_certificate(certificates, number)
         if arguments.check:
+            for name in arguments.check_lockproto:
+                require_lock_manager(name, config.lockproto.get(name, {}))
             return
         paths = paths_of(arguments.state, arguments.socket, certificates)
         arguments.state.mkdir(mode=0o700, parents=True, exist_ok=True)

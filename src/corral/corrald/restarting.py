@@ -16,6 +16,7 @@ from corral.node.restart import NoSuccessor
 from corral.real import systemd
 
 CHECK_OPTION: Final = "--check"
+LOCKPROTO_OPTION: Final = "--check-lockproto"
 CHECK_SECONDS: Final = 60
 WRONG_USAGE: Final = 2  # A version that lacks the option ends with this exit status.
 SYSTEMCTL_SECONDS: Final = 10
@@ -62,10 +63,11 @@ def _command() -> list[str]:
     return [os.path.abspath(sys.argv[0]), *sys.argv[1:]] if is_script else [sys.executable, *sys.orig_argv[1:]]
 
 
-async def try_installed() -> None:
-    """Lets the installed version read the files of this node. Raises NoSuccessor. This also compiles its code and
-    brings it into the page cache, before any program waits for it."""
-    status, output = await _run([*_command(), CHECK_OPTION], CHECK_SECONDS)
+async def try_installed(lock_managers: list[str]) -> None:
+    """Lets the installed version read the files of this node, and load these lock managers. Raises NoSuccessor. This
+    also compiles its code and brings it into the page cache, before any program waits for it."""
+    options = [f"{LOCKPROTO_OPTION}={name}" for name in lock_managers]
+    status, output = await _run([*_command(), CHECK_OPTION, *options], CHECK_SECONDS)
     if status == WRONG_USAGE:
         sentence = "the installed version is an earlier one, which cannot take mounts over: unmount them first"
         raise NoSuccessor(sentence, keeps_mounts=False)

@@ -68,6 +68,11 @@ class MountReturn(msgspec.Struct, frozen=True):
         )
 
 
+def lock_manager_in(options: str) -> str:
+    """Returns the lock manager that the reported options of a mount name, or "" for the default one."""
+    return dict(option.partition("=")[::2] for option in options.split(",")).get("lockproto", "")
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 

@@ -2,9 +2,14 @@
 
 import os
 import signal
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, final
 
+from corral.api.lockproto import DEFAULT, gives_of
+from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at
@@ -89,12 +94,37 @@ class Mounts:
             return False
         return self.is_mounted(node) or self._layout.node(node).mount.is_dir()
 
+    def _lock_manager(self) -> str:
+        return self._layout.lockproto.read_text().strip() if self._layout.lockproto.exists() else DEFAULT
+
+    @contextmanager
+    def choosing(self, lock_manager: str, nodes: Sequence[NodeId]) -> Iterator[None]:
+        """Makes this the lock manager of all later mounts, unless the block fails before one of `nodes` has a mount.
+        Raises ClusterError if these nodes cannot use it."""
+        before = self._lock_manager()
+        if len(nodes) > 1 and not gives_of(lock_manager).shared:
+            raise ClusterError(
+                f"the lock manager {lock_manager} allows one mount, and the cluster has {len(nodes)} nodes; choose "
+                "another one, or make a cluster with `--nodes 1`"
+            )
+        if lock_manager != before and any(map(self.is_mounted, nodes)):
+            raise ClusterError(
+                f"the filesystem is mounted with the lock manager {before}; run `corral down --dir "
+                f"{shell_word(str(self._layout.root))}` before you choose {lock_manager}"
+            )
+        self._layout.lockproto.write_text(f"{lock_manager}\n")
+        try:
+            yield
+        except ClusterError:
+            if not any(map(self.is_mounted, nodes)):
+                self._layout.lockproto.write_text(f"{before}\n")
+            raise
+
     def mount(self, node: NodeId) -> None:
         """Mounts the filesystem on a node, or waits if a guardian is bringing the node's mount back. Raises
         ClusterError with the last message of the mount's process."""
-        files, chosen = self._layout.node(node), self._layout.lockproto
-        lockproto = f"lockproto={chosen.read_text().strip()}" if chosen.exists() else ""
-        options = ",".join(filter(None, (lockproto, self.options)))
+        files, chosen = self._layout.node(node), self._lock_manager()
+        options = ",".join(filter(None, ("" if chosen == DEFAULT else f"lockproto={chosen}", self.options)))
         with processes.alone(files.mount_log):
             await_waiting(str(files.socket), self._layout.disk, files.mount, options, self._progress)
             refuse_waiting(files.mount)

@@ -19,7 +19,7 @@ from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.version import VERSION
 from corral.base.world import ProcessId
 from corral.ipc.answers import RESTART_NODE, RestartBegun
-from corral.ipc.condition import Removal
+from corral.ipc.condition import Removal, lock_manager_in
 from corral.ipc.log import Note
 from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, RESTART
 from corral.node.local import Local
@@ -38,20 +38,21 @@ class NoSuccessor(ClusterError):
         self.keeps_mounts: Final = keeps_mounts
 
 
-async def _starts() -> None:
+async def _starts(_lock_managers: list[str]) -> None:
     """Stands for the test of a version that starts."""
 
 
 @final
 class Restart:
-    """Restarts one incarnation. `try_installed` raises NoSuccessor. The program around the node starts the installed
-    version when the node has ended with `Node.restarts`."""
+    """Restarts one incarnation. `try_installed` gets the lock managers of the mounts, without the default one, and
+    raises NoSuccessor. The program around the node starts the installed version when the node has ended with
+    `Node.restarts`."""
 
     def __init__(
         self,
         node: Node,
         ask_to_end: Callable[[ProcessId], None],
-        try_installed: Callable[[], Awaitable[None]] = _starts,
+        try_installed: Callable[[list[str]], Awaitable[None]] = _starts,
     ) -> None:
         self._node = node
         self._world = node.world
@@ -93,8 +94,9 @@ class Restart:
 
     async def _begin(self, force: bool) -> RestartBegun:
         supervisor, takes_mounts = self._supervisor, True
+        chosen = {lock_manager_in(local.mount.options) for local in self._mounts() if local.mount is not None}
         try:
-            await self._try_installed()
+            await self._try_installed(sorted(chosen - {""}))
         except NoSuccessor as error:
             if not force:
                 raise

@@ -14,7 +14,7 @@ from corral.cli.main import main
 from corral.fuse.mounttable import MountEntry
 from corral.ipc.answers import NO_ANSWER, DiskWait, LongLockWait, ParticipantState
 from corral.ipc.condition import MountCondition, MountState, NodeCondition
-from corral.monitor import snapshot
+from corral.monitor import ownmounts, snapshot
 from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.states import membership, node_state
 
@@ -46,6 +46,7 @@ def status(monkeypatch, tmp_path):
             json.loads(document.output),
         )
 
+    monkeypatch.setattr(ownmounts, "waiting_mounts", dict)  # The machine may have real ones.
     monkeypatch.chdir(tmp_path)
     return run
 
@@ -58,9 +59,11 @@ def test_a_healthy_cluster_shows_the_mounts_and_free_space_of_all_nodes(status):
     assert (document["remedy"], document["deadlocks"], document["disk_waits"]) == ("", [], [])
 
 
-def test_a_mount_with_the_option_discard_is_marked(status):
-    _, lines, _ = status(mounted(1, options="rw,discard"), mounted(2, options="rw"), mounted(3))
-    assert [line.partition(" 3.0G")[0] for line in lines if "3.0G" in line][:2] == ["1 mounted (discard)", "2 mounted"]
+def test_a_mount_with_the_option_discard_or_another_lock_manager_is_marked(status):
+    options = ("rw,discard", "rw", "rw,lockproto=lock_libdlm")
+    _, lines, _ = status(*(mounted(node, options=each) for node, each in enumerate(options, 1)))
+    states = [line.partition(" 3.0G")[0] for line in lines if "3.0G" in line]
+    assert states == ["1 mounted (discard)", "2 mounted", "3 mounted (lock_libdlm)"]
 
 
 def test_a_dead_mount_of_another_node_comes_with_its_next_step_and_leaves_the_exit_status(status):
