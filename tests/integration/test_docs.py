@@ -3,6 +3,7 @@
 Blocks that connect run against one local cluster, whose node 1 is their default and whose directory is `try`; the
 others stand alone. A block that begins with a file's name as a comment is that file, for every block of its page; it
 runs only if it has a main part. A text block right after a Python block is what that prints.
+tests/conformance runs the programs that need a partner, and the package in examples/ from which the guide quotes.
 """
 
 import os
@@ -43,7 +44,9 @@ def blocks(language: str) -> list[Block]:
         for page in PAGES
         for text in [page.read_text()]
         for match in BLOCK.finditer(text)
-        if match[1] == language and ("__main__" in match[2] or not FILE.match(match[2]))
+        if match[1] == language
+        and not match[2].startswith("# examples/")
+        and ("__main__" in match[2] or not FILE.match(match[2]))
     ]
 
 
