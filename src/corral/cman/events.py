@@ -195,7 +195,7 @@ class Excluded(NamedTuple):
 
 
 class Outdated(NamedTuple):
-    """Other nodes know this incarnation, or a later one, from before: start again above `known`, without memory."""
+    """Other nodes know the incarnation `known`, which this node does not remember: start again, without memory."""
 
     known: Incarnation
 

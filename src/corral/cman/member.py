@@ -482,9 +482,11 @@ class LocalMember:
             self._held_elsewhere = max(self._held_elsewhere, status.accepted, installed)
 
     def outdated(self, known: Incarnation) -> bool:
-        if known > self.me.incarnation:
+        """Decides CMAN-23. Returns whether this incarnation must end, because a peer knows the incarnation `known`."""
+        has_missed = self.state.has_missed(known)
+        if has_missed:
             self._forget(known)
-        return known > self.me.incarnation
+        return has_missed
 
     def _forget(self, known: Incarnation) -> None:
         """Other nodes know an incarnation of this node that it does not remember."""

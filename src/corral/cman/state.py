@@ -11,6 +11,7 @@ A node *has memory* while it holds a quorum record. `first_state` writes the rec
 quorate view does.
 
 CMAN-4   The promised epoch never falls, across crashes too.
+CMAN-23  A node gives up its memory exactly when a peer knows an incarnation of it that its log has missed.
 """
 
 from collections.abc import Iterable
@@ -33,6 +34,7 @@ from corral.cman.wire import (
 )
 
 ACCEPTED_MAX: Final = 16  # quorate views kept since the active one; beyond that, older ones are united
+LIVES_MAX: Final = 64
 
 
 @final
@@ -49,6 +51,7 @@ class State:
         "installed",
         "known",
         "left",
+        "lives",
         "promised",
         "record",
         "since",
@@ -56,6 +59,9 @@ class State:
 
     def __init__(self) -> None:
         self.incarnation: Incarnation = 0  # the newest one; 0 if the node never ran
+        self.lives: list[Incarnation] = [
+            0
+        ]  # the newest incarnations; the node had no other one since the first of them
         self.clean_stop = False
         self.record: QuorumRecord | None = None
         self.promised: ViewId = NO_VIEW
@@ -78,6 +84,11 @@ class State:
         """True if a node that starts with this state must be quiet at first. Read it before Started is applied."""
         return not self.clean_stop and (self.incarnation != 0 or self.record is None)
 
+    def has_missed(self, incarnation: Incarnation) -> bool:
+        """Returns whether this incarnation has run with another log. Then this one is an earlier copy, or the first
+        state once more."""
+        return incarnation > self.lives[0] and incarnation not in self.lives
+
     def next_incarnation(self, wall_seconds: int) -> Incarnation:
         return max(self.incarnation + 1, wall_seconds)
 
@@ -96,6 +107,8 @@ class State:
             self.record = record.record
         elif isinstance(record, Started):
             self.incarnation = record.incarnation
+            earlier = [] if self.record is None else self.lives[1 - LIVES_MAX :]
+            self.lives = [*earlier, self.incarnation]
             self.clean_stop = False
         elif isinstance(record, CleanStop):
             self.clean_stop = True
@@ -103,6 +116,7 @@ class State:
             self.excluded = True
         elif isinstance(record, Forgotten):
             self.incarnation = max(self.incarnation, record.known)
+            self.lives = [self.incarnation]
             self.record = None
         elif isinstance(record, Known):
             self.known = {member.node: member.incarnation for member in record.incarnations}
@@ -138,12 +152,12 @@ class State:
         records: list[Record] = [
             Known(tuple(NodeIncarnation(n, self.known[n]) for n in nodes), tuple(self.since[n] for n in nodes))
         ]
-        if self.incarnation:
-            records.append(Started(self.incarnation))
-        if self.clean_stop:
-            records.append(CleanStop())
+        records.append(Started(self.lives[0]))
         if self.record is not None:
             records.append(RecordHeld(self.record))
+        records += map(Started, self.lives[1:])
+        if self.clean_stop:
+            records.append(CleanStop())
         if self.active != NO_VIEW:
             records.append(ActiveView(self.active))
         for view in self.accepted:

@@ -642,7 +642,7 @@ class Node:
             if self.keys is not None:
                 self.keys.reset_machine()
         elif isinstance(event, Outdated):
-            self.end(f"others know incarnation {event.known} of this node: it starts again above it", again=True)
+            self.end(f"others know incarnation {event.known} of this node, so its state is out of date", again=True)
         elif isinstance(event, Left):
             self._left(event)
         elif isinstance(event, CleanlyStopped):

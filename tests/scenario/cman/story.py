@@ -8,6 +8,7 @@
     cut 1 > 3 | cut 1 - 3    no message from 1 arrives at 3 | in both directions; their session hangs
     heal                     all messages arrive again
     forget 3                 the state directory of node 3 (which does not run) is deleted
+    backup 3 | restore 3     its state directory is copied | is replaced by that copy
     pause 3 | resume 3       its corrald does not run, but its clock does
     leave 3                  its participants have ended, and it requests to be left out
     fencing 3 | fencing      every member knows that an agent works on node 3 | on no node any more
@@ -98,6 +99,7 @@ class Story(Cluster):
     def do_nodes(self, count: str) -> None:
         super().__init__(1, int(count))
         self.comes_back: set[NodeId] = set()
+        self.backups: dict[NodeId, list[bytes]] = {}
         self.trap = ("", 0)
         self.calm = True
         self.timing = TIMING  # a seed may choose others
@@ -141,6 +143,13 @@ class Story(Cluster):
     def do_forget(self, node: str) -> None:
         assert not self.nodes[int(node)].running
         self.nodes[int(node)].log = []
+
+    def do_backup(self, node: str) -> None:
+        self.backups[int(node)] = list(self.nodes[int(node)].log)
+
+    def do_restore(self, node: str) -> None:
+        assert not self.nodes[int(node)].running
+        self.nodes[int(node)].log = list(self.backups[int(node)])
 
     def do_pause(self, node: str) -> None:
         self.nodes[int(node)].paused = True

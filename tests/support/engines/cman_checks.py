@@ -40,6 +40,10 @@ class Checks:
                 raise Violation(f"CMAN-4: node {node.node} promised {before[-1].id}, now {record.id}")
             if self.remembers(node):
                 self.promised_with_memory.setdefault(record.id, set()).add(node.node)
+        elif isinstance(record, wire.Forgotten):
+            lives = [r.incarnation for r in map(wire.RECORDS.decode, node.log) if isinstance(r, wire.Started)]
+            if record.known in lives[:-1]:
+                raise Violation(f"CMAN-23: node {node.node} gives up its memory, which has incarnation {record.known}")
         elif isinstance(record, wire.AcceptedView):
             promises = [r for r in map(wire.RECORDS.decode, node.log) if isinstance(r, wire.PromisedView)]
             if not promises or promises[-1].id != record.view.id:

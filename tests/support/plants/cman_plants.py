@@ -122,6 +122,11 @@ def count_the_forgetful(patch: Patch) -> None:
     patch(agreement, "voters", voters)
 
 
+def every_earlier_life_is_missed(patch: Patch) -> None:
+    """A node remembers only its present incarnation."""
+    patch(State, "has_missed", lambda self, incarnation: incarnation not in (0, self.incarnation))
+
+
 def forget_the_active_view(patch: Patch) -> None:
     """A promise contains the newest accepted view only."""
     right = LocalMember._own_promise
@@ -185,6 +190,7 @@ PLANTS = (
     Plant(install_early, "CMAN-2"),
     Plant(readmit_the_lost, "CMAN-5"),
     Plant(count_the_forgetful, "CMAN-9", ("fault_state_loss", "fault_partition", "fault_crash")),
+    Plant(every_earlier_life_is_missed, "CMAN-23", ("fault_crash",)),
     Plant(never_retry, "CMAN-11"),
     Plant(mix_attachments, "CMAN-12"),
     Plant(forget_the_active_view, "CMAN-13", ("fault_crash", "fault_partition", "fault_ambush")),

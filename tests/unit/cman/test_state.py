@@ -8,7 +8,7 @@ from corral.base.ids import NO_VIEW, NodeIncarnation, ViewId
 from corral.base.view import View
 from corral.cman.agreement import entered
 from corral.cman.quorum import first_record
-from corral.cman.state import ACCEPTED_MAX, State, first_state, recover
+from corral.cman.state import ACCEPTED_MAX, LIVES_MAX, State, first_state, recover
 from corral.cman.wire import (
     RECORDS,
     WILLING,
@@ -108,6 +108,27 @@ def test_an_incarnation_others_hold_takes_the_memory_away() -> None:
     assert state.next_incarnation(0) == 18
 
 
+@pytest.mark.parametrize(
+    ("records", "missed"),
+    [
+        ([*first_state(RECORD), Started(20), Started(30)], [10, 25, 40]),
+        ([Started(20), RecordHeld(RECORD), Started(30)], [25, 40]),  # also a log that an earlier version has compacted
+        ([Started(20), Started(30)], [40]),
+        ([*first_state(RECORD), Started(20), Forgotten(10), Started(30), RecordHeld(RECORD)], [40]),
+    ],
+)
+def test_a_log_misses_only_incarnations_from_the_time_of_its_memory(records: list[Record], missed: list[int]) -> None:
+    for state in (recover(records), recover(recover(records).compact())):
+        assert [each for each in (0, 10, 20, 25, 30, 40) if state.has_missed(each)] == missed
+
+
+def test_an_incarnation_that_the_bound_has_dropped_is_not_missed() -> None:
+    lives = range(10, 2000, 10)
+    state = recover([*first_state(RECORD), *map(Started, lives)])
+    assert len(state.lives) == LIVES_MAX
+    assert not any(map(state.has_missed, lives))
+
+
 def test_exclusion_lasts_until_a_view_is_installed() -> None:
     state = recover([ExcludedBy(ViewId(7, 1)), Started(11)])
     assert state.excluded
@@ -149,7 +170,7 @@ def test_compaction_keeps_the_sum_of_the_log() -> None:
         state = recover(random_history(rng))
         compact = [RECORDS.decode(RECORDS.encode(record)) for record in state.compact()]
         assert fields(recover(compact)) == fields(state)
-        assert len(compact) <= ACCEPTED_MAX + 10
+        assert len(compact) <= ACCEPTED_MAX + 10 + len(state.lives)
 
 
 def test_every_prefix_of_a_log_is_a_state() -> None:
