@@ -305,6 +305,15 @@ def test_a_trim_is_named_although_each_of_its_requests_is_quick(cluster):
     assert "trims filesystem data, and waits for its disk once for each free range" in report.lines[-1]
 
 
+def test_the_waits_of_another_lock_manager_are_not_known(cluster):
+    cluster.glock((1, 10), 5, 2)
+    mount = {"state": "mounted", "mountpoint": "/srv", "pid": pid_of(2, MOUNT), "options": "rw,lockproto=lock_libdlm"}
+    cluster.conditions[2] = [mount]
+    report = cluster.explain()
+    assert cause(report) == ("not-known", 2, pid_of(2, MOUNT))
+    assert "is not known, because it uses lock_libdlm" in report.lines[-1]
+
+
 def test_a_mount_that_waits_for_its_disk_is_the_cause(cluster):
     cluster.glock((1, 10), 5, 2)
     cluster.mounts[2].disk_ns, cluster.mounts[2].syncing = 30 * SECOND, [lock_name(INODE, 5)]

@@ -51,6 +51,7 @@ SERVER: Final = "server"  # a mount on the node of a process that waits for FUSE
 SERVICE: Final = "service"  # the lock service on the node of a holder
 
 CUT: Final = "cut"  # in place of a role: the node has more waits than were read
+FOREIGN: Final = "foreign"  # in place of a role: the lock manager of the mount reports no waits
 
 
 class Holder(NamedTuple):
@@ -347,7 +348,9 @@ class Tracer:
             return [*found, disk] if disk is not None else found
         if mount.freeze is not None:
             return [End(FROZEN, space=space)]  # a write that waits keeps a page, so the file cannot be handed over
-        return [self._suspended(space, member.node) or End(BUSY, member.node, facts.pid_of(member), space, member)]
+        code, role = (NOT_KNOWN, FOREIGN) if facts.lock_manager_of(member) else (BUSY, "")
+        end = End(code, member.node, facts.pid_of(member), space, member, role)
+        return [self._suspended(space, member.node) or end]
 
     # --- ends --------------------------------------------------------------------------------------------------------
 

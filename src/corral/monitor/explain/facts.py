@@ -15,7 +15,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.world import ProcessState
 from corral.gfs.locking.glock import FLOCK as FLOCK_KIND
 from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState, ServiceWait
-from corral.ipc.condition import MountCondition
+from corral.ipc.condition import MountCondition, lock_manager_in
 from corral.ipc.freezes import Freeze
 from corral.ipc.waits import LISTED_MAX, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
 from corral.monitor.snapshot import NotKnown
@@ -192,6 +192,11 @@ class WaitFacts:
     def pid_of(self, member: MemberId) -> int:
         """The process of a participant, or 0."""
         return next((each.pid for group in self.groups.values() for each in group.members if each.id == member), 0)
+
+    def lock_manager_of(self, member: MemberId) -> str:
+        """Returns the lock manager of a mount, or "" for corral's own."""
+        mounts, pid = self.conditions.get(member.node, ()), self.pid_of(member)
+        return next((lock_manager_in(mount.options) for mount in mounts if mount.pid == pid), "")
 
     def is_stalled(self, member: MemberId) -> bool:
         return member in self.participants and self.participants[member].silent

@@ -6,8 +6,10 @@ from typing import Final, final
 
 from corral.api.dlm import EX, MODE_NAMES
 from corral.api.locknames import name_file, name_glock, name_lock
+from corral.api.lockproto import NAME_MAX
 from corral.base.causes import ClosedPort, unpacked
 from corral.base.ids import NodeId
+from corral.base.text import excerpt
 from corral.base.time import SECOND
 from corral.base.words import count
 from corral.ipc.control import ParticipantKind
@@ -335,6 +337,9 @@ class Report:
                 )
             case chains.NOT_KNOWN if end.role == chains.CUT:
                 return f"whether {who} waits is not known, because {node} has more waits than can be listed"
+            case chains.NOT_KNOWN if end.role == chains.FOREIGN and end.member is not None:
+                name = excerpt(self._facts.lock_manager_of(end.member), NAME_MAX)
+                return f"whether {who} waits for a lock is not known, because it uses {name}; ask that lock manager"
             case chains.NOT_KNOWN:
                 subject = f"the state of {node}{role}" if not end.pid else f"the state of {who}"
                 return f"{subject} is {self._facts.why_not_known(end.node)}; run `corral explain` as root on {node}"

@@ -205,8 +205,8 @@ def _not_connected(address: str, service: _Service, status: int) -> OSError:
         return ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {address}")
     return OSError(
         errno.EHOSTUNREACH,
-        f"{address} is not published in TIPC; start its process, or enable a bearer on both machines with "
-        "`tipc bearer enable` until `tipc link list` shows their link",
+        f"{address} is not published in TIPC; run `tipc bearer enable` on both machines until `tipc link list` shows "
+        "their link, and check that its process runs with the same realm",
     )
 
 
