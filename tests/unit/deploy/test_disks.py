@@ -227,6 +227,21 @@ def test_two_hosts_find_each_other_through_the_unit(pair, lun, outcomes):
     assert (lun.keys, lun.kind) == ({}, 0)
 
 
+def test_a_key_of_nvme_may_be_removed_before_all_paths_have_reported(pair, monkeypatch):
+    async def slowly(unit, old, new):
+        for path in await unit.paths():
+            await unit.replace(path, old, new)
+            await asyncio.sleep(0.2)
+
+    async def run():
+        await asyncio.gather(*(pairing.run(unit, 120) for unit in await pair(lun)))
+
+    lun = Lun(nvme=True)
+    monkeypatch.setattr(pairing, "_replace", slowly)
+    asyncio.run(run())
+    assert (lun.keys, lun.kind) == ({}, 0)
+
+
 def test_an_interrupted_trial_removes_its_keys(pair):
     lun = Lun()
 

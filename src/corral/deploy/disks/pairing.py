@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Final
 
-from corral.base.reservations import KeyList, Unsupported
+from corral.base.reservations import Conflict, KeyList, Unsupported
 from corral.real.reservations import RealUnit, trial
 
 POLL_S: Final = 0.2
@@ -64,7 +64,7 @@ async def _be_fenced(unit: RealUnit, own: int) -> None:
     await _until(unit, lambda found: bool(other_stages(found)) and found.reservation.needs_key)
     try:
         await trial.expect_writes(unit)
-        await _replace(unit, own, own | _Stage.HAS_WRITTEN)
+        await _report_writes(unit, own)
         await _until(unit, lambda found: other_stages(found) == {_Stage.HAS_WRITTEN})
         await trial.expect_refusal(unit)
     except Unsupported:
@@ -73,6 +73,16 @@ async def _be_fenced(unit: RealUnit, own: int) -> None:
         raise
     await unit.register((await unit.paths())[0], own | _Stage.PASSED)
     await _until(unit, lambda found: _Stage.PASSED in other_stages(found))
+
+
+async def _report_writes(unit: RealUnit, own: int) -> None:
+    """NVMe has one key for all paths of a host. So the other host may see this report after the first path, and remove
+    the key before the next one."""
+    try:
+        await _replace(unit, own, own | _Stage.HAS_WRITTEN)
+    except Conflict:
+        if {own, own | _Stage.HAS_WRITTEN}.intersection((await trial.read(unit)).keys):
+            raise
 
 
 async def _replace(unit: RealUnit, old: int, new: int) -> None:
