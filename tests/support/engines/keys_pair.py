@@ -255,6 +255,8 @@ class Host:
         assert pair.alone in (None, self.node), "CMAN-15"
         if pair.now < pair.faults_until and pair.rng.random() < 0.4:  # the winner does not reach the disk for a while
             pair.stalled, pair.late_until = {("land", self.node)}, pair.now + 3 * LEASE
+        if self.entitled and not self.writer and not self.writes:
+            pair.barred.discard(self.me)  # Its former writers have ended, and an operator has allowed new ones.
         pair.alone, pair.victories = self.node, pair.victories + 1
         self.view = pair.new_view((self.me,), quorate=True)
         self.entitled, self.other.left_out = False, self.other.keeper is not None
