@@ -47,7 +47,6 @@ class State:
         "active",
         "clean_stop",
         "excluded",
-        "incarnation",
         "installed",
         "known",
         "left",
@@ -58,10 +57,8 @@ class State:
     )
 
     def __init__(self) -> None:
-        self.incarnation: Incarnation = 0  # the newest one; 0 if the node never ran
-        self.lives: list[Incarnation] = [
-            0
-        ]  # the newest incarnations; the node had no other one since the first of them
+        # These are the newest incarnations, the oldest first. The node has had no other one since the first of them.
+        self.lives: list[Incarnation] = [0]
         self.clean_stop = False
         self.record: QuorumRecord | None = None
         self.promised: ViewId = NO_VIEW
@@ -73,6 +70,11 @@ class State:
         self.excluded = False
         self.known: dict[NodeId, Incarnation] = {}  # the highest in an accepted view
         self.since: dict[NodeId, int] = {}  # epoch of the first such view
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """The newest incarnation, or 0 if the node never ran."""
+        return self.lives[-1]
 
     @property
     def newest(self) -> View | None:
@@ -106,17 +108,15 @@ class State:
         elif isinstance(record, RecordHeld):
             self.record = record.record
         elif isinstance(record, Started):
-            self.incarnation = record.incarnation
             earlier = [] if self.record is None else self.lives[1 - LIVES_MAX :]
-            self.lives = [*earlier, self.incarnation]
+            self.lives = [*earlier, record.incarnation]
             self.clean_stop = False
         elif isinstance(record, CleanStop):
             self.clean_stop = True
         elif isinstance(record, ExcludedBy):
             self.excluded = True
         elif isinstance(record, Forgotten):
-            self.incarnation = max(self.incarnation, record.known)
-            self.lives = [self.incarnation]
+            self.lives = [max(self.incarnation, record.known)]
             self.record = None
         elif isinstance(record, Known):
             self.known = {member.node: member.incarnation for member in record.incarnations}

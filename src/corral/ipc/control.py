@@ -14,6 +14,7 @@ from corral.api.cman import Peer
 from corral.api.dlm import Completion, LockWaits, Request
 from corral.base.ids import MemberId, NodeId
 from corral.base.view import Round, View
+from corral.base.world import DEFAULT_TRANSPORT
 from corral.wire.codec import MESSAGE_MAX, Codec
 
 IPC_VERSION: Final = 1
@@ -202,7 +203,7 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
     hosts: tuple[str, ...] = ()  # A participant listens at all of these, on the port that it has at `host`.
     # For each node, also this one, these are our host and its host on each link. The link to use is the first.
     links: dict[NodeId, tuple[tuple[str, str], ...]] = {}
-    transport: str = "tcp"
+    transport: str = DEFAULT_TRANSPORT
     transport_settings: dict[str, Any] = {}  # Only a participant receives settings, because they may have secrets.
     lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
     port_socket: str = ""  # empty: this corrald has neither ports nor services

@@ -606,8 +606,12 @@ class ServiceDelay(HealthFinding, frozen=True):
     def cause(self, site: Site, node: NodeId) -> str:
         return self.sentence(node, site.node)
 
+    def blocker(self, node: NodeId) -> tuple[NodeId, int]:
+        """Returns the node and the pid of the process that delays the round. `node` has reported the wait."""
+        return self.awaited or (node, self.pid)
+
     def sentence(self, node: NodeId, name_of: Callable[[NodeId], str]) -> str:
-        node, pid = self.awaited or (node, self.pid)
+        node, pid = self.blocker(node)
         process = f"process {pid} on {name_of(node)}"
         cause = {
             "failed": f"the handler of {process} has failed: {self.detail}",
@@ -618,7 +622,7 @@ class ServiceDelay(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.awaited is None and self.delay in ("below", "members"):
             return site.step(node, "that process is not at fault; look for the cause", site.corral(node, "status"))
-        node, pid = self.awaited or (node, self.pid)
+        node, pid = self.blocker(node)
         return site.step(node, "read the log of that program, and end it to let the others go on", f"ps -f -p {pid}")
 
 

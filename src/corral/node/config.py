@@ -24,6 +24,7 @@ from corral.base.settings import convert, setting, wrong
 from corral.base.time import SECOND, Nanoseconds, Seconds, from_seconds
 from corral.base.toml import Document, WrongSetting, decode
 from corral.base.toml import parse as parse_toml
+from corral.base.world import DEFAULT_TRANSPORT
 from corral.cman.quorum import VOTES_MAX
 from corral.node.agents.declared import check_parameters, with_declared_proofs
 from corral.node.providertables import check_form, check_settings
@@ -39,7 +40,7 @@ PORTS_MAX: Final = 1024
 LINKS_MAX: Final = 4
 PRIORITY_MAX: Final = 255
 PROVIDERS: Final = ("native", "corosync", "heartbeat", "tipc", "program")
-TCP: Final = "tcp"
+TCP: Final = DEFAULT_TRANSPORT
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CLUSTER_NAME_MAX}}}")
 _PROVIDER: Final = re.compile(r"[A-Za-z0-9_.+-]{1,64}")

@@ -105,8 +105,8 @@ def _check_handler(handler: object) -> None:
     missing = [name for name in ("stop", "start", "finish") if not callable(getattr(handler, name, None))]
     if missing:
         raise TypeError(f"a handler has the methods stop, start and finish, and this one lacks {missing[0]}")
-    for name in ("stop", "start", "finish"):
-        if asyncio.iscoroutinefunction(getattr(handler, name)) and name != "start":
+    for name in ("stop", "finish"):
+        if asyncio.iscoroutinefunction(getattr(handler, name)):
             raise TypeError(f"the method {name} of a handler must not wait, so define it without `async`")
 
 

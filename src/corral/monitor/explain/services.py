@@ -19,7 +19,7 @@ def service_entries(facts: WaitFacts, target: Target, name_of: Callable[[NodeId]
     meant = {wait.service for node, wait in facts.service_waits if _is_meant(facts, target, node, wait)}
     for node, delay in service_delays(facts.service_waits, SECONDS_MIN):
         if delay.name in meant:
-            at_fault, pid = delay.awaited or (node, delay.pid)
+            at_fault, pid = delay.blocker(node)
             fields = {"service": delay.name, "node": at_fault, "pid": pid, "waited": delay.seconds}
             yield {"kind": "service", "text": delay.sentence(node, name_of), **fields}
 
