@@ -35,15 +35,16 @@ class PeerJoined(NamedTuple):
 
 
 class PeerLeft(NamedTuple):
-    """`reason` is LEAVE, PROCESS_DOWN or NODE_DOWN of `corral.api.group`. After NODE_DOWN the peer may still run."""
+    """A session has ended. `reason` is LEAVE, PROCESS_DOWN or NODE_DOWN of `corral.api.group`. After NODE_DOWN the peer
+    may still run."""
 
     peer: Peer
     reason: str
 
 
 class PortMessage(msgspec.Struct, frozen=True, gc=False):
-    """`quorate`: the sender's node was part of a quorum when it took the message. `request` is not 0 if the sender
-    waits for a `reply`."""
+    """A message from a member of a port. `quorate` is True if the sender's node was part of a quorum when it took the
+    message. `request` is not 0 if the sender waits for a `reply`."""
 
     data: bytes
     sender: Peer
@@ -66,7 +67,7 @@ class Port(Protocol):
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """The other members now. The iteration may be behind."""
+        """Returns the other members at this moment. The iteration may not have reported the newest changes yet."""
 
     async def send(
         self, data: bytes | str, *, to: Peer | None = None, wait: bool = True, timeout: Seconds | None = None

@@ -66,14 +66,14 @@ class Handler(Protocol):
     service gets a new round after a pause."""
 
     def stop(self) -> None:
-        """Block new work at once. This can come in any state, also twice."""
+        """Blocks new work at once. corral can call this in any state, also twice."""
 
     async def start(self, round: ServiceRound) -> None:
-        """Recover. All members have stopped. The failed ones are no longer `valid`, failed nodes are fenced, and the
-        named lockspaces and filesystems have recovered. A newer round cancels this coroutine."""
+        """Recovers the service. All members have stopped. The failed ones are no longer `valid`, failed nodes are
+        fenced, and the named lockspaces and filesystems have recovered. A newer round cancels this coroutine."""
 
     def finish(self, round: ServiceRound) -> None:
-        """All members have returned from `start`, so resume work."""
+        """Resumes the work. corral calls this when all members have returned from `start`."""
 
 
 class Service(Protocol):

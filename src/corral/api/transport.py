@@ -65,15 +65,17 @@ class Datagrams(Bound, Protocol):
         """Returns None if the address is invalid or not resolved yet. The datagram is lost then."""
 
     def address_of(self, name: Any) -> str:
-        """Returns an address for a name from `recvfrom`. `way_to` of that address leads back to the sender."""
+        """Converts the sender that `recvfrom` has returned to an address. A datagram to that address reaches the
+        sender."""
 
 
 class Transport(Protocol):
     """A connection is a SOCK_STREAM socket: bytes arrive once and in order, until either side closes it or dies."""
 
     async def listen(self, address: str, beside: Sequence[socket]) -> Listening:
-        """Port 0 chooses a free port. Raises OSError with EADDRINUSE if the address has a listener (WORLD-17). `beside`
-        are the other listening sockets of the same owner; another spelling of one of their addresses is no error."""
+        """Listens at an address, in which port 0 chooses a free port. Raises OSError with EADDRINUSE if the address has
+        a listener (WORLD-17). `beside` are the other listening sockets of the same owner; another spelling of one of
+        their addresses is no error."""
 
     async def connect(self, address: str, source: str) -> socket:
         """Returns a connected socket. The caller limits the time by cancellation. ConnectionRefusedError ends a session

@@ -110,7 +110,8 @@ def _ids(members: set[NodeIncarnation]) -> tuple[NodeId, ...]:
 
 
 def _members(status: MembershipState, view: View | None, *, is_quorate: bool, is_active: bool) -> Members:
-    """The view decides which nodes are members, because `status` may be of a later moment."""
+    """Combines the configured nodes with a view. The view decides which nodes are members, because `status` may be of a
+    later moment."""
     nodes = tuple(_node(each, view) for each in status.nodes)
     rules = status.votes
     return Members(

@@ -149,7 +149,8 @@ class PackageProvider:
             self._fail(failed, "go on", error)
 
     def _escaped(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """An exception that reaches the loop is the provider's if it has passed code of its package."""
+        """Handles an exception that has reached the event loop. It is a fault of the provider if it has passed code of
+        the provider's package."""
         error = context.get("exception")
         trace = getattr(error, "__traceback__", None)
         while trace is not None and trace.tb_frame.f_globals.get("__name__", "").partition(".")[0] != self._package:

@@ -69,7 +69,7 @@ class MountReturn(msgspec.Struct, frozen=True):
 
 
 def lock_manager_in(options: str) -> str:
-    """Returns the lock manager that the reported options of a mount name, or "" for the default one."""
+    """Returns the value of `lockproto=` in the options of a mount, or "" if the mount has the default lock manager."""
     return dict(option.partition("=")[::2] for option in options.split(",")).get("lockproto", "")
 
 

@@ -243,7 +243,8 @@ class LibraryDevice:
                     self._complete(Result(result.handle, result.block.status, result.block.flags, value))
 
     def _nodes(self) -> Nodes:
-        """dlm_controld removes a node from this directory before it lets the kernel drop the locks of that node."""
+        """Reads the kernel's nodes of this lockspace. dlm_controld removes a node from this directory before it lets
+        the kernel drop the locks of that node."""
         with os.scandir(CLUSTER / "spaces" / self._name / "nodes") as found:
             nodes = frozenset((int(node.name), node.inode()) for node in found)
         if all(node != self.owner.node for node, _ in nodes):
@@ -257,7 +258,8 @@ class LibraryDevice:
         self._events.append(result)
 
     def _block(self, handle: int, value: bytes) -> _StatusBlock:
-        """The kernel copies the block in the call, and only libdlm's dispatch would write to it later."""
+        """Returns the status block for one call. It need not outlive the call, because the kernel copies it, and only
+        libdlm's dispatch would write to it later."""
         self._value.raw = value.ljust(VALUE_SIZE, b"\0")
         return _StatusBlock(0, self._ids.get(handle, 0), 0, ctypes.addressof(self._value))
 
@@ -283,8 +285,9 @@ class LibraryDevice:
             self._space = None
 
     def _release(self) -> None:
-        """A purge with the id of the calling thread ends all locks of this descriptor in one system call. The kernel
-        counts the creations of a lockspace, so it keeps one that has the orphans of a killed process."""
+        """Ends the locks of this process, and releases the lockspace. A purge with the id of the calling thread ends
+        all locks of this descriptor in one system call. The kernel counts the creations of a lockspace, so it keeps one
+        that has the orphans of a killed process."""
         library = _library()
         library.dlm_ls_purge(self._space, 0, self.owner.pid)
         library.dlm_release_lockspace(self._name.encode(), self._space, 1)

@@ -45,8 +45,9 @@ Call = tuple[Request, Completed | None]
 
 @final
 class _Lock:
-    """`call` is with the kernel, and `then` is an unlock that waits for its end. `flags` are those of the last
-    request. The call `is_late` after its timeout, and `is_lowering` if it is the first step of that unlock."""
+    """The state of one lock. `call` is with the kernel, and `then` is an unlock that waits for its end. `flags` are
+    those of the last request. `is_late` is set after the timeout of the call, and `is_lowering` if the call is the
+    first step of that unlock."""
 
     __slots__ = ("blocking", "call", "flags", "is_late", "is_lowering", "is_valid", "mode", "then", "timer", "value")
 
@@ -146,8 +147,8 @@ class KernelLocks:
         self.device.cancel(handle)
 
     def _unlock(self, handle: int, request: Request, completed: Completed | None) -> None:
-        """libdlm passes undefined bytes as the value of an unlock, and Linux writes them also if only the last request
-        of the lock had VALBLK. So such a lock is lowered to NL first."""
+        """Begins to end a lock. libdlm passes undefined bytes as the value of an unlock, and Linux writes them also if
+        only the last request of the lock had VALBLK. So such a lock is lowered to NL first."""
         lock = self._locks[handle]
         if lock.call is not None:
             lock.then = request, completed

@@ -50,7 +50,8 @@ def _nodes_of(members: set[MemberId]) -> str:
 
 
 def persistent(request: Request) -> Request:
-    """Linux replaces the flags of a lock in each conversion."""
+    """Adds PERSISTENT to a request. A conversion needs it too, because Linux replaces the flags of a lock in each
+    one."""
     return replace(request, flags=request.flags | PERSISTENT) if request.op in ("lock", "convert") else request
 
 
@@ -211,7 +212,8 @@ class KernelSpace:
         self._pass_on()
 
     def _purge(self, owners: set[Owner]) -> None:
-        """An owner is purged once more after its entry has gone, because the kernel makes orphans one by one."""
+        """Ends the orphans of these owners. An owner is purged once more after its entry has gone, because the kernel
+        makes orphans one by one."""
         present = {node for node, _ in self._locks.nodes}
         for owner in sorted(owners):
             if owner.node in present:
@@ -234,7 +236,8 @@ class KernelSpace:
         self._lose(lost.result())
 
     def _lose(self, reason: str) -> None:
-        """The locks stay as orphans, because the journal of this mount is not replayed yet."""
+        """Gives the lockspace up after a failure. The locks stay as orphans, because the journal of this mount is not
+        replayed yet."""
         if not self.lost.done():
             self._end(reason)
             self._device.abandon()

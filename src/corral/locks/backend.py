@@ -59,7 +59,7 @@ class BaseBackend(ABC):
         """Implements `Lockspace.release`."""
 
     def lease_until(self) -> Instant:
-        """A backend whose locks can expire returns the end of their lease instead."""
+        """Returns the time until which the locks are valid. A backend whose locks can expire overrides this."""
         return 0 if self.lost.done() else FOREVER
 
     def block(self, handle: int, mode: int) -> None:

@@ -471,8 +471,9 @@ def read_fencing(path: Path, nodes: int) -> FenceConfig:
 
 
 def _of_document(document: Document, for_node: bool) -> ClusterConfig:
-    """An upgrade of a package can make its settings wrong. The tools and corrald are needed to correct them, so this
-    checks only those without which a node cannot run."""
+    """Converts a file to a configuration. Of the settings of providers, it checks only those without which a node
+    cannot run. An upgrade of a package can make the others wrong, and the tools and corrald are needed to correct
+    them."""
     try:
         config = _of_table(document.table)
         if for_node:

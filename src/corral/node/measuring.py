@@ -73,8 +73,7 @@ class RecoveryTimes:
             self._finished[level] = number + 1, total + now - since
 
     def longest(self, now: Instant) -> int:
-        """Returns how long the service that was stopped first has been stopped, in nanoseconds. The services of
-        programs do not count."""
+        """Returns the nanoseconds of the longest stop that still lasts. The services of programs do not count."""
         stopped = [since for name, (_, since) in self._stopped.items() if not name.startswith(SERVICE_PREFIX)]
         return now - min(stopped, default=now)
 

@@ -434,7 +434,7 @@ class Node:
             )
 
     def _make_group_services(self) -> None:
-        """The services for ordered messages, events and ports, which follow the views."""
+        """Makes the services for ordered messages, events and ports, which follow the views."""
         self.groups = GroupService(
             self.world,
             self.me,

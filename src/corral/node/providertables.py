@@ -24,7 +24,7 @@ _SHOWN_VALUE: Final = re.compile(r""", got ['"\[].*""", re.DOTALL)
 
 
 class Place(NamedTuple):
-    """`holder[index]` is a value. `key` is its path in the file."""
+    """The place of one value, which is `holder[place]`. `key` is its path in the file."""
 
     key: tuple[str, ...]
     holder: Any  # a table or an array

@@ -13,7 +13,7 @@ EVENTS_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 def publish(events: EventService, node: NodeConfig, entry: LogEntry, *, is_publisher: bool) -> None:
-    """If every member has the same entry, only the publisher of the view publishes it."""
+    """Publishes an entry. If every member has the same entry, only the publisher of the view does so."""
     if is_publisher or entry.kind not in EVERYWHERE:
         data = {"node": node.id, "name": node.name, "text": entry.text, "code": entry.code, "fields": entry.fields}
         events.note(CLUSTER_CHANNEL, entry.kind, json.dumps(data).encode(), EVENTS_KEPT_MS)

@@ -9,10 +9,10 @@ from corral.gfs.disk.format import LOCKS_MAX
 
 class _Builtin:
     def __init__(self, settings: NoSettings) -> None:
-        """It has no settings."""
+        """Ignores the table, because these lock managers have no settings."""
 
     async def open(self, mounting: Mounting) -> None:
-        """The locks of files stay in the lockspace of the mount."""
+        """Opens nothing, because the locks of files stay in the lockspace of the mount."""
 
 
 @final

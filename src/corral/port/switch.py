@@ -26,7 +26,8 @@ REPORTED_MIN: Final = 256 << 10  # Passed and Taken are sent for this much.
 
 @final
 class Member:
-    """`queued` is the cost of its packets that wait here, and `taken` that of those that it has not been told of."""
+    """A member of a port, on any node. `queued` is the cost of its packets that wait on this node. `taken` is the cost
+    of those that have left since the last report to the member."""
 
     __slots__ = ("id", "is_open", "name", "number", "pid", "queued", "queues", "session", "taken")
 

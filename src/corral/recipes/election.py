@@ -154,8 +154,9 @@ class Election:
         return f"election {self.name}: waits for those before it to resign"
 
     async def _announced(self, deadline: Deadline, what: str) -> Leader | None:
-        """Finds the leader with locks alone. No candidate can write while this holds CR. So a PR that prevents the
-        conversion to CW belongs to the writer of the value that was read. Observers do not conflict with each other."""
+        """Finds the leader without a query. The observer holds the announcement in CR, so no candidate can write it. If
+        a PR then prevents the conversion to CW, its holder has written the value that was read, and is the leader.
+        Observers do not conflict with each other."""
         while True:
             reader = await deadline.lock(self._space, f"{self.name}/l", what, mode=CR)
             try:

@@ -70,7 +70,7 @@ def _from_any(bound: Bound, take: Callable[[socket.socket], Any]) -> Any:
 
 
 async def _dial(caller: Machine, address: str) -> socket.socket:
-    """Another machine may learn of a new address a moment later, so failures are repeated."""
+    """Connects, and tries again after a failure, because another machine may learn of a new address a moment later."""
     deadline = time.monotonic() + SECONDS
     while True:
         try:

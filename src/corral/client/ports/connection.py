@@ -30,7 +30,8 @@ class Member(Protocol):
 
 @final
 class PortConnection:
-    """`others` has the sessions with the other members. Each change replaces that list."""
+    """The connection of one member to corrald. `others` has its sessions with the other members, and each change
+    replaces that list."""
 
     def __init__(self, world: World, member: Member) -> None:
         self.end: Final[SocketEnd[wire.FromPorts, wire.ToPorts]] = SocketEnd(

@@ -22,8 +22,9 @@ PACKET_COST: Final = 32  # This covers the fields of a packet.
 
 @final
 class Session:
-    """`used` is the cost of what the peer has not taken. `owed` is that of what was taken here and not credited yet.
-    `replies` is the way of replies to the same peer. It has no window, because the peer has asked for them."""
+    """The window for one peer. `used` is the cost of the items that the peer has not taken. `owed` is the cost of those
+    that this member has taken and not credited yet. `replies` has the session for replies to the same peer, which has
+    no window because the peer has asked for them."""
 
     __slots__ = ("alone", "has_window", "is_open", "owed", "peer", "replies", "used", "waiting")
 
@@ -119,7 +120,7 @@ class Outbox:
                     sent.set_result(False)
 
     def taken_here(self, session: Session, cost: int) -> None:
-        """The program has taken or dropped items of a peer."""
+        """Notes that the program has taken or dropped items of a peer, and returns their cost to the peer's window."""
         session.owed += cost
         if session.owed >= CREDIT_MIN and session.is_open:
             self._add(session.alone, wire.Packet(wire.CREDIT, session.owed, []), 0)

@@ -42,7 +42,7 @@ class Port:
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """The other members now. The iteration may be behind."""
+        """Returns the other members at this moment. The iteration may not have reported the newest changes yet."""
         return tuple(session.peer for session in self._connection.others)
 
     async def send(
@@ -206,7 +206,7 @@ class _Events:
             )
 
     def round_changed(self, message: wire.Stop | wire.Start | wire.Finish) -> None:
-        """A port has no rounds."""
+        """Does nothing, because a port has no rounds."""
 
     def ended(self, reason: str) -> None:
         for session in list(self._port._requests):

@@ -173,7 +173,8 @@ class ServiceRound:
             raise StopAsyncIteration from None
 
     async def _send(self, targets: list[Session], packet: wire.Packet, barrier: str | None = None) -> None:
-        """A member that has gone gets nothing, because its failure ends this round soon."""
+        """Queues a packet when the windows have room. A member that has gone gets nothing, because its failure ends
+        this round soon."""
         sent = self._mail.outbox.enqueue(targets, packet)
         try:
             await self._mail.outbox.wait_sent(targets, sent)

@@ -54,7 +54,7 @@ class Rounds:
         self.changed.set()
 
     def left(self, session: Session, reason: str) -> None:
-        """A new round follows."""
+        """Does nothing, because corrald begins a new round when a member has gone."""
 
     def arrived(self, session: Session, packet: wire.Packet, quorate: bool) -> None:
         if packet.number > self._over:

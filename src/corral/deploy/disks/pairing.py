@@ -76,8 +76,8 @@ async def _be_fenced(unit: RealUnit, own: int) -> None:
 
 
 async def _report_writes(unit: RealUnit, own: int) -> None:
-    """NVMe has one key for all paths of a host. So the other host may see this report after the first path, and remove
-    the key before the next one."""
+    """Reports by this host's key that its writes have succeeded. NVMe has one key for all paths of a host. So the other
+    host may see the report after the first path, and remove the key before the next one."""
     try:
         await _replace(unit, own, own | _Stage.HAS_WRITTEN)
     except Conflict:

@@ -149,7 +149,7 @@ class KernelView:
         self._may_fall(size)
 
     def given_away(self) -> None:
-        """The file has come back with another owner or group."""
+        """Notes that another node has changed the owner or the group of the file."""
         self.owner_changed = True
 
     def glock_left(self, size: int) -> None:

@@ -25,7 +25,8 @@ def service_entries(facts: WaitFacts, target: Target, name_of: Callable[[NodeId]
 
 
 def _is_meant(facts: WaitFacts, target: Target, node: NodeId, wait: ServiceWait) -> bool:
-    """A member whose start has returned reports no wait, so its process is found in the group."""
+    """Returns whether the target names this service, or a node or process of its members. A member whose start has
+    returned reports no wait, so its process is found in the group."""
     if target.text in (None, wait.service):
         return True
     members = facts.groups[group].members if (group := SERVICE_PREFIX + wait.service) in facts.groups else []

@@ -23,7 +23,8 @@ PROOFS: Final = (POWERED, KILLED, KEYED, NONE)  # strongest first; the others ne
 
 
 def may_be_package(agent: str) -> bool:
-    """A package cannot replace a built-in agent or a program of fence-agents."""
+    """Returns whether a package may have this name for its agent. It cannot replace a built-in agent or a program of
+    fence-agents."""
     return agent not in BUILT_IN_PROOF and not agent.startswith((PROGRAM_PREFIX, "/"))
 
 
@@ -43,13 +44,13 @@ def declared_proof(agent: str) -> int:
 
 
 def proves(declared: int, proof: int) -> bool:
-    """Returns whether a device may have `proof` if its agent declares `declared`."""
+    """Returns whether the proof that an agent has declared is at least as strong as `proof`."""
     return proof in PROOFS[PROOFS.index(declared) :]
 
 
 def typed(agent: str, parameters: Mapping[str, str]) -> dict[str, Any]:
-    """The configuration keeps all parameters as text. This gives each the type that `Settings` has for it, if its text
-    allows that. Raises ProviderError."""
+    """Converts each parameter from text to the type that the agent's `Settings` has for it, if the text allows that.
+    Raises ProviderError."""
     values: dict[str, Any] = dict(parameters)
     with FENCE_AGENTS.blaming(agent, "describe its settings"):
         for field in msgspec.structs.fields(getattr(FENCE_AGENTS.load(agent), "Settings", NoSettings)):

@@ -68,7 +68,8 @@ class NodePorts:
                 self._core.comm.end_session(peer, "its node has left the view, and does not answer")
 
     def close(self) -> None:
-        """The line is frozen first, because other nodes may recover the members as soon as this node has left."""
+        """Ends all ports and services. It ends the lease of their members first, because other nodes may recover them
+        as soon as this node has left."""
         if self._line is not None:
             self._page.freeze(self._line.page_serial)
         self.service.close()

@@ -24,7 +24,7 @@ CALLERS_MAX: Final = MEMBERS_MAX + 64
 
 @final
 class PortService:
-    """`is_quorate()` stamps each packet."""
+    """The server of the port socket. Each packet carries the result of `is_quorate()` at the time of its sending."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class PortService:
         return caller
 
     async def connect(self, handler: ConnectionHandler) -> Connection:
-        """Connects a caller in this process."""
+        """Returns a connection to this server for a program in the same process, as `corral.local()` has it."""
         return pipe.join(handler, self.accept, Credentials(self._world.process.me.pid, 0, 0))
 
     def close(self) -> None:

@@ -190,7 +190,8 @@ def _tune(sock: socket.socket) -> None:
 
 
 def _is_published(service: _Service) -> bool:
-    """`connect` looks the name up in the table of this machine, and fails at once without it."""
+    """Returns whether any machine listens under this name. `connect` looks the name up in the table of this machine,
+    and fails at once without it."""
     probe = _socket(socket.SOCK_STREAM)
     try:
         return probe.connect_ex(service.name) in (0, errno.EINPROGRESS)
