@@ -10,7 +10,7 @@ from corral.client.groups.group import Groups
 from corral.cman.events import Attach
 from corral.cman.recovery_events import Stopped
 from corral.cman.recovery_wire import ATTACHMENT_CODEC
-from corral.node.node import Node
+from corral.node.rounds import Rounds
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
@@ -29,15 +29,16 @@ OLD: NodeId = 1  # the lowest, which would put the messages in order
 
 def test_an_older_corrald_is_left_out_of_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Released versions do not listen at the groups' port, and their attachment does not contain this service."""
-    original = Node._recovery_event
+    original = Rounds._decided
 
-    def event_of(node: Node, event: object) -> None:
-        if node.node == OLD and isinstance(event, Stopped):
-            node.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(event.attachment)))
+    def decided(rounds: Rounds, event: object) -> None:
+        parts = rounds.receivers.parts
+        if parts.me.node == OLD and isinstance(event, Stopped):
+            parts.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(event.attachment)))
         else:
-            original(node, event)
+            original(rounds, event)
 
-    monkeypatch.setattr(Node, "_recovery_event", event_of)
+    monkeypatch.setattr(Rounds, "_decided", decided)
     received: dict[NodeId, list[bytes]] = {}
 
     async def worker(cluster: Cluster, world: World, participant: Participant) -> None:

@@ -1,7 +1,7 @@
 """One node: comm, cman, fencing and the recovery of service groups, connected over a World.
 
     world.network -- NativeComm --+-- Agreement        heartbeats, lease, views
-                                  +-- RecoveryEngine       rounds of the service groups
+                                  +-- Rounds           rounds of the service groups
                                   +-- Fencing          victims, agents
                                   +-- Relay            questions of and to other nodes
     Unix socket  -- ControlSocket -- Supervisor        participants, callers
@@ -15,9 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
-import msgspec
-
-from corral.api.cman import FENCE_GROUP, LEVEL_GFS, PresenceProvider
+from corral.api.cman import FENCE_GROUP, PresenceProvider
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.hostfiles import HostFiles
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -28,7 +26,6 @@ from corral.base.view import View
 from corral.base.world import Connection, ConnectionHandler, Listener, ProcessId, World
 from corral.cman.events import (
     Active,
-    Attach,
     CleanlyStopped,
     ConnectivityChanged,
     Excluded,
@@ -38,36 +35,21 @@ from corral.cman.events import (
     Left,
     Outdated,
     RecordChanged,
-    Recovered,
     StopServices,
 )
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.recovery_events import (
-    EvictLocal,
     Fenced,
-    FinishGroup,
     LocalDone,
-    LocalLeft,
-    LocalRefused,
     NewView,
     Promised,
-    RecoveryEvent,
-    StartFence,
-    StartGroup,
-    StopAll,
-    Stopped,
-    ViewActive,
 )
 from corral.cman.recovery_wire import (
     ATTACHMENT_CODEC,
-    CODEC,
     GROUP_SERVICE,
-    STATE_CODEC,
     Attachment,
 )
 from corral.comm.wire import FEATURE_PORTS, FEATURE_RELAY
-from corral.driver import Driver, each
-from corral.fence.events import Start as FenceStart
 from corral.fence.key import cluster_tag
 from corral.group.events import ViewInstalled
 from corral.ipc import log as logged
@@ -80,7 +62,7 @@ from corral.node.condition import ConditionWatch
 from corral.node.config import ClusterConfig
 from corral.node.control import ControlSocket
 from corral.node.diskwatch import DiskWatch
-from corral.node.earlier import EarlierWriters, Stored, read_state
+from corral.node.earlier import EarlierWriters, read_state
 from corral.node.eventlog import EventLog
 from corral.node.events.service import EventService
 from corral.node.fencechanges import FenceChanges, names_of
@@ -102,6 +84,7 @@ from corral.node.report import ReadRecords
 from corral.node.revisions.file import ConfigFile
 from corral.node.roles import Roles
 from corral.node.roster import Roster
+from corral.node.rounds import Receivers, Rounds
 from corral.node.settings import follow_settings
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
@@ -110,7 +93,7 @@ from corral.node.voteclaim import VoteClaim
 from corral.node.watchdog import Feeder
 from corral.node.writers import Writers
 from corral.participant.comm import Limits, NativeComm, Rejected
-from corral.wire.frame import PORT_FENCE, PORT_GROUP, PORT_KEYS, PORT_RECOVERY
+from corral.wire.frame import PORT_FENCE, PORT_GROUP, PORT_KEYS
 
 
 class NodeExit(NamedTuple):
@@ -212,7 +195,7 @@ class Node:
         self._ask_to_end = ask_to_end
         self._closing = False
         self._listeners: list[Listener] = []
-        self._recovery_driver: Driver[RecoveryEvent]
+        self._rounds: Rounds
         self.is_leaving = False
         self.restarts = False  # It leaves for a planned restart (restart.py).
         self._returns_quiet = False
@@ -246,7 +229,8 @@ class Node:
         self._page = self._make_page()
         self.comm = self._make_comm()
         self.network = NodeNetwork(self.world, self.comm, self.roster, self, self.event_log.add)
-        self._make_recovery(stored)
+        self._rounds = Rounds(self.world, self.me, self.roster, self.comm, stored, self._cannot_persist)
+        self.recovery = self._rounds.engine
         self._make_supervisor()
         self.supervisor.writers_changed = self._earlier.note
         self._make_keys()
@@ -278,8 +262,11 @@ class Node:
         )
         self.answers = Answers(self._parts(), unit)
         follow_settings(self._parts(), self._disk_watch)
+        self._rounds.receivers = Receivers(
+            self._parts(), self.fence_changes.promise, lambda view: self._view_active(view)
+        )
         self.agreement.start()
-        self._recovery_driver.start()
+        self._rounds.driver.start()
         self.fencing.watch.start()
         await self._open_sockets()
         self.event_log.add(logged.NodeStarted(self.node, self.me.incarnation, self.config.name))
@@ -303,23 +290,6 @@ class Node:
             rejected=self._rejected,
             outdated=lambda known: self.agreement.outdated(known),
         )
-
-    def _make_recovery(self, stored: Stored) -> None:
-        self.recovery = RecoveryEngine(
-            self.me, self.world.process.me, self.config.node_ids, self.timing, stored.recovery_state
-        )
-        self._recovery_driver = Driver(
-            self.world,
-            self.recovery,
-            "recovery",
-            transmit=each(lambda peer, message: self.comm.send(peer, PORT_RECOVERY, 0, CODEC.encode(message))),
-            emit=self._recovery_event,
-            store=stored.recovery,
-            encode=STATE_CODEC.encode,
-            compact=lambda: (self.recovery.state,),
-            failed=self._cannot_persist,
-        )
-        self.comm.listen(PORT_RECOVERY, self._recovery_messages)
 
     def _make_fencing(self, stateful: bool) -> Fencing:
         fencing = Fencing(
@@ -414,7 +384,7 @@ class Node:
         )
         self.roles = Roles(self.roster, self.node, self.supervisor, lambda: self.active)
         self.relay = Relay(self.world, self.comm, lambda: self.config.node_ids, self._answer)
-        feed, log = self._recovery_driver.feed, self.event_log.add
+        feed, log = self._rounds.driver.feed, self.event_log.add
         self.ports = PortTests(
             self.world, lambda: self.config, self.supervisor, self.recovery, feed, self.relay.ask, log
         )
@@ -449,7 +419,7 @@ class Node:
         self.event_log.publish = self._publish
         self.comm.listen(PORT_GROUP, self.groups.deliver)
         self.comm.watch(self.groups.session)
-        self.programs = NodePorts(self.world, self, self._page, self._recovery_driver.feed)
+        self.programs = NodePorts(self.world, self, self._page, self._rounds.driver.feed)
 
     def _parts(self) -> NodeParts:
         return NodeParts(
@@ -542,7 +512,7 @@ class Node:
             self.events.close()
             self.groups.close()
             self.agreement.stop()
-            self._recovery_driver.stop()
+            self._rounds.driver.stop()
             self.claim.stop()
             await self.fencing.close()
             self.network.close()
@@ -632,7 +602,7 @@ class Node:
             self.claim.record_changed(self.fencing.stop)
         elif isinstance(event, StopServices):
             self.active = False
-            self._recovery_driver.feed(Promised(event.id))
+            self._rounds.driver.feed(Promised(event.id))
             self.fencing.stop()
             self.claim.stop()
         elif isinstance(event, Installed):
@@ -666,7 +636,7 @@ class Node:
         self._unclean = event.unclean
         self.publisher = corralds[0].node if corralds else None
         self.event_log.add(logged.NewMembers(event.view.id, event.view.nodes, event.view.quorate))
-        self._recovery_driver.feed(
+        self._rounds.driver.feed(
             NewView(
                 event.view,
                 attachments,
@@ -693,49 +663,6 @@ class Node:
 
     # -- output of the recovery coordinator
 
-    def _recovery_messages(self, peer: MemberId, _round_id: int, payloads: list[bytes]) -> None:
-        messages, undecodable = CODEC.received(peer, payloads)
-        self.recovery.dropped += undecodable
-        for message in messages:
-            self._recovery_driver.feed(message)
-
-    def _recovery_event(self, event: object) -> None:
-        self.programs.members.happened(event)
-        if isinstance(event, Stopped):
-            attachment = self.fence_changes.promise(msgspec.structs.replace(event.attachment, services=GROUP_SERVICE))
-            self.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(attachment)))
-        elif isinstance(event, StopAll):
-            groups = [(group.name, group.level) for group in self.recovery.groups.values()]
-            self.recovery_times.stop([(FENCE_GROUP, 0), *groups], self.world.now())
-            self.supervisor.stop_all()
-        elif isinstance(event, StartFence):
-            # On a slow disk a promise may have overtaken this event. Then the next view decides, and the victim may be
-            # in it.
-            if not self.agreement.membership.stopped:
-                self.fencing.start(FenceStart(event.round, event.clean, event.startup, event.absent))
-        elif isinstance(event, StartGroup):
-            self._start_group(event)
-        elif isinstance(event, FinishGroup):
-            self.supervisor.finish_group(event)
-            self.recovery_times.finish(event.group, self.world.now())
-            self.event_log.add(logged.RoundFinished(event.group, event.round.id))
-            if self.recovery.recovered and self.recovery.view is not None:
-                self.agreement.recovered(Recovered(self.recovery.view.id))
-        elif isinstance(event, ViewActive):
-            self._view_active(event.view)
-        elif isinstance(event, LocalLeft):
-            self.supervisor.left(event)
-        elif isinstance(event, LocalRefused):
-            self.ports.refused(event)
-        elif isinstance(event, EvictLocal):
-            self.supervisor.evict_local(event)
-
-    def _start_group(self, event: StartGroup) -> None:
-        failed = tuple(entry.member for entry in event.round.failed)
-        self.event_log.add(logged.RoundBegun(event.group.name, event.round.id, failed))
-        self.recovery_times.stop([(event.group.name, event.group.level)], self.world.now())
-        self.supervisor.start_group(event)
-
     def _view_active(self, view: View) -> None:
         self.active = self._settled_view() == view  # On a slow disk a promise may have overtaken this event.
         self.recovery_times.finish(FENCE_GROUP, self.world.now())
@@ -759,27 +686,19 @@ class Node:
         guard = self.agreement.links.engine.guard_until(self.view.members)
         done = LocalDone(self.me.corrald(), FENCE_GROUP, round_id)
         if guard <= self.world.now():
-            self._recovery_driver.feed(done)
+            self._rounds.driver.feed(done)
         else:
-            self.world.call_at(guard, lambda: self._recovery_driver.feed(done))
+            self.world.call_at(guard, lambda: self._rounds.driver.feed(done))
 
     def _cut_off(self, victim: NodeIncarnation, proven: bool) -> None:
         self.agreement.fenced(victim, proven)
-        self._recovery_driver.feed(Fenced(victim))
+        self._rounds.driver.feed(Fenced(victim))
 
     def _expel(self, member: NodeIncarnation) -> None:
         self.agreement.expel(member)
 
     def _storage_users(self) -> set[NodeId]:
-        """The other members with a mount, or a process that has the filesystem open."""
-        here = set(self.view.members) if self.view is not None else set()
-        users = {
-            NodeIncarnation(entry.member.node, entry.member.incarnation)
-            for group in self.recovery.groups.values()
-            if group.level == LEVEL_GFS
-            for entry in group.members
-        }
-        return {user.node for user in users & here - {self.me}}
+        return self._rounds.storage_users(self.view)
 
     # -- other events
 
