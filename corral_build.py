@@ -73,6 +73,7 @@ COMPILED = (
     "corral/fuse/replies.py",
     "corral/fuse/requests.py",
     "corral/fuse/session.py",
+    "corral/fuse/statistics.py",
     "corral/fuse/window.py",
     "corral/fuse/writers.py",
     "corral/fuse/xattrs.py",

@@ -10,7 +10,8 @@ journals.py     requests more journals from the process of a mount
 
 session.py      the loop: read requests, run their handlers, reply
 negotiation.py  the reply to INIT: protocol version and flags
-requests.py     the records of requests that wait, and their counts
+requests.py     the record of a request that waits
+statistics.py   the counts of requests, and the most used files
 window.py       bounds the reads and writes that wait
 interrupts.py   the requests that end when their caller receives a signal
 heldreplies.py  the replies that wait until this node may act

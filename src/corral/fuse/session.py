@@ -36,7 +36,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from corral.api.gfs import Filesystem, FileUse, WaitingRequest
+from corral.api.gfs import Filesystem, WaitingRequest
 from corral.base.coroutines import awaited_by, resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
@@ -56,7 +56,8 @@ from corral.fuse.ledger import MINOR, Ledger
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import FuseOperations, Payload
-from corral.fuse.requests import FuseStatistics, Waiting, most_used
+from corral.fuse.requests import Waiting
+from corral.fuse.statistics import Counts, FuseStatistics
 from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.fuse.writers import Durability
 from corral.real.polling import Polling
@@ -138,11 +139,7 @@ class Session:
         self._direct: DirectLoop | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._ending: asyncio.Task[None] | None = None
-        self._counts = [0] * p.OPCODES
-        self.hitters: HeavyHitters[int] = HeavyHitters()  # the most used files, by node id
-        self._inline = self._suspended = self._interrupted = self._malformed = 0
-        self._unsupported = self._refused = self._undone = self._longest_ns = 0
-        self._read_bytes = self._write_bytes = 0
+        self.counts: Final = Counts()
 
     # --- life ----------------------------------------------------------------------------------------------------
 
@@ -214,11 +211,18 @@ class Session:
 
     def serve_directly(self, direct: DirectLoop) -> None:
         """Connects the direct loop, which the session closes."""
-        self._direct = direct
+        self._direct = self.counts.direct = direct
 
     @property
     def device(self) -> dev.FuseDevice:
         return self._device
+
+    @property
+    def hitters(self) -> HeavyHitters[int]:
+        return self.counts.hitters
+
+    def sample_use(self, file: int) -> None:
+        self.counts.hitters.take(time.monotonic_ns(), file)
 
     def may_reply(self) -> bool:
         held = self._held
@@ -253,31 +257,8 @@ class Session:
         self._end(Withdrawn(reason))
 
     def statistics(self) -> FuseStatistics:
-        counts, direct = list(self._counts), self._direct
-        if direct is not None:
-            counts[p.READ] += direct.reads
-            counts[p.WRITE] += direct.writes
-            counts[p.FSYNC] += direct.flushes
-        return FuseStatistics(
-            requests={p.OPCODE_NAMES.get(code, str(code)): count for code, count in enumerate(counts) if count},
-            inline=self._inline,
-            suspended=self._suspended,
-            waiting=len(self._waiting),
-            held=0 if self._held is None else len(self._held.replies),
-            interrupted=self._interrupted,
-            malformed=self._malformed,
-            unsupported=self._unsupported,
-            refused=self._refused,
-            undone=self._undone,
-            forgets_excessive=self._operations.forgets_excessive,
-            notifications=self.notifier.sent,
-            nodes_known=len(self._operations.known),
-            longest_ns=self._longest_ns,
-            minor=self._minor,
-            read_bytes=self._read_bytes + (0 if direct is None else direct.read_bytes),
-            write_bytes=self._write_bytes + (0 if direct is None else direct.write_bytes),
-            direct=0 if direct is None else direct.reads + direct.writes,
-        )
+        held = 0 if self._held is None else len(self._held.replies)
+        return self.counts.statistics(self._operations, len(self._waiting), held, self.notifier.sent, self._minor)
 
     def waiting(self) -> list[WaitingRequest]:
         """Returns the waiting requests, the longest wait first. The filesystem knows what each request waits for."""
@@ -286,17 +267,6 @@ class Session:
             WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
             for each in self._waiting.values()
         ]
-
-    def file_uses(self, limit: int) -> list[FileUse]:
-        return most_used(self.hitters, limit)
-
-    def sample_use(self, file: int) -> None:
-        self.hitters.take(time.monotonic_ns(), file)
-
-    def _count_waiting(self, node: int, change: int) -> None:
-        hitter = self.hitters.get(node)
-        waiting = change if hitter is None else hitter.waiting + change
-        self.hitters.wait(time.monotonic_ns(), node, max(0, waiting))
 
     def _asking(self, since_ns: int) -> Iterator[Asking]:
         waiting = self._waiting.values()
@@ -316,15 +286,16 @@ class Session:
         self._polling.received()
         now = time.monotonic_ns()
         until = now + TURN_NS
-        suspended = self._suspended
+        counts = self.counts
+        suspended = counts.suspended
         for _ in range(TURN_REQUESTS):
-            if not self._reading or self._paused or not self._receive(self._suspended == suspended):
+            if not self._reading or self._paused or not self._receive(counts.suspended == suspended):
                 break
-            now = self._took(now)
+            now = counts.took(now)
             if now > until:
                 break
         is_flushing = self._direct is not None and self._direct.flushing > 0
-        if self._suspended == suspended and not is_flushing:  # otherwise the reply is still to come
+        if counts.suspended == suspended and not is_flushing:  # otherwise the reply is still to come
             self._polling.sent()
 
     async def _all_received(self) -> None:
@@ -341,17 +312,14 @@ class Session:
             if nudged is not None:
                 await asyncio.wait([nudged], timeout=STALLED_NS / SECOND)
             end = time.monotonic() + RECEIVED_S
-            enough = self._received() + self._limits.max_background + THREADS_ASKING
+            enough = self.counts.received() + self._limits.max_background + THREADS_ASKING
             while self._reading and queue.poll(0) and time.monotonic() < end:
-                if not held_back and self._received() >= enough:
+                if not held_back and self.counts.received() >= enough:
                     break
                 await asyncio.sleep(0)
         finally:
             self._window.restore()
             self._pace()
-
-    def _received(self) -> int:
-        return sum(self._counts) + (0 if self._direct is None else self._direct.reads + self._direct.writes)
 
     def _set_background(self, number: int) -> None:
         if self._max_background is not None and not self.has_left:
@@ -391,29 +359,24 @@ class Session:
             self.serve(received)
         return received > 0
 
-    def _took(self, since: int) -> int:
-        now = time.monotonic_ns()
-        if now - since > self._longest_ns:
-            self._longest_ns = now - since
-        return now
-
     def serve(self, received: int) -> None:
         """Serves the request in the buffers of `device`."""
         device = self._device
         head: p.Head = p.HEADER.unpack_from(device.header)
         length, opcode, unique, node = head[:4]
         if received < p.HEADER_SIZE or length != received or unique == 0:
-            self._malformed += 1
+            self.counts.malformed += 1
             return
         if not self._serving:
             if opcode not in _UNANSWERED:
                 self._refuse(unique)
             return
         if opcode >= p.OPCODES:
-            self._unsupported += 1
+            self.counts.unsupported += 1
             self._answer(unique, opcode, node, errno.ENOSYS, b"")
             return
-        self._counts[opcode] += 1
+        counts = self.counts
+        counts.requests[opcode] += 1
         body = p.decode(opcode, length - 8 * head[7], device.header, device.data)
         if body is None:
             self._undecodable(opcode, unique, node)
@@ -425,18 +388,12 @@ class Session:
         if self.barred is not None and self.barred.refuses(opcode, head[6], body):
             self._answer(unique, opcode, node, errno.EIO, b"")
             return
-        hitters = self.hitters
-        hitters.left -= 1
-        if not hitters.left:
-            self.sample_use(node)
+        counts.use(node)
         node, pid = body[2] if opcode in p.COPIES else node, head[6]  # A copy has locked its target in the kernel.
         if opcode == p.WRITE:
             if body[3] & p.WRITE_CACHE:
                 pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file
-            self._write_bytes += len(body[-1])
-            hitter = hitters.get(node)
-            if hitter is not None:
-                hitter.write_bytes += len(body[-1])
+            counts.wrote(node, len(body[-1]))
         size = body[2] if opcode in _TRANSFERS else 0
         if opcode == p.WRITE and device.crowded:
             # There is no mapping left in case this request has to wait, so it gets a copy.
@@ -447,10 +404,10 @@ class Session:
 
     def _undecodable(self, opcode: int, unique: int, node: int) -> None:
         if p.LAYOUTS[opcode] is None:
-            self._unsupported += 1
+            self.counts.unsupported += 1
             self._answer(unique, opcode, node, errno.ENOSYS, b"")
             return
-        self._malformed += 1
+        self.counts.malformed += 1
         if opcode not in _UNANSWERED:
             self._answer(unique, opcode, node, errno.EINVAL, b"")
 
@@ -468,10 +425,10 @@ class Session:
         try:
             first = coroutine.send(None)
         except StopIteration as end:
-            self._inline += 1
+            self.counts.inline += 1
             self._answer(unique, opcode, node, 0, end.value, pid)
         except OSError as error:
-            self._inline += 1
+            self.counts.inline += 1
             self._answer(unique, opcode, node, error.errno or errno.EIO, b"", pid)
         except Exception as bug:
             self._answer(unique, opcode, node, errno.EIO, b"")
@@ -484,21 +441,21 @@ class Session:
             self._suspend(coroutine, first, waiting, copy is not None)
 
     def _suspend(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting, copied: bool) -> None:
-        self._suspended += 1
+        self.counts.suspended += 1
         if waiting.opcode == p.WRITE and not copied:
             waiting.mapping = self._device.detach()
             assert waiting.mapping is not None, "FUSE-2"
         assert waiting.unique not in self._waiting, "FUSE-1"
         self._waiting[waiting.unique] = waiting
         self.ledger.requests.add(waiting.unique)
-        self._count_waiting(waiting.node, 1)
+        self.counts.wait(waiting.node, 1)
         self.notifier.setattrs.arrived(waiting.opcode, waiting.node, waiting.pid)
         waiting.task = self._loop.create_task(self._finish(coroutine, first, waiting))
         if waiting.opcode in _TRANSFERS:
             self._window.enter(waiting.since, waiting.unique, waiting.size, write=waiting.opcode == p.WRITE)
             self._pace()
         elif len(self._waiting) - len(self._window.transfers) > SUSPENDED_MAX and waiting.opcode not in _RELEASING:
-            self._refused += 1
+            self.counts.refused += 1
             self._cancel(waiting)
 
     async def _finish(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting) -> None:
@@ -514,7 +471,7 @@ class Session:
         except Exception as failure:
             error, bug = errno.EIO, failure
         del self._waiting[waiting.unique]
-        self._count_waiting(waiting.node, -1)
+        self.counts.wait(waiting.node, -1)
         if waiting.opcode in _TRANSFERS:
             self._window.leave(waiting.unique)
             self._pace()
@@ -552,10 +509,10 @@ class Session:
         elif opcode == p.DESTROY:
             self._answer(unique, opcode, node, 0, b"")
         elif self._minor:  # The filesystem lacks this feature.
-            self._unsupported += 1
+            self.counts.unsupported += 1
             self._answer(unique, opcode, node, errno.ENOSYS, b"")
         else:  # a request before INIT
-            self._malformed += 1
+            self.counts.malformed += 1
             self._answer(unique, opcode, node, errno.EIO, b"")
 
     def _forget(self, batch: Iterator[tuple[int, int]], is_rest: bool = False) -> None:
@@ -619,7 +576,7 @@ class Session:
 
     def _end_wait(self, waiting: Waiting) -> None:
         waiting.interrupted = True
-        self._interrupted += 1
+        self.counts.interrupted += 1
         self._cancel(waiting)
 
     # --- replies -------------------------------------------------------------------------------------------------
@@ -656,10 +613,7 @@ class Session:
             else:
                 size = replies.HEADER_SIZE + sum(map(len, payload))
                 if opcode == p.READ:
-                    self._read_bytes += size - replies.HEADER_SIZE
-                    hitter = self.hitters.get(node)
-                    if hitter is not None:
-                        hitter.read_bytes += size - replies.HEADER_SIZE
+                    self.counts.read(node, size - replies.HEADER_SIZE)
                 self._device.send_gathered([replies.HEADER.pack(size, 0, unique), *payload])
         except OSError as failure:
             self._not_accepted(failure, opcode, node, error, payload)
@@ -667,7 +621,7 @@ class Session:
 
     def _not_accepted(self, failure: OSError, opcode: int, node: int, error: int, payload: Payload) -> None:
         """The kernel refused a reply: the connection has ended, the caller has, or the reply is invalid."""
-        self._undone += 1
+        self.counts.undone += 1
         if not error and isinstance(payload, bytes):
             self._take_back(opcode, node, payload)
         if failure.errno in dev.CONNECTION_ENDED:
@@ -681,7 +635,7 @@ class Session:
         self._send(held.unique, held.opcode, held.node, held.error, held.payload)
 
     def _give_up(self, held: HeldReply) -> None:
-        self._interrupted += 1
+        self.counts.interrupted += 1
         if not held.error:
             self._take_back(held.opcode, held.node, held.payload)
         self._send(held.unique, held.opcode, held.node, errno.EINTR, b"")
@@ -739,7 +693,7 @@ class Session:
         try:
             self._device.send(replies.error(unique, errno.EIO))
         except OSError:
-            self._undone += 1
+            self.counts.undone += 1
 
     async def _close(self) -> None:
         """Cancel requests that change nothing and let the others end;

@@ -317,7 +317,7 @@ def _report(
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     session, answers, participant = mounted.session, native.answers, cluster.participant
-    answers.file_uses, answers.requests = session.file_uses, session.waiting
+    answers.file_uses, answers.requests = session.counts.file_uses, session.waiting
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
     assert native.filesystem is not None
