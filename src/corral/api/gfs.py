@@ -159,6 +159,14 @@ class Growing(Protocol):
 
 
 @runtime_checkable
+class Syncing(Protocol):
+    """A filesystem with syncfs(2)."""
+
+    async def syncfs(self) -> None:
+        """Makes every change durable that this mount has completed. If all of them are, it does not suspend."""
+
+
+@runtime_checkable
 class Trimming(Protocol):
     """A filesystem that can discard its free blocks on the device."""
 
@@ -383,14 +391,18 @@ class Filesystem(Protocol):
         """A descriptor was closed: drops the POSIX locks of `lock_owner` on this file."""
 
     async def release(self, ino: int, handle: int, flock_owner: int | None) -> None: ...
-    async def fsync(self, ino: int, handle: int, *, data_only: bool) -> None: ...
+    async def fsync(self, ino: int, handle: int, *, data_only: bool) -> None:
+        """Makes the completed changes of a file durable, also those of other nodes."""
+
     async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened: ...
     async def readdir(self, ino: int, handle: int, offset: int, size: int, *, plus: bool) -> Sequence[Dirent]:
         """Returns the entries after cookie `offset` that fit into a reply of `size` bytes, "." and ".." included.
         With `plus` each other entry counts as a lookup, if the server sends it."""
 
     async def releasedir(self, ino: int, handle: int) -> None: ...
-    async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None: ...
+    async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None:
+        """Does the same for a directory. For the root, that includes every change that this mount has completed."""
+
     async def statfs(self, ino: int = ROOT) -> FilesystemUsage:
         """Returns the totals. Inside a directory with a quota, they show its limits."""
 

@@ -19,7 +19,7 @@ from corral.fuse import protocol as p
 # work to another task.
 READ_ONLY: Final = frozenset(
     {p.LOOKUP, p.GETATTR, p.READLINK, p.READ, p.STATFS, p.READDIR, p.READDIRPLUS, p.GETLK, p.LSEEK, p.FSYNC, p.FSYNCDIR}
-) | {p.GETXATTR, p.LISTXATTR, p.IOCTL}
+) | {p.GETXATTR, p.LISTXATTR, p.IOCTL, p.SYNCFS}
 
 LOOK_S: Final = 0.05  # from one look at the callers to the next
 LOOKS: Final = 20  # callers in one look; each takes 20 us

@@ -61,7 +61,7 @@ def negotiate(
     if minor >= p.SINCE_KILLPRIV_V2 and offered & p.HANDLE_KILLPRIV_V2:
         wanted |= p.HANDLE_KILLPRIV_V2  # otherwise the kernel clears setuid bits itself
     if minor >= p.SINCE_INIT_EXT:
-        wanted |= p.INIT_EXT | p.DIRECT_IO_ALLOW_MMAP
+        wanted |= p.INIT_EXT | p.DIRECT_IO_ALLOW_MMAP | p.HAS_SYNCFS
     payload = replies.init_out(
         minor,
         flags=offered & wanted,

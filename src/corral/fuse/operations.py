@@ -26,6 +26,7 @@ from corral.api.gfs import (
     Filesystem,
     LockRange,
     Opened,
+    Syncing,
     TemporaryFiles,
     is_direct,
 )
@@ -87,6 +88,7 @@ class FuseOperations:
             for opcode, handler in XattrOperations(filesystem, self.writers).handlers.items():
                 table[opcode] = handler
         self._temporary: Final = filesystem if isinstance(filesystem, TemporaryFiles) else None
+        self._syncing: Final = filesystem if isinstance(filesystem, Syncing) else None
         self.table: Final = table
 
     # --- the kernel's references ---------------------------------------------------------------------------------
@@ -215,6 +217,14 @@ class FuseOperations:
 
     async def statfs(self, node: int, head: p.Head, body: Body) -> Payload:
         return replies.statfs_out(await self.filesystem.statfs(node))
+
+    async def syncfs(self, node: int, head: p.Head, body: Body) -> Payload:
+        """Serves sync(2) and syncfs(2). It has no time limit, because sync(2) discards errors."""
+        if self._syncing is None:
+            raise OSError(errno.ENOSYS, "this filesystem has no syncfs")
+        await self._syncing.syncfs()
+        self.writers.forget_durable()
+        return b""
 
     # --- files ---------------------------------------------------------------------------------------------------
 

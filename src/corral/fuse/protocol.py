@@ -114,6 +114,7 @@ SETXATTR_EXT: Final = 1 << 29
 INIT_EXT: Final = 1 << 30
 # INIT, high word
 DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # Linux 6.6
+HAS_SYNCFS: Final = 1 << 43  # Linux 7.4
 
 GETATTR_FH: Final = 1 << 0
 LK_FLOCK: Final = 1 << 0
@@ -211,6 +212,7 @@ for _opcode, _entry in {
     RELEASEDIR: _layout("QIIQ"),
     FSYNC: _layout("QII"),  # fh, fsync_flags, padding
     FSYNCDIR: _layout("QII"),
+    SYNCFS: _layout("Q"),  # padding
     FLUSH: _layout("QIIQ"),  # fh, unused, padding, lock_owner
     INIT: _layout("IIII", OPEN_ENDED),  # major, minor, max_readahead, flags (since 7.36 flags2 and room)
     GETLK: _layout("QQQQIIII"),  # fh, owner, start, end, type, pid, lk_flags, padding

@@ -13,8 +13,9 @@ neither drops caches nor aborts (docs/design/restart.md).
 Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
     FUSE-2  The buffer with the data of a WRITE is not read into before its handler has ended.
-    FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, because it reports no state of the
-            filesystem. Held replies are sent in order, or become EIO by `withdraw` (see heldreplies.py).
+    FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, which reports no state of the filesystem,
+            and that to a SYNCFS with nothing to do. Held replies are sent in order, or become EIO by `withdraw` (see
+            heldreplies.py).
     FUSE-4  Lookups and handles of a reply that the kernel did not accept are returned to the filesystem.
     FUSE-5  This thread never writes notifications (see notify.py).
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
@@ -426,7 +427,10 @@ class Session:
             first = coroutine.send(None)
         except StopIteration as end:
             self.counts.inline += 1
-            self._answer(unique, opcode, node, 0, end.value, pid)
+            if opcode == p.SYNCFS:  # Nothing was unsynced, and that is true without a lease too.
+                self._send(unique, opcode, node, 0, end.value)
+            else:
+                self._answer(unique, opcode, node, 0, end.value, pid)
         except OSError as error:
             self.counts.inline += 1
             self._answer(unique, opcode, node, error.errno or errno.EIO, b"", pid)

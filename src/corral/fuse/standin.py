@@ -160,6 +160,8 @@ class StandIn:
             return 0
         if opcode in (p.FLUSH, p.DESTROY):
             return 0  # No lock is left, and a process must be able to end.
+        if opcode == p.SYNCFS:
+            return errno.EIO  # Waiting would save nothing, and would hold up every sync(2) of the machine.
         # umount(8) examines the mount point first, and looks into the mount table after an error.
         return errno.EIO if opcode in (p.GETATTR, p.STATFS) and _name_of(thread) == b"umount" else None
 

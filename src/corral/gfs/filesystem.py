@@ -172,6 +172,8 @@ class GfsFilesystem:
         self.readdir = self.listing.readdir
         self.releasedir = self.files.releasedir
         self.fsyncdir = self.files.fsyncdir
+        self.sync = volume.sync
+        self.syncfs = volume.syncfs
         self.statfs = self.quotas.statfs
         self.quota_state = self.quotas.state
         self.switch_quotas = self.quotas.switch
@@ -304,14 +306,6 @@ class GfsFilesystem:
         self.volume.ending = None
 
     # --- the end -----------------------------------------------------------------------------------------------------
-
-    async def sync(self) -> None:
-        """Makes everything durable that was done before the call."""
-        volume = self.volume
-        volume.refuse()
-        await volume.journal.commit()
-        await volume.data.write_all()
-        await volume.device.flush()
 
     async def destroy(self) -> None:
         """Unmounts. On return, everything is committed and in its place, the journal is marked clean, and every lock is

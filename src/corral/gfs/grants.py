@@ -13,6 +13,7 @@ from typing import Any, Final, final
 
 from corral.base.time import SECOND
 from corral.base.world import World
+from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
 
@@ -85,13 +86,20 @@ class Grant:
 class Grants:
     """The grants of a mount. `by_file` also has those that are being drained, and `by_handle` only the active ones."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, device: Device) -> None:
         self.by_file: Final[dict[int, Grant]] = {}
         self.by_handle: Final[dict[int, Grant]] = {}
         self.is_closed = False  # The mount ends, so no grant may be made.
         self.withdrawals = 0
         self._world: Final = world
-        self._has_timer = False
+        self.is_written = False  # A write may begin under a grant, or may be under way.
+        self._device: Final = device
+        self._covering_flush = 0  # This flush of the device, or a later one, covers the writes that have ended.
+
+    @property
+    def unflushed(self) -> bool:
+        """Returns whether a write under a grant may lack a flush. The device does not see those of the direct loop."""
+        return self.is_written or self._device.flushed < self._covering_flush
 
     def grant(self, number: int, extents: ExtentTree, blocks: int, handle: int) -> Grant:
         """Returns the grant of a file, which the open file `handle` may use from now on. The caller holds the glock."""
@@ -109,14 +117,19 @@ class Grants:
     def allow_writes(self, grant: Grant) -> None:
         """Lets writes begin until the times of the file are due again. The caller has just set these times."""
         grant.is_writable = grant.was_writable = True
-        if not self._has_timer:
-            self._has_timer = True
+        if not self.is_written:
+            self.is_written = True
             self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
 
     def _age_times(self) -> None:
-        self._has_timer = False
+        self.is_written = False
         for grant in self.by_file.values():
             grant.is_writable = False
+            if grant.was_writable and grant.weight:
+                self.is_written = True
+        self._covering_flush = self._device.flushes + 1
+        if self.is_written:
+            self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
 
     async def withdraw(self, number: int) -> None:
         """Ends the grant of a file, and waits for its transfers. They wait only for the disk and the lease."""

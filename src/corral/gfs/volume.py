@@ -118,7 +118,7 @@ class Volume:
         self.kernel = KernelCaches(world, self.locks, notifier, self.root)
         self.inodes = InodeTable(self.locks, self.kernel, superblock.blocks)
         self.data = DataCache(world, device, self.withdraw)
-        self.grants = Grants(world)
+        self.grants = Grants(world, device)
         self.graces = Graces(world)
         self.is_leaving = False  # This mount restarts, so the other mounts free no file.
         self.turns = Turns(world)
@@ -512,7 +512,7 @@ class Volume:
         except BlockDamaged as error:
             raise self.damage(error, "system file") from None
 
-    # --- pace --------------------------------------------------------------------------------------------------------
+    # --- pace and durability -----------------------------------------------------------------------------------------
 
     async def throttle(self) -> None:
         """Waits for room in the running transaction. Every operation calls this before it changes anything."""
@@ -542,6 +542,24 @@ class Volume:
             await self.data.write_and_flush(inode.data)
             if self.device.flushed > before and not self.device.unflushed:
                 return
+        await self._flush()
+
+    async def sync(self) -> None:
+        """Makes every change durable that this mount has completed. The device is always flushed."""
+        self.refuse()
+        before = self.device.flushes
+        await self.journal.commit()
+        await self.data.write_all()
+        if self.device.flushed <= before or self.device.unflushed:
+            await self._flush()
+
+    async def syncfs(self) -> None:
+        """Calls `sync` only if something is not durable, so that a quiet mount needs neither the disk nor a lease."""
+        self.refuse()
+        if not self.journal.all_durable or self.device.unflushed or self.grants.unflushed:
+            await self.sync()
+
+    async def _flush(self) -> None:
         try:
             await self.device.flush()
         except OSError as error:

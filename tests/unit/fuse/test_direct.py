@@ -47,7 +47,8 @@ class Rig:
         self.fuse = FuseDevice(ours.detach(), 128 << 10)
         self.disk, self.has_lease, self.may_write, self.held, self.doubts = disk, True, True, False, 0
         self.served, self.errors, self.let_go = [], [], asyncio.Event()
-        extents, grants = ExtentTree(7, Glock(INODE, 7)), Grants(World())
+        device = Device(World(), disk, None, lambda: self.may_write)
+        extents, grants = ExtentTree(7, Glock(INODE, 7)), Grants(World(), device)
         extents.insert(None, 0, FIRST, BLOCKS - 1)
         extents.insert(None, BLOCKS - 1, FIRST + BLOCKS - 1, 1, False)
         self.grant = grants.grant(7, extents, BLOCKS, HANDLE)
@@ -55,7 +56,6 @@ class Rig:
         self.is_committed = self.is_marked = self.repeats = True
         self.hitters, self.world = HeavyHitters(), LoopWorld()
         self.pump = RealPump(self.fuse, disk, Polling(asyncio.get_running_loop()), calls)
-        device = Device(World(), disk, None, lambda: self.may_write)
         self.loop = direct.DirectLoop(self.world, grants, self, device, disk, self, self.pump, self)
 
     def may_reply(self):

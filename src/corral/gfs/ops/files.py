@@ -245,10 +245,25 @@ class FileOperations:
         found = self.handles.by_number.get(handle)
         if found is not None and not found.direct:  # the server also syncs a direct write, before its reply
             found.inode.view.lock_passed()
-        await self.volume.sync_inode(self._inode_of(ino, handle), data_only=data_only)
+        inode = self._inode_of(ino, handle)
+        if not inode.loaded:
+            await self._take_over(inode)
+        await self.volume.sync_inode(inode, data_only=data_only)
 
     async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None:
-        await self.volume.sync_inode(self._inode_of(ino, handle), data_only=False)
+        volume, inode = self.volume, self._inode_of(ino, handle)
+        if not inode.loaded:
+            await self._take_over(inode)
+        if inode.number == volume.root:
+            await volume.sync()
+        else:
+            await volume.sync_inode(inode, data_only=False)
+
+    async def _take_over(self, inode: Inode) -> None:
+        """Takes the glock from the node that may have changed the file, which makes its changes durable (GFS-75). The
+        flag IO is needed, because fsync(2) holds the kernel's lock of the inode."""
+        await self.volume.hold(inode, SH, IO)
+        self.volume.drop(inode, SH)
 
     # --- reserved blocks ---------------------------------------------------------------------------------------------
 

@@ -1,0 +1,106 @@
+"""Changes become durable by fsync, by syncfs, and by the commits of the mount itself."""
+
+import pytest
+from tests.support.gfs.mounted import ME, O_RDWR, Mounted
+from tests.support.plants.beside import caught_by
+from tests.unit.gfs.pair import Pair
+
+from corral.api.gfs import O_DIRECT, ROOT
+from corral.base.time import SECOND
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.grants import Grants
+from corral.gfs.ops.files import FileOperations
+from corral.gfs.volume import Volume
+
+CONTENT = b"x" * 300_000
+
+
+def wait(m, ns):
+    m.run(m.world.sleep_until(m.world.now() + ns))
+
+
+def check_everything_is_synced(sync):
+    m = Mounted()
+    m.mkdir("d")
+    m.sync()
+    m.write("d/f", CONTENT)
+    m.run(sync(m.fs))
+    m.crash()
+    assert m.read("d/f") == CONTENT, "GFS-88"
+
+
+def test_fsync_of_the_root_covers_files_in_other_directories():
+    check_everything_is_synced(lambda fs: fs.fsyncdir(ROOT, 0, data_only=False))
+
+
+def test_syncfs_covers_all_files():
+    check_everything_is_synced(lambda fs: fs.syncfs())
+
+
+@caught_by("GFS-88", test_fsync_of_the_root_covers_files_in_other_directories)
+def test_plant_the_root_is_synced_alone(patch):
+    patch.setattr(Volume, "sync", lambda volume: volume.sync_inode(volume.inodes.known(ROOT), data_only=False))
+
+
+def needs_the_disk(m):
+    before = m.volume.device.flushes
+    m.run(m.fs.syncfs())
+    return m.volume.device.flushes > before
+
+
+def test_syncfs_does_not_wait_if_everything_is_durable():
+    m = Mounted()
+    m.write("f", CONTENT)
+    assert needs_the_disk(m)
+    with pytest.raises(StopIteration):
+        m.fs.syncfs().send(None)
+
+
+def test_syncfs_flushes_the_writes_of_the_direct_loop():
+    m = Mounted()
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    m.sync()
+    grant = m.volume.grants.by_handle[handle]
+    assert grant.admit(0, BLOCK, True)
+    wait(m, 3 * SECOND // 2)
+    assert needs_the_disk(m), "GFS-88"
+    grant.end(BLOCK)
+    wait(m, SECOND)
+    assert needs_the_disk(m), "GFS-88"
+    assert not needs_the_disk(m)
+
+
+@caught_by("GFS-88", test_syncfs_flushes_the_writes_of_the_direct_loop)
+def test_plant_syncfs_overlooks_grants(patch):
+    patch.setattr(Grants, "unflushed", False)
+
+
+def test_fsync_covers_the_changes_of_another_node():
+    pair = Pair()
+    one, two = pair.one, pair.two
+    for each in (one, two):
+        each.commits.stop()
+        each.volume.options.commit_ns = 5 * SECOND
+    directory = pair.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
+    file, mine = pair.run(one.create(directory, b"log", 0o644, O_RDWR, ME))
+    pair.run(two.lookup(pair.run(two.lookup(ROOT, b"d", ME)).ino, b"log", ME))
+    theirs = pair.run(two.open(file.ino, O_RDWR, ME))
+    pair.run(pair.write(two, theirs.handle, CONTENT))
+    pair.run(one.fsync(file.ino, mine.handle, data_only=True))
+    assert two.volume.journal.all_durable, "GFS-89"
+    pair.run(two.mkdir(directory, b"name", 0o755, ME))
+    pair.run(one.fsyncdir(directory, 0, data_only=False))
+    assert two.volume.journal.all_durable, "GFS-89"
+    pair.run(pair.cluster.recover(pair.cluster.kill(pair.cluster.nodes[1]), []))
+    assert pair.read(one, file.ino) == CONTENT
+    pair.run(one.lookup(directory, b"name", ME))
+
+
+@caught_by("GFS-89", test_fsync_covers_the_changes_of_another_node)
+def test_plant_fsync_takes_no_glock(patch):
+    async def nothing(_files, _inode):
+        pass
+
+    patch.setattr(FileOperations, "_take_over", nothing)
