@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -101,6 +101,9 @@ test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions o
 
 test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
 	$(BIN)/python -m tests.versions -m "not slow" $(addprefix tests/unit/,cli comm deploy ipc localcluster monitor mount node participant real)
+
+costs: $(STAMP)  ## count the requests, messages, disk operations and calls of usual operations, and write bench/costs.md
+	$(BIN)/python -m tests.costs
 
 sim: $(STAMP)  ## one simulated seed again, with its story: SEED=n [BODY=mounts.shared] [TRACE=file]; or SEED=0..99
 	$(BIN)/python -m tests.sim.replay $(BODY) $(SEED) $(if $(TRACE),--trace $(TRACE))

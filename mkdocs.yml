@@ -167,6 +167,7 @@ nav:
           - State directory: docs/format/store.md
           - Disk: docs/format/disk.md
       - Benchmarks: bench/README.md
+      - Costs of operations: bench/costs.md
   - Project:
       - Changes: CHANGELOG.md
       - Contributing: CONTRIBUTING.md

@@ -13,7 +13,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parents[1]
-PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md", "tests/README.md")
+PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md", "bench/costs.md", "tests/README.md")
 REFERENCE = ("corral", "corral.recipes", "corral.sync")
 # Objects that methods of a cluster return, with the members that are for applications.
 OBJECTS = {

@@ -1,7 +1,5 @@
 """Counts the messages and disk operations of workloads in which nodes share files, on three simulated nodes.
 
-    python -m tests.support.nodes.handover_rows
-
 The counts are the same in every run. They include the work that a workload leaves for the background. The mounts have
 no kernel, so each system call is the requests that the kernel would send for it.
 """
@@ -87,6 +85,18 @@ class Program:
         await self.do(self.fs.setlk(self.ino, self.handle, 1, LockRange(0, 99, kind, 1), wait=True, flock=False))
 
 
+def count_messages(participant: Any, seen: Counter[str]) -> None:
+    """Adds the messages that a mount sends from now on to `seen["messages"]`."""
+    send = participant.comm.send
+
+    def counted(peer: Any, port: int, round_id: int, payload: bytes) -> None:
+        is_batch = port == participant._groups["dlm:home"].number
+        seen["messages"] += len(BATCHES.decode(payload)) if is_batch else 1
+        send(peer, port, round_id, payload)
+
+    participant.comm.send = counted
+
+
 class Meter:
     """Counts what the mounts do from now on."""
 
@@ -94,19 +104,9 @@ class Meter:
         self._cluster = cluster
         self._seen: Counter[str] = Counter()
         for node, member in cluster.members.items():
-            self._count_messages(member._participant)
+            count_messages(member._participant, self._seen)
             self._count_flushes(cluster.mounted[node].volume)
         self._before = self._totals()
-
-    def _count_messages(self, participant: Any) -> None:
-        send = participant.comm.send
-
-        def counted(peer: Any, port: int, round_id: int, payload: bytes) -> None:
-            is_batch = port == participant._groups["dlm:home"].number
-            self._seen["messages"] += len(BATCHES.decode(payload)) if is_batch else 1
-            send(peer, port, round_id, payload)
-
-        participant.comm.send = counted
 
     def _count_flushes(self, volume: Any) -> None:
         demote = volume.locks.demote
@@ -153,17 +153,6 @@ async def stat(cluster: MountsByHand) -> Work:
     return work
 
 
-async def unlink(cluster: MountsByHand) -> Work:
-    parent, two = await _files_of_node_1(cluster), Program(cluster, 2)
-
-    async def work() -> None:
-        await two.stat(b"theirs")
-        for number in range(OPERATIONS):
-            await two.do(two.fs.unlink(parent, b"%d" % number, CALLER))
-
-    return work
-
-
 def _together(programs: list[Program], step: Callable[[Program, int], Awaitable[Any]]) -> Work:
     async def steps(program: Program) -> None:
         for number in range(OPERATIONS // len(programs)):
@@ -193,13 +182,6 @@ async def _shared_file(cluster: MountsByHand, nodes: int, blocks: int) -> list[P
     return [first] + [await Program(cluster, node).open(b"shared") for node in range(2, nodes + 1)]
 
 
-async def overwrite(cluster: MountsByHand) -> Work:
-    def step(program: Program, number: int) -> Awaitable[None]:
-        return program.write((program.node * OPERATIONS + number) * BLOCK, b"x" * BLOCK)
-
-    return _together(await _shared_file(cluster, 3, 4 * OPERATIONS), step)
-
-
 def _in_turn(programs: list[Program], step: Callable[[Program, Program, int], Awaitable[None]]) -> Work:
     async def work() -> None:
         for number in range(OPERATIONS):
@@ -225,24 +207,6 @@ async def locked_append(cluster: MountsByHand) -> Work:
     return _in_turn(await _shared_file(cluster, 2, 4), step)
 
 
-async def locked_update(cluster: MountsByHand) -> Work:
-    async def step(program: Program, _other: Program, number: int) -> None:
-        await program.lock(F_WRLCK)
-        assert int.from_bytes(await program.read(0, 8)) == number
-        await program.write(0, (number + 1).to_bytes(8))
-        await program.lock(F_UNLCK)
-
-    return _in_turn(await _shared_file(cluster, 2, 4), step)
-
-
-async def record_locks(cluster: MountsByHand) -> Work:
-    async def step(program: Program, _other: Program, _number: int) -> None:
-        await program.lock(F_WRLCK)
-        await program.lock(F_UNLCK)
-
-    return _in_turn(await _shared_file(cluster, 2, 4), step)
-
-
 async def watched_writer(cluster: MountsByHand) -> Work:
     one, two = await Program(cluster, 1).create(b"log", bytes(BLOCK)), Program(cluster, 2)
     for _ in range(2):
@@ -255,32 +219,6 @@ async def watched_writer(cluster: MountsByHand) -> Work:
             assert (await two.stat(b"log")).size == BLOCK + number + 1
 
     return work
-
-
-async def synced_files(cluster: MountsByHand) -> Work:
-    one = await Program(cluster, 1).create(b"first", bytes(BLOCK))
-
-    async def work() -> None:
-        for number in range(OPERATIONS):
-            await one.create(b"%d" % number, bytes(BLOCK))
-            await one.fsync()
-            await one.close()
-
-    return work
-
-
-ROWS: dict[str, Row] = {
-    "`stat` of another node's files": stat,
-    "unlink of another node's files": unlink,
-    "three nodes create in one directory": create,
-    "three nodes overwrite parts of one file": overwrite,
-    "changed data handed over": changed_data,
-    "locked append in turn": locked_append,
-    "read and write under a record lock, in turn": locked_update,
-    "record lock in turn": record_locks,
-    "append, and `stat` on another node": watched_writer,
-    "new 4 KiB files, each with `fsync`": synced_files,
-}
 
 
 def count(row: Row) -> Counts:
@@ -298,15 +236,3 @@ def count(row: Row) -> Counts:
 
     run(body)
     return found[0]
-
-
-def main() -> None:
-    columns = "messages | reads | writes | flushes | commits | most flushes of a hand-over"
-    print(f"| {OPERATIONS} operations | {columns} |")
-    print("|---" * 7 + "|")
-    for title, row in ROWS.items():
-        print(f"| {title} | {' | '.join(map(str, count(row)))} |")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,294 @@
+"""The operations whose costs are counted. Each row carries its operation out TIMES times."""
+
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from corral.fuse import protocol as p
+from corral.gfs.disk.format import BLOCK
+from corral.sim.openfiles import OpenFile
+from tests.costs.rig import Rig, Row, Work
+from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
+from tests.support.nodes.files import F_UNLCK, F_WRLCK
+from tests.support.nodes.lasting import LIMITS, Calls
+
+TIMES = 100
+PAGE = b"x" * BLOCK
+ROWS: dict[str, Row] = {}
+
+
+def row(title: str) -> Callable[[Row], Row]:
+    return lambda function: ROWS.setdefault(title, function)
+
+
+def repeated(step: Callable[[int], Awaitable[Any]]) -> Work:
+    async def work() -> None:
+        for number in range(TIMES):
+            await step(number)
+
+    return work
+
+
+async def create(calls: Calls, path: str, content: bytes = b"", *, sync: bool = False) -> None:
+    file = await calls.open(path, os.O_WRONLY | os.O_CREAT)
+    for offset in range(0, len(content), LIMITS.max_write):
+        await calls.write(file, content[offset : offset + LIMITS.max_write])
+    if sync:
+        await calls.fsync(file)
+    await calls.close(file)
+
+
+async def read(calls: Calls, path: str) -> None:
+    file = await calls.open(path)
+    assert await calls.read(file, 2 * BLOCK) == PAGE
+    await calls.close(file)
+
+
+async def files(rig: Rig, content: bytes = b"") -> None:
+    """Node 1 makes the files /d/0 to /d/99."""
+    await rig.one.mkdir("/d")
+    await repeated(lambda number: create(rig.one, f"/d/{number}", content))()
+
+
+async def one_file(rig: Rig, blocks: int) -> OpenFile:
+    await create(rig.one, "/file", PAGE * blocks)
+    return await rig.one.open("/file", os.O_RDWR)
+
+
+def scattered(number: int) -> int:
+    """Returns the offset of one of TIMES blocks. No block follows the one before it."""
+    return number * 37 % TIMES * BLOCK
+
+
+# --- one client ------------------------------------------------------------------------------------------------------
+
+
+@row("create an empty file")
+async def empty_files(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    return repeated(lambda number: create(rig.one, f"/d/{number}"))
+
+
+@row("create a 4 KiB file")
+async def small_files(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    return repeated(lambda number: create(rig.one, f"/d/{number}", PAGE))
+
+
+@row("create a 4 KiB file, with `fsync`")
+async def synced_files(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    return repeated(lambda number: create(rig.one, f"/d/{number}", PAGE, sync=True))
+
+
+@row("`mkdir`")
+async def mkdir(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    return repeated(lambda number: rig.one.mkdir(f"/d/{number}"))
+
+
+@row("`stat`")
+async def stat(rig: Rig) -> Work:
+    await files(rig)
+    return repeated(lambda number: rig.one.stat(f"/d/{number}"))
+
+
+@row("open, read and close a 4 KiB file")
+async def read_files(rig: Rig) -> Work:
+    await files(rig, PAGE)
+    return repeated(lambda number: read(rig.one, f"/d/{number}"))
+
+
+@row("`chmod`")
+async def chmod(rig: Rig) -> Work:
+    await files(rig)
+    return repeated(lambda number: rig.one.chmod(f"/d/{number}", 0o600))
+
+
+@row("`rename`")
+async def rename(rig: Rig) -> Work:
+    await files(rig)
+    return repeated(lambda number: rig.one.rename(f"/d/{number}", f"/d/new {number}"))
+
+
+@row("`unlink` a 4 KiB file")
+async def unlink(rig: Rig) -> Work:
+    await files(rig, PAGE)
+    return repeated(lambda number: rig.one.unlink(f"/d/{number}"))
+
+
+@row("list a directory of 10 files")
+async def listing(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    for number in range(10):
+        await create(rig.one, f"/d/{number}")
+    return repeated(lambda _: rig.one.listdir("/d"))
+
+
+@row("append 64 KiB")
+async def append(rig: Rig) -> Work:
+    file = await one_file(rig, 0)
+    return repeated(lambda _: rig.one.write(file, 16 * PAGE))
+
+
+@row("overwrite 4 KiB, with `fdatasync`")
+async def synced_overwrite(rig: Rig) -> Work:
+    file = await one_file(rig, TIMES)
+
+    async def step(number: int) -> None:
+        await rig.one.pwrite(file, PAGE, scattered(number))
+        await rig.one.fsync(file, data_only=True)
+
+    return repeated(step)
+
+
+@row("`flock` and unlock")
+async def flock(rig: Rig) -> Work:
+    file = await one_file(rig, 1)
+
+    async def step(_number: int) -> None:
+        await rig.one.flock(file, F_WRLCK, wait=True)
+        await rig.one.flock(file, F_UNLCK, wait=False)
+
+    return repeated(step)
+
+
+# --- two nodes -------------------------------------------------------------------------------------------------------
+
+
+@row("`stat` a file of the other node")
+async def foreign_stat(rig: Rig) -> Work:
+    await files(rig)
+    return repeated(lambda number: rig.two.stat(f"/d/{number}"))
+
+
+@row("read a 4 KiB file of the other node")
+async def foreign_read(rig: Rig) -> Work:
+    await files(rig, PAGE)
+    return repeated(lambda number: read(rig.two, f"/d/{number}"))
+
+
+@row("`unlink` a file of the other node")
+async def foreign_unlink(rig: Rig) -> Work:
+    await files(rig)
+    return repeated(lambda number: rig.two.unlink(f"/d/{number}"))
+
+
+@row("two nodes in turn: create in one directory")
+async def create_in_turn(rig: Rig) -> Work:
+    await rig.one.mkdir("/d")
+    return repeated(lambda number: create((rig.one, rig.two)[number % 2], f"/d/{number}"))
+
+
+async def in_turn(rig: Rig, step: Callable[[Calls, OpenFile], Awaitable[None]], flags: int = os.O_RDWR) -> Work:
+    await create(rig.one, "/file", PAGE)
+    turns = [(calls, await calls.open("/file", flags)) for calls in (rig.one, rig.two)]
+    return repeated(lambda number: step(*turns[number % 2]))
+
+
+@row("two nodes in turn: record lock and unlock")
+async def locks_in_turn(rig: Rig) -> Work:
+    async def step(calls: Calls, file: OpenFile) -> None:
+        await calls.lock(file, F_WRLCK, 0, 99, wait=True)
+        await calls.lock(file, F_UNLCK, 0, 99, wait=False)
+
+    return await in_turn(rig, step)
+
+
+@row("two nodes in turn: append under `flock`")
+async def append_in_turn(rig: Rig) -> Work:
+    async def step(calls: Calls, file: OpenFile) -> None:
+        await calls.flock(file, F_WRLCK, wait=True)
+        await calls.write(file, b"a line of a log\n")
+        await calls.flock(file, F_UNLCK, wait=False)
+
+    return await in_turn(rig, step, os.O_WRONLY | os.O_APPEND)
+
+
+@row("two nodes in turn: read and write 8 bytes")
+async def update_in_turn(rig: Rig) -> Work:
+    async def step(calls: Calls, file: OpenFile) -> None:
+        value = int.from_bytes(await calls.pread(file, 8, 0))
+        await calls.pwrite(file, (value + 1).to_bytes(8), 0)
+
+    return await in_turn(rig, step)
+
+
+@row("append, and `stat` on the other node")
+async def watched_writer(rig: Rig) -> Work:
+    file = await one_file(rig, 0)
+
+    async def step(number: int) -> None:
+        await rig.one.write(file, b"x")
+        assert (await rig.two.stat("/file")).size == number + 1
+
+    return repeated(step)
+
+
+# --- a guest ---------------------------------------------------------------------------------------------------------
+
+
+class Guest:
+    """Sends requests for an image that node 1 has opened with O_DIRECT, through the direct loop of its mount."""
+
+    def __init__(self, rig: Rig, image: OpenFile) -> None:
+        self._rig, self._image, self._process = rig, image, rig.server(1).process
+        self._pump = SimulatedPump(self._process.world, rig.server(1).native.filesystem)
+
+    async def _directly(self, opcode: int, *request: Any) -> bool:
+        is_answered = await self._process.call(self._pump.call(opcode, self._image.handle, *request)) is not PASSED_ON
+        self._rig.seen["requests"] += is_answered
+        return is_answered
+
+    async def read(self, offset: int) -> None:
+        if not await self._directly(p.READ, offset, BLOCK):
+            await self._rig.one.pread(self._image, BLOCK, offset)
+
+    async def write(self, offset: int) -> None:
+        if not await self._directly(p.WRITE, offset, BLOCK, PAGE):
+            await self._rig.one.pwrite(self._image, PAGE, offset)
+
+    async def write_and_flush(self, offset: int) -> None:
+        await self.write(offset)
+        if not await self._directly(p.FSYNC):
+            await self._rig.one.fsync(self._image, data_only=True)
+
+
+async def guest(rig: Rig, request: Callable[[Guest, int], Awaitable[None]]) -> Work:
+    running = Guest(rig, await rig.one.open("/image", os.O_RDWR | os.O_DIRECT))
+    return repeated(lambda number: request(running, scattered(number)))
+
+
+@row("guest: read 4 KiB")
+async def guest_reads(rig: Rig) -> Work:
+    await create(rig.one, "/image", TIMES * PAGE)
+    return await guest(rig, Guest.read)
+
+
+@row("guest: overwrite 4 KiB")
+async def guest_writes(rig: Rig) -> Work:
+    await create(rig.one, "/image", TIMES * PAGE)
+    return await guest(rig, Guest.write)
+
+
+@row("guest: overwrite 4 KiB and flush")
+async def guest_flushes(rig: Rig) -> Work:
+    await create(rig.one, "/image", TIMES * PAGE)
+    return await guest(rig, Guest.write_and_flush)
+
+
+@row("guest: write 4 KiB into a hole")
+async def guest_fills(rig: Rig) -> Work:
+    await create(rig.one, "/image")
+    await rig.one.truncate("/image", 1 << 30)
+    return await guest(rig, Guest.write)
+
+
+@row("guest: write 4 KiB into a clone")
+async def guest_copies(rig: Rig) -> Work:
+    template, image = await one_file(rig, 256), await rig.one.open("/image", os.O_RDWR | os.O_CREAT)
+    server = rig.server(1)
+    cloning = server.native.filesystem.clone(template.handle, 0, image.handle, 0, 256 * BLOCK, kill_suidgid=False)
+    assert await server.process.call(cloning) == 256 * BLOCK
+    await rig.one.close(image)
+    return await guest(rig, Guest.write)

@@ -1,0 +1,43 @@
+"""No operation costs more than the committed table allows."""
+
+import pytest
+
+from corral.gfs.ops.names import Names
+from tests.costs import table
+from tests.costs.rig import Costs, count
+from tests.costs.rows import ROWS
+
+pytestmark = pytest.mark.interpreted  # Calls of compiled functions cannot be counted.
+
+
+@pytest.mark.parametrize("title", ROWS)
+def test_an_operation_costs_what_the_table_has(title):
+    changes = table.changes(table.committed()[title], count(ROWS[title]))
+    assert not changes, f"{'; '.join(changes)}. If that is meant, run `make costs`, and give the reason in the commit"
+
+
+def test_the_table_has_no_other_rows():
+    assert list(table.committed()) == list(ROWS)
+
+
+def test_a_rise_of_five_percent_is_the_limit():
+    before = Costs(100, 0, 0, 0, 0, 1000)
+    assert table.changes(before, before._replace(requests=105)) == []
+    assert table.changes(before, before._replace(requests=106, flushes=1, calls=700)) == [
+        "FUSE requests rose from 100 to 106",
+        "flushes rose from 0 to 1",
+        "Python calls fell from 1,000 to 700",
+    ]
+
+
+def test_a_planted_cost_is_noticed(monkeypatch):
+    make = Names.make
+
+    async def make_and_commit(names, *arguments, **named):
+        made = await make(names, *arguments, **named)
+        await names.volume.journal.commit()
+        return made
+
+    monkeypatch.setattr(Names, "make", make_and_commit)
+    changes = table.changes(table.committed()["`mkdir`"], count(ROWS["`mkdir`"]))
+    assert {change.partition(" rose ")[0] for change in changes} >= {"disk writes", "flushes", "Python calls"}
