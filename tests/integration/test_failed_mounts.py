@@ -29,7 +29,7 @@ def whole(tmp_path_factory):
 @pytest.fixture
 def cluster(whole):
     whole.restore()
-    whole.remount(1, "")
+    whole.remount(1, "noidlecommit")
     yield whole
     whole.end_puppets()
 

@@ -121,6 +121,7 @@ def test_programs_live_through_a_crash_of_corrald(tmp_path: Path, start: Start) 
         buffered('(fs := fsspec.filesystem("corral", device=device, socket=socket)).pipe("/a", b"lamp")')
         buffered('(file := fs.open("/b", "wb")).write(b"chair"), file.flush()')
         dirty("(files := corral.sync.open_filesystem(device, socket)).listdir()")
+        dirty("setattr(files._renewal._present._native.filesystem.volume.options, 'idle_commit', False)")
         corrald = processes.read_pid_file(layout.node(1).pid)
         assert corrald is not None
         dirty(f"files.mkdir('d/lost'), __import__('os').kill({corrald.pid}, {signal.SIGKILL:d})")

@@ -204,11 +204,11 @@ def test_mount_8_mounts_remounts_and_unmounts(one: Local, unmounted: Path, tmp_p
         refused mount -o remount,rw "$2"
         refused touch "$2/new"
         umount "$2"
-        refused mount -t corral -o "sync,socket=$3" "$1" "$2"
+        refused mount -t corral -o "mand,socket=$3" "$1" "$2"
     """
     done = by_mount_program(tmp_path, script, one.layout.disk, unmounted, one.socket(1))
     assert done.returncode == 0, done.stderr
-    assert "corral has no mount option 'sync'" in done.stderr
+    assert "corral has no mount option 'mand'" in done.stderr
 
 
 def test_pacemaker_starts_watches_and_stops_a_mount(one: Local, unmounted: Path, tmp_path: Path) -> None:
@@ -319,7 +319,7 @@ main()
 @pytest.mark.parametrize("by", ["umount", "stop"])
 def test_an_unmount_fails_when_not_everything_is_on_the_disk(one: Local, unmounted: Path, by: str) -> None:
     """The process of the mount cannot write beyond the first bytes of the image any more, as with a broken device."""
-    assert mount_by_hand(one).returncode == 0
+    assert mount_by_hand(one, "-o", "noidlecommit").returncode == 0
     log = one.layout.node(1).participants.with_name("mount" + str(unmounted).replace("/", "-") + ".log")
     server = processes.read_pid_file(log.with_suffix(".pid"))
     assert server is not None

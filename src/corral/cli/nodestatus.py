@@ -14,7 +14,7 @@ from corral.cli.output import print_json, print_lines, print_table, tell
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.ipc.answers import NodeState, plain
-from corral.ipc.condition import MountCondition, MountState, lock_manager_in
+from corral.ipc.condition import MountCondition, MountState, SyncKind, lock_manager_in
 from corral.monitor.health import verdict_of, waiting_lines
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
@@ -93,20 +93,28 @@ def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition
     rows: list[tuple[str, ...]] = []
     for node, found in mounted.items():
         if found is None:
-            rows.append((names.label(node), "not known", "", "", ""))
+            rows.append((names.label(node), "not known", "", "", "", ""))
         for each in found or ():
             state = f"{each.state} (ro)" if each.read_only and each.served else each.shown_state
             state += " (discard)" if each.served and "discard" in each.options.split(",") else ""
             state += f" ({name})" if (name := lock_manager_in(each.options)) else ""
             state += f" ({each.freeze.state})" if each.freeze else ""
             state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
-            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device))
+            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device, _durable_after(each)))
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
-        print_table("", ("node", "mount", "free", "mountpoint", "device"), rows)
+        print_table("", ("node", "mount", "free", "mountpoint", "device", "durable after"), rows)
     if waits := wait_lines(snapshot):
         print_lines("", *waits)
     print_lines("", *verdict_of(snapshot).lines())
+
+
+def _durable_after(mount: MountCondition) -> str:
+    """Returns the command that makes all changes of a mount durable, or "" if that is not known."""
+    commands: dict[str, str] = {
+        SyncKind.ALWAYS: "each change", SyncKind.SYNCFS: "sync", SyncKind.FSYNC: f"sync {mount.mountpoint}"
+    }  # fmt: skip
+    return commands.get(mount.sync, "")
 
 
 def _space(mount: MountCondition) -> str:

@@ -22,6 +22,7 @@ MINOR: Final = 2  # This is the version of the kernel's protocol.
 SERVER: Final = 3  # This is the pid of the process that serves, or has served last.
 FINAL: Final = 4  # If this is not 0, the mount point ends with that process.
 OVERFLOWED: Final = 5  # If this is not 0, a table had no room for a row.
+SYNCFS: Final = 7  # If this is not 0, the kernel sends SYNCFS.
 _LENGTHS: Final = 8  # From here on, each table has the number of its rows that were ever used.
 
 STAMP: Final = 16  # A request begins with so many bytes, of which the last eight are its number.

@@ -45,6 +45,7 @@ class Negotiated(NamedTuple):
 
     minor: int
     payload: bytes
+    has_syncfs: bool = False
 
 
 def negotiate(
@@ -69,7 +70,7 @@ def negotiate(
         max_background=limits.max_background,
         max_write=limits.max_write,
     )
-    return Negotiated(minor, payload)
+    return Negotiated(minor, payload, bool(offered & wanted & p.HAS_SYNCFS))
 
 
 def offered_flags(low: int, rest: bytes) -> int:

@@ -53,7 +53,7 @@ from corral.fuse.errors import Withdrawn
 from corral.fuse.freezing import Freezes
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
-from corral.fuse.ledger import MINOR, Ledger
+from corral.fuse.ledger import MINOR, SYNCFS, Ledger
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import FuseOperations, Payload
@@ -541,6 +541,7 @@ class Session:
             self._end(error)
             return
         self._minor = self.ledger.words[MINOR] = agreed.minor
+        self.ledger.words[SYNCFS] = int(agreed.has_syncfs)
         self._answer(unique, p.INIT, 0, 0, agreed.payload)
         if self._minor:
             self._begin()

@@ -1,6 +1,9 @@
 """New inodes: a formal number that no file has had, a free block with its glock, and the first content of the dinode.
 
-Formal numbers come from a range that belongs to this slot. The next range is taken from the system file `inum`.
+A mount takes a range of formal numbers from the system file `inum`, commits that, and gives them out from memory.
+
+  GFS-90  No formal number is given out twice, even if its first file never became durable. The kernel of a failed mount
+          may still refer to that file, and must get ESTALE.
 """
 
 from typing import Final, final
@@ -14,6 +17,9 @@ from corral.gfs.locking.glock import EX, INODE, TRY, TRY_CALLBACK, Glock
 from corral.gfs.volume import Volume
 
 S_ISGID: Final = 0o2000
+# This many numbers precede a new range. Linux keeps 32 bits of a formal number, and the odd length keeps the first
+# numbers of different ranges apart in these bits too.
+SKIPPED: Final = fmt.INUM_RANGE_LENGTH + 1021
 AHEAD_MIN: Final = 8  # glocks of future dinodes requested or cached; more are requested when there are fewer
 AHEAD_MAX: Final = 48
 BUSY_MAX: Final = 16  # free blocks tried for a dinode while other nodes have their glocks; then the group is dropped
@@ -27,42 +33,42 @@ class Creation:
         self.volume: Final = volume
         self.next_formal = 0
         self.end_formal = 0
-        self._range: Inode  # the system file with this slot's range
+        self._range: Inode  # Earlier versions continue the range in this system file, so it is kept empty.
         self._ahead: set[int] = set()  # blocks whose glocks were requested because dinodes will be created there
         self._useless: set[int] = set()  # such blocks in which no dinode is created after all
 
     # --- formal numbers ----------------------------------------------------------------------------------------------
 
     async def load_range(self) -> None:
-        """Loads this slot's range of formal numbers. It is called once, after the first round of recovery."""
+        """Loads this slot's file for a range. It is called once, after the first round of recovery."""
         self._range = await self.volume.keep_system(b"inum_range%d" % self.volume.slot)
-        self.next_formal, self.end_formal = self.volume.record(self._range, fmt.INUM_RANGE)
+        self.volume.record(self._range, fmt.INUM_RANGE)
 
     async def new_formal(self) -> int:
-        """The formal number for a new file. The step that creates the file calls `save_range`, which marks the number
-        as used."""
+        """Returns the formal number for a new file."""
         while self.next_formal >= self.end_formal:  # others may have used up the new range before this ran
             await self._next_range()
         self.next_formal += 1
         return self.next_formal - 1
 
     async def _next_range(self) -> None:
+        """Takes a new range. Earlier versions give numbers out before that is durable. So a failed mount of such a
+        version may have used the rest of this slot's stored range, or the next range of `inum`. Both are skipped."""
         volume = self.volume
         inum = await volume.hold_system(b"inum", EX)
         try:
             if self.next_formal < self.end_formal:
                 return
-            (start,) = volume.record(inum, fmt.INUM)
-            fmt.INUM.pack_into(inum.payload, 0, start + fmt.INUM_RANGE_LENGTH)
+            start = volume.record(inum, fmt.INUM)[0] + SKIPPED
+            end = start + fmt.INUM_RANGE_LENGTH
+            fmt.INUM.pack_into(inum.payload, 0, end)
+            fmt.INUM_RANGE.pack_into(self._range.payload, 0, end, end)
             volume.touch(inum)
-            self.next_formal, self.end_formal = start, start + fmt.INUM_RANGE_LENGTH
-            self.save_range()
+            volume.journal.add(self._range)
+            await volume.journal.commit()
+            self.next_formal, self.end_formal = start, end
         finally:
             volume.drop(inum, EX)
-
-    def save_range(self) -> None:
-        fmt.INUM_RANGE.pack_into(self._range.payload, 0, self.next_formal, self.end_formal)
-        self.volume.journal.add(self._range)
 
     # --- the block ---------------------------------------------------------------------------------------------------
 

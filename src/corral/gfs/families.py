@@ -102,7 +102,6 @@ class Families:
         try:
             family = Family(space.allocate_block(), glock, formal)
             glock.cached = family
-            creation.save_range()
             self.join(family, inode)
         finally:
             space.done()

@@ -49,7 +49,7 @@ from corral.base.view import Round
 from corral.base.world import World
 from corral.gfs.allocation import Allocation
 from corral.gfs.changes import OPEN
-from corral.gfs.commits import PeriodicCommits
+from corral.gfs.commits import PeriodicCommits, synced
 from corral.gfs.creation import Creation
 from corral.gfs.demotion import Demotion
 from corral.gfs.discards import Discards
@@ -191,6 +191,12 @@ class GfsFilesystem:
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk
         self.withdraw = volume.withdraw
+        if options.sync:  # The other changes commit by `dirsync`, under their glocks.
+            volume.grants.admits_writes = False
+            self.write = synced(volume, self.direct.write)
+            self.fallocate = synced(volume, self.files.fallocate)
+            self.clone = synced(volume, self.clones.clone)
+            self.set_flags = synced(volume, self.file_flags.put)
 
     async def release(self, ino: int, handle: int, flock_owner: int | None) -> None:
         """Ends an open file and its locks."""

@@ -90,6 +90,7 @@ class Grants:
         self.by_file: Final[dict[int, Grant]] = {}
         self.by_handle: Final[dict[int, Grant]] = {}
         self.is_closed = False  # The mount ends, so no grant may be made.
+        self.admits_writes = True  # If this is False, the direct loop passes every write to the filesystem.
         self.withdrawals = 0
         self._world: Final = world
         self.is_written = False  # A write may begin under a grant, or may be under way.
@@ -116,7 +117,7 @@ class Grants:
 
     def allow_writes(self, grant: Grant) -> None:
         """Lets writes begin until the times of the file are due again. The caller has just set these times."""
-        grant.is_writable = grant.was_writable = True
+        grant.is_writable, grant.was_writable = self.admits_writes, True
         if not self.is_written:
             self.is_written = True
             self._world.call_at(self._world.now() + TIMES_NS, self._age_times)

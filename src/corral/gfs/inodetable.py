@@ -26,6 +26,9 @@ class InodeTable:
         self.by_number: OrderedDict[int, Inode] = OrderedDict()  # the inode to be examined next comes first
         # The kernel knows these files from an earlier process. Each gets its object when it is first needed.
         self.inherited: Final[dict[int, KnownFile]] = {}
+        # The kernel knows these blocks from a failed process. A hand-over can leave the dinode of a file in its place
+        # whose commit was lost (GFS-84), so only the bitmap shows whether such a file exists.
+        self.doubted: Final[set[int]] = set()
         self._by_name: Final[dict[Place, Inode]] = {}  # the files that the kernel has found by these names last
         self._locks: Final = locks
         self._kernel: Final = kernel

@@ -59,7 +59,8 @@ class VolumeOptions:
     for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
     `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
-    the reply is not outdated."""
+    the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause of the changes
+    begins a commit (commits.py)."""
 
     def __init__(
         self,
@@ -74,6 +75,8 @@ class VolumeOptions:
         discard_failed: Callable[[str], None] | None = None,
         relatime: bool = False,
         dirsync: bool = False,
+        sync: bool = False,
+        idle_commit: bool = True,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -84,7 +87,9 @@ class VolumeOptions:
         self.discard = discard
         self.discard_failed = discard_failed
         self.relatime = relatime
-        self.dirsync = dirsync
+        self.dirsync = dirsync or sync
+        self.sync = sync
+        self.idle_commit = idle_commit
 
 
 @final
@@ -275,13 +280,20 @@ class Volume:
         image = self.journal.newest_image(number)
         if image is not None:
             return bytearray(image)
-        return await self.device.read(number)
+        return await self._confirmed(number, await self.device.read(number))
+
+    async def _confirmed(self, number: int, block: bytearray) -> bytearray:
+        """Reads a block again if its checksum is wrong, so that one bad transfer is not taken for damage (GFS-91)."""
+        return block if fmt.verified(bytes(block)) else await self.device.read(number)
 
     async def read_blocks(self, numbers: Sequence[int]) -> list[bytearray]:
         """Returns the result of `read_block` for each of these blocks, which are read at the same time."""
         images = [self.journal.newest_image(number) for number in numbers]
         read = iter(await self.device.read_blocks([n for at, n in enumerate(numbers) if images[at] is None]))
-        return [next(read) if image is None else bytearray(image) for image in images]
+        blocks: list[bytearray] = []
+        for number, image in zip(numbers, images, strict=True):
+            blocks.append(await self._confirmed(number, next(read)) if image is None else bytearray(image))
+        return blocks
 
     def reader(self, glock: Glock) -> Read:
         """Returns `read_block` for the blocks of a glock that the caller holds. If the glock passes between nodes,
@@ -293,7 +305,7 @@ class Volume:
             if self.journal.newest_image(number) is not None:
                 return await self.read_block(number)
             self.handovers.missed(glock)
-            block = await self.device.read(number)
+            block = await self.read_block(number)
             image = bytes(block)
             if self.journal.newest_image(number) is None and fmt.verified(image):
                 self.journal.known.put(glock, number, image)
@@ -309,14 +321,21 @@ class Volume:
         return rgrp
 
     async def _is_dinode(self, number: int) -> bool:
-        """Returns whether the bitmap on the disk, read without its glock, shows a dinode in this block. That is enough
-        to distinguish a stale reference from a damaged block."""
-        try:
-            rgrp = self.rgrp_of(number)
-            state = rgrp.state(number) if rgrp.loaded else await rgrp.recorded_state(number, self.read_block)
-            return state in (fmt.DINODE_STATE, fmt.UNLINKED)
-        except (BlockDamaged, OSError):
+        """Returns whether the bitmap shows a dinode in a block whose glock is held, or cannot tell. It is read under
+        its own glock, because the newest bitmap may be in the journal of another node (GFS-91)."""
+        rgrp = self.rgrps.containing(number)
+        if rgrp is None:
             return True
+        if rgrp.loaded:
+            return rgrp.state(number) in (fmt.DINODE_STATE, fmt.UNLINKED)
+        await self.locks.hold(rgrp.glock, SH)
+        try:
+            state = rgrp.state(number) if rgrp.loaded else await rgrp.recorded_state(number, self.read_block)
+        except BlockDamaged:
+            return True
+        finally:
+            self.locks.drop(rgrp.glock, SH)
+        return state in (fmt.DINODE_STATE, fmt.UNLINKED)
 
     # --- inodes ------------------------------------------------------------------------------------------------------
 
@@ -409,15 +428,16 @@ class Volume:
                 raise OSError(ESTALE, "stale file handle")
             if inode.formal and (kind != fmt.DINODE or formal != inode.formal) and fmt.verified(bytes(block)):
                 raise OSError(ESTALE, "stale file handle")
+            if inode.number in self.inodes.doubted:
+                if not await self._is_dinode(inode.number):
+                    raise OSError(ESTALE, "stale file handle")
+                self.inodes.doubted.discard(inode.number)
             self.take_content(inode, block)
         except BlockDamaged as error:
-            if inode.formal:
-                stale = not await self._is_dinode(inode.number)
-            else:
-                # Only the root and unlinked inodes are looked for without a formal number. Another node may have freed
-                # an unlinked inode since its bitmap was read, and may use the block for something else.
-                stale = kind != fmt.DINODE and inode.number != self.root
-            if stale:
+            # Only the root and unlinked inodes are looked for without a formal number. Another node may have freed an
+            # unlinked inode since its bitmap was read, and may use the block for something else.
+            is_reused = not inode.formal and kind != fmt.DINODE
+            if inode.number != self.root and (is_reused or not await self._is_dinode(inode.number)):
                 raise OSError(ESTALE, "stale file handle") from None
             raise self.damage(error, f"inode {inode.number}") from None
 

@@ -73,6 +73,14 @@ def lock_manager_in(options: str) -> str:
     return dict(option.partition("=")[::2] for option in options.split(",")).get("lockproto", "")
 
 
+class SyncKind(StrEnum):
+    """The weakest call that makes all changes of a mount durable."""
+
+    ALWAYS = "always"  # None is needed, because the mount has the option `sync`.
+    SYNCFS = "syncfs"  # The kernel passes sync(2) and syncfs(2) on.
+    FSYNC = "fsync"  # Only an fsync of the mount point does it.
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -102,6 +110,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     kept_for: tuple[NodeId, ...] = ()  # The mount keeps the locks of these nodes during their restart.
     is_successor: bool = False  # Its process has taken the mount point over from an earlier one.
     losses: str = ""  # Programs have lost data or a lock in this failure, after which the process has taken over.
+    sync: str = ""  # This is a SyncKind. It is empty if the mount has not reported one.
 
     @property
     def shown_state(self) -> str:
@@ -131,6 +140,7 @@ class MountReport(msgspec.Struct, frozen=True):
     kept_for: tuple[NodeId, ...] = ()
     is_successor: bool = False
     losses: str = ""
+    sync: str = ""
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -27,6 +27,10 @@ SWITCHES: Final = {
     "discard": ("discard", True),
     "nodiscard": ("discard", False),
     "dirsync": ("dirsync", True),
+    "sync": ("sync", True),
+    "async": ("sync", False),
+    "idlecommit": ("idle_commit", True),
+    "noidlecommit": ("idle_commit", False),
     "relatime": ("relatime", True),
     "norelatime": ("relatime", False),
     "noatime": ("relatime", False),
@@ -40,7 +44,7 @@ ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
 WITHOUT_EFFECT: Final = frozenset(
     {"defaults", "auto", "noauto", "nofail", "_netdev"}  # for mount(8) and systemd
     | {"user", "nouser", "users", "owner", "group", "loud", "silent"}
-    | {"async", "allow_other", "default_permissions", "acl", "user_xattr"}  # corral always behaves like this
+    | {"allow_other", "default_permissions", "acl", "user_xattr"}  # corral always behaves like this
     | {"atime", *ACCESS_TIMES}
     | {f"no{option}" for option in ACCESS_TIMES}
 )
@@ -67,6 +71,8 @@ class MountOptions(NamedTuple):
     grace: int = GRACE  # for so many seconds, the other mounts keep its locks during a restart
     relatime: bool = False  # an open for reading sets the access time after a change, and once a day
     dirsync: bool = False  # changes of names and attributes are durable when their calls return
+    sync: bool = False  # every change is durable when its call returns
+    idle_commit: bool = True  # changes become durable as soon as they pause
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
@@ -74,6 +80,7 @@ class MountOptions(NamedTuple):
         own |= {"norecovery": not self.recovery, "nokeepnames": not self.keep_names}
         own |= {NO_RETURN: not self.returns, "discard": self.discard, "relatime": self.relatime}
         own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE, "dirsync": self.dirsync}
+        own |= {"sync": self.sync, "noidlecommit": not self.idle_commit}
         return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
 
     @property

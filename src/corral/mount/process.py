@@ -38,7 +38,7 @@ from corral.mount.handover import HandOver
 from corral.mount.openers import openers
 from corral.mount.options import MountOptions
 from corral.mount.remounting import show_options
-from corral.mount.report import MountReporter
+from corral.mount.report import MountReporter, sync_of
 from corral.mount.result import MountResult
 from corral.mount.succession import MountPoint
 from corral.participant.endpoint import native_endpoint
@@ -173,6 +173,8 @@ def _volume_options(
         keep_names=options.keep_names,
         relatime=options.relatime,
         dirsync=options.dirsync,
+        sync=options.sync,
+        idle_commit=options.idle_commit,
         discard=options.discard,
         discard_failed=discard_failed,
     )
@@ -327,6 +329,7 @@ def _report(
     discards = native.filesystem.discards
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
     reporter.barred = lambda: () if session.barred is None else session.barred.pids()
+    reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kept_for = native.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

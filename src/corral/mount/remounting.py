@@ -16,7 +16,9 @@ from corral.mount.options import SWITCHES, MountOptions, parse
 
 NAME: Final = "corral-options:"
 # These are fields of MountOptions.
-FIXED: Final = frozenset({"lockproto", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync"})
+FIXED: Final = frozenset(
+    {"lockproto", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync", "sync", "idle_commit"}
+)
 WITH_VALUES: Final = ("grace=", "lockproto=")
 
 

@@ -11,13 +11,21 @@ from corral.api.gfs import Filesystem, FilesystemUsage
 from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
+from corral.fuse.ledger import SYNCFS
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
-from corral.ipc.condition import BARRED_MAX, MountReport
+from corral.ipc.condition import BARRED_MAX, MountReport, SyncKind
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
 READ_SECONDS: Final = 0.25  # for which an answer waits for the space
+
+
+def sync_of(session: Session, *, always: bool) -> SyncKind:
+    """Returns how a program makes all its changes on this mount durable. The kernel's INIT must have been answered."""
+    if always:
+        return SyncKind.ALWAYS
+    return SyncKind.SYNCFS if session.ledger.words[SYNCFS] else SyncKind.FSYNC
 
 
 @final
@@ -42,6 +50,7 @@ class MountReporter:
         self.barred: Callable[[], Iterable[int]] = tuple
         self.kept_for: Callable[[], Iterable[int]] = tuple
         self.is_successor, self.losses = False, ""
+        self.sync = ""
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -65,7 +74,7 @@ class MountReporter:
         report = msgspec.structs.replace(
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
             barred=tuple(sorted(self.barred())[:BARRED_MAX]), kept_for=tuple(sorted(set(self.kept_for()))),
-            is_successor=self.is_successor, losses=self.losses,
+            is_successor=self.is_successor, losses=self.losses, sync=self.sync,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -164,7 +164,7 @@ class Restarting:
 
     def resume(self, kernel: KernelState) -> None:
         """Takes over the references of the kernel, after a restart or a failure. Requests may be served from now on."""
-        self._filesystem.resuming.inherit(kernel)
+        self._filesystem.resuming.inherit(kernel, has_failed=not self._grace)
         self._is_settling = True
         self._world.spawn(self._settle(), "gfs: show the files in use")
 

@@ -659,9 +659,9 @@ def test_mount_options_are_those_of_mount_8():
     options = mountoptions.parse(given)
     assert options == mountoptions.MountOptions(True, False, True, False, False, "/s")
     assert mountoptions.parse([str(options)]) == options._replace(socket="")
-    assert mountoptions.parse(["sync"], sloppy=True) == mountoptions.MountOptions()
-    with pytest.raises(ClusterError, match="no mount option 'sync'"):
-        mountoptions.parse(["ro,sync"])
+    assert mountoptions.parse(["mand"], sloppy=True) == mountoptions.MountOptions()
+    with pytest.raises(ClusterError, match="no mount option 'mand'"):
+        mountoptions.parse(["ro,mand"])
 
 
 # --- nodes and times -------------------------------------------------------------------------------------------------

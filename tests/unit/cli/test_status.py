@@ -19,10 +19,10 @@ from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.states import membership, node_state
 
 
-def mounted(node, state=MountState.MOUNTED, options="", **fields):
+def mounted(node, state=MountState.MOUNTED, options="", sync="", **fields):
     space = {"size_bytes": 4 << 30, "free_bytes": 3 << 30} if state is MountState.MOUNTED else {}
     mount = MountCondition(
-        state=state, mountpoint="/srv/data", device="/dev/sdb", filesystem="home", options=options, **space
+        state=state, mountpoint="/srv/data", device="/dev/sdb", filesystem="home", options=options, sync=sync, **space
     )
     return node_state(node, condition=NodeCondition(mounts=(mount,)), **fields)
 
@@ -64,6 +64,13 @@ def test_a_mount_with_the_option_discard_or_another_lock_manager_is_marked(statu
     _, lines, _ = status(*(mounted(node, options=each) for node, each in enumerate(options, 1)))
     states = [line.partition(" 3.0G")[0] for line in lines if "3.0G" in line]
     assert states == ["1 mounted (discard)", "2 mounted", "3 mounted (lock_libdlm)"]
+
+
+def test_each_mount_shows_the_command_that_makes_its_changes_durable(status):
+    _, lines, document = status(*(mounted(n, sync=each) for n, each in enumerate(("fsync", "syncfs", "always"), 1)))
+    shown = [line.partition("/dev/sdb ")[2] for line in lines if "3.0G" in line]
+    assert shown == ["sync /srv/data", "sync", "each change"]
+    assert [node["mounts"][0]["sync"] for node in document["nodes"]] == ["fsync", "syncfs", "always"]
 
 
 def test_a_dead_mount_of_another_node_comes_with_its_next_step_and_leaves_the_exit_status(status):

@@ -4,6 +4,7 @@ import asyncio
 import struct
 
 from corral.fuse import protocol as p
+from corral.mount.report import sync_of
 from tests.support.models.memfs import MemoryFilesystem
 from tests.unit.fuse.kernel import Kernel
 
@@ -20,6 +21,7 @@ def test_the_session_asks_for_syncfs_if_the_kernel_offers_it():
     async def high_flags(offered):
         kernel = await Kernel(Synced()).start()
         _, payload = await kernel.ask(p.INIT, struct.pack("=IIIII44x", 7, 47, 0, p.INIT_EXT, offered >> 32))
+        assert sync_of(kernel.session, always=False) == ("syncfs" if offered else "fsync")
         await kernel.__aexit__()
         return struct.unpack_from("=I", payload, 32)[0] << 32
 

@@ -272,7 +272,7 @@ def test_the_option_discards_what_was_freed_and_not_taken_again() -> None:
     m.rm("b")
     m.sync()
     m.write("d", b"d" * (MIB // 2))
-    wait(m, 10)
+    wait(m, 15)  # The dinode of d is then in its place, which had data of b.
     assert [blocks_with(m, mark) for mark in (b"a", b"b", b"c", b"d")] == [256, 0, 256, 128]
     assert len(requests.blocks) < 1024, "other groups are not visited"
     m.unmount_clean()

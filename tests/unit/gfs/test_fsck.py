@@ -406,7 +406,7 @@ def test_a_system_block_that_never_changes_is_made_anew(m: Mounted, name: str) -
 
 def test_formal_numbers_in_use_are_not_given_out_again(m: Mounted) -> None:
     def back(block: bytearray) -> None:
-        fmt.INUM_RANGE.pack_into(block, fmt.PAYLOAD_AT, 100, 200)
+        fmt.INUM_RANGE.pack_into(block, fmt.PAYLOAD_AT, 100, m.fs.creation.next_formal)
 
     rewrite(m, m.volume.system[b"inum_range0"][1], back)
     assert codes(m) == {"inum"}

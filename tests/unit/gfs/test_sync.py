@@ -5,12 +5,14 @@ from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
-from corral.api.gfs import O_DIRECT, ROOT
-from corral.base.time import SECOND
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, ROOT
+from corral.base.time import MILLISECOND, SECOND
+from corral.gfs import filesystem
+from corral.gfs.commits import PeriodicCommits
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.grants import Grants
 from corral.gfs.ops.files import FileOperations
-from corral.gfs.volume import Volume
+from corral.gfs.volume import Volume, VolumeOptions
 
 CONTENT = b"x" * 300_000
 
@@ -82,6 +84,7 @@ def test_fsync_covers_the_changes_of_another_node():
     one, two = pair.one, pair.two
     for each in (one, two):
         each.commits.stop()
+        each.volume.options.idle_commit = False
         each.volume.options.commit_ns = 5 * SECOND
     directory = pair.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
     file, mine = pair.run(one.create(directory, b"log", 0o644, O_RDWR, ME))
@@ -104,3 +107,86 @@ def test_plant_fsync_takes_no_glock(patch):
         pass
 
     patch.setattr(FileOperations, "_take_over", nothing)
+
+
+@pytest.mark.parametrize("idle_commit", [True, False])
+def test_a_pause_of_the_changes_makes_them_durable(idle_commit):
+    m = Mounted(options=VolumeOptions(idle_commit=idle_commit))
+    m.write("f", CONTENT)
+    wait(m, 80 * MILLISECOND)
+    m.crash()
+    assert (m.ls("") == ["f"] and m.read("f") == CONTENT) == idle_commit, "GFS-92"
+
+
+@caught_by("GFS-92", lambda: test_a_pause_of_the_changes_makes_them_durable(idle_commit=True))
+def test_plant_a_mount_is_always_busy(patch):
+    patch.setattr(PeriodicCommits, "_is_busy", lambda _commits: True)
+
+
+@pytest.mark.parametrize("flags", [0, O_DIRECT])
+def test_steady_writes_cause_no_commit(flags):
+    m = Mounted()
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | flags)
+    m.put(handle, 0, bytes(BLOCK))
+    m.sync()
+    before = m.volume.journal.counts["commits"]
+    for _ in range(100):
+        grant = m.volume.grants.by_handle.get(handle)
+        if grant is not None and grant.admit(0, BLOCK, True):
+            grant.end(BLOCK)
+        else:
+            m.put(handle, 0, bytes(BLOCK))
+        wait(m, 40 * MILLISECOND)
+    assert m.volume.journal.counts["commits"] == before, "GFS-92"
+
+
+def punch(m, handle):
+    m.run(m.fs.fallocate(0, handle, 0, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE))
+
+
+def clone(m, handle):
+    m.run(m.fs.clone(m.open("source")[1], 0, handle, 1 << 20, 1 << 20, kill_suidgid=False))
+
+
+CHANGES = {
+    "overwrite": lambda m, handle: m.put(handle, 0, b"new"),
+    "append": lambda m, handle: m.put(handle, 0, CONTENT, append=True),
+    "reserve": lambda m, handle: m.run(m.fs.fallocate(0, handle, 0, 1 << 20, 0)),
+    "punch": punch,
+    "clone": clone,
+    "chattr": lambda m, _: m.run(m.fs.set_flags(m.ino("f"), FLAG_NODUMP, ME)),
+    "truncate": lambda m, _: m.truncate("f", 7),
+    "mkdir": lambda m, _: m.mkdir("d"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_with_the_option_sync_a_crash_loses_no_change(change):
+    def state():
+        return sorted(m.ls("")), m.read("f"), m.run(m.fs.get_flags(m.ino("f")))
+
+    m = Mounted(options=VolumeOptions(sync=True))
+    m.write("f", CONTENT)
+    m.write("source", b"s" * (1 << 20))
+    before = state()
+    CHANGES[change](m, m.open("f")[1])
+    confirmed = state()
+    m.crash()
+    assert before != state() == confirmed, "GFS-93"
+
+
+@caught_by("GFS-93", lambda: test_with_the_option_sync_a_crash_loses_no_change("append"))
+def test_plant_the_option_sync_covers_only_names(patch):
+    patch.setattr(filesystem, "synced", lambda _volume, change: change)
+
+
+def test_with_the_option_sync_the_direct_loop_only_reads():
+    m = Mounted(options=VolumeOptions(sync=True))
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    assert not m.volume.device.unflushed, "GFS-93"
+    grant = m.volume.grants.by_handle[handle]
+    assert not grant.admit(0, BLOCK, True), "GFS-93"
+    assert grant.admit(0, BLOCK, False)

@@ -188,6 +188,7 @@ class Journal:
         self.position = position  # the place of the next commit in the ring
         self.durable = 0  # number of the newest durable transaction
         self.running = Transaction(1)
+        self.is_changed = False  # Each change sets this, and commits.py resets it to find a pause.
         self.limit = min(RUNNING_MAX, max(8, ring.blocks // 4))
         # The most new blocks in one step. As many old blocks may change in the same step, and all of them must fit into
         # the journal together with a full transaction.
@@ -212,6 +213,7 @@ class Journal:
 
     def add(self, meta: Meta, *, times_only: bool = False) -> None:
         """Adds an object that this step has changed or will change to the running transaction."""
+        self.is_changed = True
         if not times_only:
             self.running.times_only = False
         if not meta.dirty:

@@ -204,7 +204,6 @@ class Journals:
     def _enter(self, master: Inode, mode: int, content: bytes, formal: int, number: int, space: HeldGroups) -> Inode:
         """Creates the inode in block `number`. Nothing waits here: one step, one transaction."""
         volume, creation = self.volume, self.names.creation
-        creation.save_range()
         inode = volume.inodes.add_new(number, formal)
         space.rgrp.take_dinode(number)
         space.rgrp.unlink_dinode(number)

@@ -90,7 +90,6 @@ class Making:
     def enter(self, new: NewFile, parent: Inode) -> Inode:
         """Creates the inode, with one link. It does not wait."""
         volume, creation, rgrp, number = self.volume, self.creation, new.space.rgrp, new.glock.number
-        creation.save_range()
         fresh = volume.inodes.add_new(number, new.formal)
         rgrp.take_dinode(number)
         volume.journal.running.taken.add(number)

@@ -6,6 +6,7 @@ because its glock is granted like that of any file.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from errno import EIO
 from typing import Final, Protocol, final
 
@@ -26,7 +27,7 @@ from corral.gfs.disk.quota import (
     name_key,
 )
 from corral.gfs.disk.system import read_master
-from corral.gfs.locking.glock import EX, SH
+from corral.gfs.locking.glock import EX, INODE, SH, TRY, TRY_CALLBACK
 from corral.gfs.volume import Volume
 
 BLOCKS_MAX: Final = 512  # A hold begins with at most so many unchanged blocks of the table in memory.
@@ -89,11 +90,27 @@ class Table:
         volume = self._volume
         try:
             if name not in volume.system:  # The slot was added after this mount had begun.
-                await volume.reread_superblock()
-                volume.system = await read_master(volume.device, volume.superblock)
+                await self._reread_master()
             return await volume.hold_system(name, state)
         except BlockDamaged as error:
             raise self._damage(error) from None
+
+    async def _reread_master(self) -> None:
+        """Reads the names of the system files. A read without a lock can fail while journals are added, so only a
+        second read under the lock shows damage (GFS-91). It does not wait for that lock, against the lock order."""
+        volume = self._volume
+        await volume.reread_superblock()
+        with suppress(BlockDamaged):
+            volume.system = await read_master(volume.device, volume.superblock)
+            return
+        glock = volume.locks.table.get(INODE, volume.superblock.master)
+        if not await volume.locks.hold(glock, SH, TRY | TRY_CALLBACK):
+            raise OSError(EIO, "the system files cannot be read while journals are added: try again")
+        try:
+            await volume.reread_superblock()
+            volume.system = await read_master(volume.device, volume.superblock)
+        finally:
+            volume.locks.drop(glock, SH)
 
     def _damage(self, error: BlockDamaged) -> OSError:
         damage = self._volume.damage(error, "quotas")

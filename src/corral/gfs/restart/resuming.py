@@ -20,9 +20,10 @@ class Resuming:
         self._glimpses: Final = glimpses
         self._recovery: Final = recovery
 
-    def inherit(self, state: KernelState) -> None:
+    def inherit(self, state: KernelState, *, has_failed: bool) -> None:
         """Takes over the references of the kernel, which must cache no attributes and no pages. It is called before the
-        first request. Only the open files are made now, so the time does not depend much on the number of files."""
+        first request. Only the open files are made now, so the time does not depend much on the number of files.
+        `has_failed`: the process before may have lost changes."""
         volume, handles = self._volume, self._handles
         kernel, inodes = volume.kernel, volume.inodes
         kernel.inherit_ids([file.node for file in state.files], state.retired)
@@ -30,6 +31,8 @@ class Resuming:
             number = kernel.number_of(file.node)
             if number and file.node != ROOT:
                 inodes.inherit(number, file)
+                if has_failed:
+                    inodes.doubted.add(number)
         for each in state.opened:
             number = kernel.number_of(each.node)
             if not number:
