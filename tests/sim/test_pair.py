@@ -8,19 +8,22 @@ import msgspec
 import pytest
 
 from corral.api.dlm import EX, Request
+from corral.api.fence_config import FenceConfig
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import World
 from corral.node.config import ClusterConfig, CmanTable
+from corral.node.voteclaim import VoteClaim
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.replay import run_seeds
-from tests.support.nodes import nodes
+from tests.support.nodes import keyed, nodes
 from tests.support.nodes.pair import Pair, cut_after_a_restart
+from tests.support.plants.beside import caught_by
 
 pytestmark = pytest.mark.slow
 
@@ -234,3 +237,43 @@ def test_the_right_node_continues(story: Callable[[Simulation], Coroutine[Any, A
 @pytest.mark.parametrize("leaver", [1, 2])
 def test_a_node_that_has_left_and_returned_is_fenced_before_the_other_one_continues(leaver: int) -> None:
     harness.run(1, partial(cut_after_a_restart, leaver=leaver))
+
+
+def unplugged(by_disk: bool, numbers: tuple[int, ...], winner: int, *, dead: int = 0) -> None:
+    """The nodes of `numbers` lose their carrier, and the machine `dead` its power. Delays prefer node 1 on a disk."""
+
+    class Preferring(keyed.KeyedLocks):
+        def fence_config(self) -> FenceConfig:
+            config = super().fence_config()
+            first = msgspec.structs.replace(config.nodes[1], delay=3.0)
+            return msgspec.structs.replace(config, nodes={**config.nodes, 1: first})
+
+    async def story(sim: Simulation) -> None:
+        pair = await (keyed.started(sim, 2, Preferring) if by_disk else started(sim))
+        for number in numbers:
+            sim.machines[f"n{number}"].has_carrier = False
+        if dead:
+            sim.machines[f"n{dead}"].power_cut()
+        sim.network.partition(("n1",), ("n2",))
+        deadline = sim.now + 30 * SECOND
+        while not (alone := [each for each in (1, 2) if serves_alone(pair, each)]) and sim.now < deadline:
+            await sim.wait_until(sim.now + SECOND // 4)
+        assert alone == [winner], "CMAN-24"
+
+    harness.run(1, story)
+
+
+@pytest.mark.parametrize("by_disk", [False, True])
+def test_the_preferred_node_loses_only_if_it_alone_has_no_carrier(by_disk: bool) -> None:
+    unplugged(by_disk, (1,), winner=2)
+    unplugged(by_disk, (1, 2), winner=1)
+
+
+@pytest.mark.parametrize("by_disk", [False, True])
+def test_a_node_continues_when_its_direct_cable_dies_with_the_other_one(by_disk: bool) -> None:
+    unplugged(by_disk, (2,), winner=2, dead=1)
+
+
+@caught_by("CMAN-24", lambda: unplugged(True, (1,), winner=2))
+def test_plant_a_node_without_a_carrier_claims_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(VoteClaim, "_yield_ns", lambda _self: 0)

@@ -1,10 +1,11 @@
-"""The contract of the machine on which corrald runs: its watchdog, its reset, and the notes of this boot
+"""The contract of the machine on which corrald runs: its watchdog, its reset, its carriers, and the notes of this boot
 (docs/design/watchdog.md).
 
 As in Linux, the timer of a watchdog restarts at three events: when the device is opened, when it is fed, and when it is
 closed without being disarmed. The end of the process also closes the device.
 """
 
+from collections.abc import Collection
 from typing import Final, Protocol
 
 import msgspec
@@ -68,6 +69,9 @@ class MachineControl(Protocol):
 
     def remember_writers(self, note: WriterNote) -> None:
         """Replaces that note as `remember` replaces the other one. Raises OSError."""
+
+    def has_lost_network(self, hosts: Collection[str]) -> bool:
+        """Returns whether it is certain that no interface with one of these own addresses has a carrier."""
 
     def reset(self) -> None:
         """Resets this machine at once, without writing any cache. Raises OSError if that is not permitted. The call

@@ -317,6 +317,12 @@ class NodeNetwork:
             self._timer_at = deadline
             self._timer = self._world.call_at(deadline, self._tick)
 
+    @property
+    def bound_hosts(self) -> list[str]:
+        """The hosts of the open listeners. A name with one address is replaced by that address."""
+        listeners = self._comm.listeners
+        return [host_of(listeners.reached_at(address)) for address in listeners.addresses]
+
     # -- for participants
 
     @property

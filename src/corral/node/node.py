@@ -359,6 +359,8 @@ class Node:
             round_id=lambda: self.recovery.state.round,
             votes=lambda: self.agreement.may_claim,
             claimed=lambda pair: self.agreement.other_fenced(pair, self.world.wall_seconds()),
+            is_unplugged=lambda: self._machine is not None and self._machine.has_lost_network(self.network.bound_hosts),
+            log=self.event_log.add,
         )
         self.comm.watch(self.claim.session)
 

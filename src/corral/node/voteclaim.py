@@ -3,24 +3,33 @@
 Both nodes may try this at the same time, when only the network between them has failed. With a deciding disk they race
 there (CMAN-15). Otherwise each fences the other one, and the node that is fenced first cannot finish its own attempt.
 So at most one continues (CMAN-14).
+
+  CMAN-24  A node without a carrier claims so late that a node with one wins. It still claims, because a direct cable
+           loses its carrier with the other machine.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import final
+from typing import Final, final
 
 from corral.api.cman import FENCE_GROUP
 from corral.api.comm import PeerDown, PeerUp
 from corral.api.fence import ANY_INCARNATION
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
-from corral.base.time import FOREVER, Nanoseconds
+from corral.base.time import FOREVER, Nanoseconds, from_seconds, to_seconds
 from corral.base.view import Round, Slotted, View
 from corral.base.world import World
 from corral.cman.secondvote import Pair, SecondVote
 from corral.fence.events import Start
+from corral.ipc.log import LogEvent, Note
 from corral.node.keys.deciding import DecidingDisk
 from corral.node.roster import Roster
+
+UNPLUGGED: Final = (
+    "no network link of this node has a carrier, so it waits {seconds:g} s longer for the other node to win; check the "
+    "cables and the switch"
+)
 
 
 @final
@@ -30,7 +39,8 @@ class VoteClaim:
     `start` makes the fencing of this node begin a round. `round_id` returns the newest round that this node has begun.
     `votes` returns whether this node votes; otherwise the other node's vote is of no use. `claimed` is called when that
     vote is free. `deciding` returns the disk if one decides. The round then only waits for an operator, whose
-    confirmation lets a node without a key take part in the race.
+    confirmation lets a node without a key take part in the race. `is_unplugged` returns whether all links of this node
+    have lost their carrier.
     """
 
     def __init__(
@@ -45,6 +55,8 @@ class VoteClaim:
         round_id: Callable[[], int],
         votes: Callable[[], bool],
         claimed: Callable[[Pair], None],
+        is_unplugged: Callable[[], bool],
+        log: Callable[[LogEvent], None],
     ) -> None:
         self._world = world
         self._me = me
@@ -59,6 +71,8 @@ class VoteClaim:
         self._alone = False  # in an inquorate view
         self._newest: View | None = None
         self._claimed = claimed
+        self._is_unplugged = is_unplugged
+        self._log = log
         self._ended: set[NodeId] = set()  # No process listens at their addresses, so they cannot fence this node.
         self._racing: asyncio.Task[None] | None = None
         self._entitled = asyncio.Event()
@@ -88,14 +102,17 @@ class VoteClaim:
             return
         self._pair, self._disk = pair, self._deciding() if pair.disk else None
         self.running = True
+        yield_ns = self._yield_ns()
+        if yield_ns:
+            self._log(Note("fence", UNPLUGGED.format(seconds=to_seconds(yield_ns))))
         if self._disk is not None:
             self._entitled = asyncio.Event()
-            self._racing = self._world.spawn(self._race(self._disk), "race on the deciding disk")
+            self._racing = self._world.spawn(self._race(self._disk, yield_ns), "race on the deciding disk")
         known = self._newest.incarnation_of(self._pair.other) if self._newest is not None else None
         victim = MemberId(self._pair.other, known or ANY_INCARNATION, 0)
         members = (Slotted(self._me.corrald(), 0),)
         round = Round(self._round_id(), FENCE_GROUP, members, (Slotted(victim, 0),), (), ())
-        self._start(Start(round, frozenset(), quorate=False, hold_ns=self._hold_ns()))
+        self._start(Start(round, frozenset(), quorate=False, hold_ns=min(self._hold_ns() + yield_ns, FOREVER)))
 
     def done(self) -> bool:
         """Handles the end of a round of fencing, and returns whether that round belonged to this claim."""
@@ -125,10 +142,10 @@ class VoteClaim:
         self.stop()
         self._claimed(self._pair)
 
-    async def _race(self, disk: DecidingDisk) -> None:
+    async def _race(self, disk: DecidingDisk, yield_ns: Nanoseconds) -> None:
         """Races on the deciding disk after a delay. A node that has just started gives the other one time to start."""
         delay = (
-            self._roster.config.fence.nodes[self._pair.other].delay
+            self._roster.config.fence.nodes[self._pair.other].delay + to_seconds(yield_ns)
             if self._vote.served
             else self._roster.config.fence.post_join_delay
         )
@@ -138,6 +155,17 @@ class VoteClaim:
         await disk.race(self._entitled.is_set)
         self._racing = None
         self._win()
+
+    def _yield_ns(self) -> Nanoseconds:
+        """Decides CMAN-24. The result is the longest wait of the other node, and time for its claim. It is the same on
+        both nodes, so their order stays when a cable between them is pulled."""
+        if not self._vote.served or not self._is_unplugged():
+            return 0
+        config = self._roster.config
+        delay_ns = from_seconds(max((node.delay for node in config.fence.nodes.values()), default=0))
+        if self._disk is not None:
+            return delay_ns + 2 * config.detect_ns
+        return (delay_ns or config.recover_ns) + config.recover_ns
 
     def _hold_ns(self) -> Nanoseconds:
         """Returns how long this node waits before it fences the other one. Of two nodes that only cannot reach each

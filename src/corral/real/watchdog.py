@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import struct
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
@@ -18,6 +19,7 @@ import msgspec
 
 from corral.base.machine import WATCHDOG_DEVICE, WatchdogNote, WriterNote
 from corral.base.text import printable
+from corral.real import interfaces
 from corral.real.atomic import write_file
 from corral.real.workers import Workers
 
@@ -174,6 +176,9 @@ class RealMachine:
             self._writers.unlink(missing_ok=True)
         else:
             write_file(self._writers, msgspec.json.encode(note), 0o644, durable=False)
+
+    def has_lost_network(self, hosts: Collection[str]) -> bool:
+        return interfaces.has_lost_network(hosts)
 
     def reset(self) -> None:
         # reboot(2) comes second, because it shuts the devices down first, and may wait for a disk.

@@ -47,6 +47,7 @@ class Machine(BareMachine):
         super().__init__(site.environment, name, node, hosts)
         self.sockets: dict[str, SimLocalListener] = {}
         self.states: dict[str, StateDirectory] = {}
+        self.has_carrier = True  # The machine only reports this. A partition stops its traffic.
         self._site = site
         self._installed: dict[str, InstalledProgram] = {}
         self._participant_lists: dict[str, ParticipantList] = {}

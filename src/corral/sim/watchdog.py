@@ -6,6 +6,7 @@ The timer runs on the clock of the machine. A reset is a power cut, after which 
 """
 
 import errno
+from collections.abc import Collection
 from typing import Final
 
 from corral.base.machine import WatchdogNote, WriterNote
@@ -131,6 +132,9 @@ class SimControl:
 
     def remember_writers(self, note: WriterNote) -> None:
         self._device.writers = note
+
+    def has_lost_network(self, hosts: Collection[str]) -> bool:
+        return not self._device.machine.has_carrier
 
     def reset(self) -> None:
         self._device.reset(self._process.program)
