@@ -8,6 +8,7 @@ import pytest
 from corral.base.time import SECOND
 from corral.gfs.disk.format import BLOCK
 from corral.ipc.answers import DISKS
+from corral.sim import harness
 from corral.sim.disk import Outage, SimDisk
 from tests.support.nodes import outages
 from tests.support.nodes.by_hand import MountsByHand, run
@@ -25,6 +26,12 @@ def test_the_stories_of_the_invariants(story) -> None:
 @pytest.mark.parametrize("keys", [True, pytest.param(False, marks=slow)])
 def test_the_recovery_of_a_killed_mount_does_not_wait_for_disk_timeout(keys: bool) -> None:
     run(partial(outages.killed_without_paths, keys=keys))
+
+
+@slow
+@pytest.mark.parametrize(("detect", "keys"), [(5, False), (10, False), (10, True)])
+def test_the_others_go_on_soon_after_disk_timeout(detect: int, keys: bool) -> None:
+    harness.run(1, outages.others_go_on(detect, keys=keys))
 
 
 @slow

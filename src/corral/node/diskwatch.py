@@ -41,6 +41,7 @@ class _Seen(NamedTuple):
     disk: MountDisk
     silent: bool = False  # An attempt has no answer.
     only_writes: bool = False  # The disk may still answer the reads of the mount.
+    silent_ns: Nanoseconds = 0  # The mount has reported this age of its oldest attempt.
 
 
 class _Members(NamedTuple):
@@ -55,10 +56,11 @@ class _Members(NamedTuple):
 class _Wait:
     """A mount that waits for its disk. `alone_ns` is how long the disk was silent for it while a witness existed."""
 
-    __slots__ = ("alone_ns", "logged", "logged_at", "others", "waited_ns")
+    __slots__ = ("alone_ns", "logged", "logged_at", "others", "waited_ns", "was_silent")
 
     def __init__(self) -> None:
         self.alone_ns = 0
+        self.was_silent = False
         self.waited_ns = 0
         self.others: Others = "unknown"
         self.logged: Others | None = None
@@ -104,11 +106,16 @@ class DiskWatch:
     async def _run(self) -> None:
         looked_at = self._world.now()
         while True:
-            await self._world.sleep_until(looked_at + self._interval)
+            await self._world.sleep_until(looked_at + self._pause())
             now = self._world.now()
             # If corrald has not run for a while, it does not know whether the disk has answered others meanwhile.
             passed, looked_at = min(now - looked_at, 2 * self._interval), now
             await self._look(passed)
+
+    def _pause(self) -> Nanoseconds:
+        """Returns the time until the next look, which is shorter if a mount is due before that (DISK-9)."""
+        left = (self._config.disk_limit_ns - wait.alone_ns for wait in self._waits.values())
+        return min([self._interval, *(max(each, self._interval // 8) for each in left if each > 0)])
 
     async def _look(self, passed: Nanoseconds) -> None:
         waiting: list[tuple[Local, _Seen]] = []
@@ -148,7 +155,7 @@ class DiskWatch:
             return _Seen(disk)
         silent = state.silent_ns >= detect_ns
         disk = replace(disk, answers=not silent and not state.error, waited_ns=state.waited_ns, error=state.error)
-        return _Seen(disk, silent, only_writes=not state.read_silent_ns)
+        return _Seen(disk, silent, only_writes=not state.read_silent_ns, silent_ns=state.silent_ns)
 
     async def _is_in_kernel(self, pid: int) -> bool:
         state = (await self._world.process.states_of([pid])).get(pid)
@@ -178,12 +185,16 @@ class DiskWatch:
         if not seen.silent:
             wait.alone_ns = 0  # a mount with errors ends by itself, when its last failed write can no longer land
         elif wait.others == "answered":
-            wait.alone_ns += passed
+            # A silence shows only after `detect`, and that time counts too.
+            wait.alone_ns += passed if wait.was_silent else max(passed, min(seen.silent_ns, 3 * self._interval))
+        wait.was_silent = seen.silent
         if wait.alone_ns >= self._config.disk_limit_ns and local.member in self._supervisor.locals:
             reason = (
                 f"disk {local.device} has not answered it for {to_seconds(self._config.disk_limit_ns):g} s "
                 "(disk_timeout), while it answered other mounts; repair the paths of this node to that disk"
             )
+            if not local.dying:
+                local.spared_until = 0
             self._supervisor.evict(local, reason, Removal.DISK)
 
     def _spare(self, local: Local, wait: _Wait) -> None:

@@ -384,13 +384,14 @@ class Supervisor:
 
     async def end_all(self, reason: str) -> bool:
         """Kills every participant and waits up to `recover` until all are gone. Returns whether they are: a process
-        that is not may still write, so this node must count as failed until it is fenced."""
+        that is not may still write, so this node must count as failed until it is fenced. If that is certain
+        already, it does not wait, because the others can fence this node only after its end (DISK-9)."""
         self.stopped = self.leaving = True
         for local in list(self.locals.values()):
             self.evict(local, reason, Removal.NODE)
         deadline = self._world.now() + self._timing.recover_ns
         while left := [local for local in self.locals.values() if not self._world.process.is_gone(local.process)]:
-            if self._world.now() >= deadline:
+            if self._world.now() >= deadline or self.killed.has_given_up:
                 self._log(NotGone(tuple(local.process.pid for local in left), earlier=False))
                 return False
             await self._world.sleep_until(min(deadline, self._world.now() + self._timing.recover_ns // 100))

@@ -1,18 +1,23 @@
-"""Stories in which the shared disk of `MountsByHand` is held, silent or fails. They check DISK-1 to DISK-8."""
+"""Stories in which the shared disk of `MountsByHand` is held, silent or fails. They check DISK-1 to DISK-9."""
 
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+import msgspec
+
 from corral.api.gfs import ROOT
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
+from corral.base.view import QuorumRecord
 from corral.base.world import Cache
 from corral.cman.timing import Timing
 from corral.gfs.disk.format import BLOCK
 from corral.ipc.condition import Removal
+from corral.node.config import ClusterConfig
 from corral.node.local import Local
+from corral.node.stored import record_of
 from corral.node.writers import Writers
 from corral.sim.disk import Flushed, Landed, Outage
 from corral.sim.harness import Body
@@ -49,12 +54,12 @@ def writes_of(cluster: MountsByHand, number: NodeId) -> list[Landed | Flushed]:
     return found
 
 
-def scenario(story: Callable[[MountsByHand], Awaitable[None]]) -> Body:
+def scenario(story: Callable[[MountsByHand], Awaitable[None]], kind: type[MountsByHand] = MountsByHand) -> Body:
     """Makes a body of the simulator, in which `story` begins with a formed cluster and an empty filesystem."""
 
     async def body(sim: Simulation) -> dict[str, int]:
         sim.disk(DEVICE, SIZE)
-        cluster = MountsByHand(sim)
+        cluster = kind(sim)
         await cluster.format()
         await cluster.until(cluster.settled, "the cluster to form")
         await story(cluster)
@@ -261,3 +266,33 @@ async def lost_paths(cluster: MountsByHand, *, keys: bool = False) -> None:
     await cluster.sleep(SECOND)
     require(not written, "DISK-7 a write has landed after the replay of its journal")
     assert not node.supervisor.storage_in_use or not keys
+
+
+def others_go_on(detect: int, *, keys: bool = False) -> Body:
+    """A node loses its paths with a write on its way, in a cluster with this `detect` and the default times."""
+    timing = Timing(detect * SECOND)
+    disk_timeout = 2 * timing.recover_ns
+
+    class Slow(MountsByHand):
+        def config_of(self, number: NodeId) -> ClusterConfig:
+            times = {"detect_ns": timing.detect_ns, "recover_ns": timing.recover_ns, "disk_timeout_ns": disk_timeout}
+            return msgspec.structs.replace(self.config, **times)
+
+        def first_record(self) -> QuorumRecord:
+            return record_of(self.config_of(1))
+
+    async def story(cluster: MountsByHand) -> None:
+        await cluster.mount(1, 2, 3)
+        await cluster.work(3, b"something to replay")
+        _offer_cut(cluster, 3, succeeds=keys)
+        cluster.disk.begin_outage(Outage("n3"))
+        lost = cluster.sim.now
+        begin_work(cluster, 3, b"late")
+        await cluster.until(lambda: 2 in cluster.replayed(), "a survivor to replay", 60 * detect)
+        await cluster.work(1, b"one")
+        late = cluster.sim.now - lost - disk_timeout
+        require(late >= 0, "DISK-6 a mount was removed before disk_timeout")
+        require(late <= 20 * SECOND, f"DISK-9 the others went on {late / SECOND:.1f} s after disk_timeout")
+        assert bool(cluster.oracle.fenced) != keys
+
+    return scenario(story, Slow)

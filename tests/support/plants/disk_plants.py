@@ -70,6 +70,10 @@ def an_open_socket_shows_life(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Supervisor, "_evict_if_ending", nothing)
 
 
+def a_stuck_mount_gets_recover(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KilledProcesses, "_limit", lambda self, _local: self._timing.recover_ns)
+
+
 PLANTS = (
     Plant(holds_do_not_drain, ("DISK-1",), scenario(outages.held_mount)),
     Plant(released_writes_are_not_checked, ("DISK-2",), scenario(outages.release_without_lease)),
@@ -79,4 +83,5 @@ PLANTS = (
     Plant(pauses_count_as_alone, ("DISK-6",), scenario(outages.paused_replay)),
     Plant(every_cut_succeeds, ("DISK-7",), scenario(outages.lost_paths)),
     Plant(an_open_socket_shows_life, ("DISK-8",), scenario(outages.killed_without_paths)),
+    Plant(a_stuck_mount_gets_recover, ("DISK-9",), outages.others_go_on(5)),
 )
