@@ -97,6 +97,22 @@ def test_only_the_last_unmount_of_a_filesystem_waits_for_its_end(run: Run, tmp_p
     assert f"the filesystem stays mounted on {tmp_path}/bound" in output
 
 
+def test_the_signals_of_a_shutdown_lose_no_closed_file(run: Run) -> None:
+    """HOST-2: systemd sends SIGHUP directly after SIGTERM, to the mount and to its guardian."""
+    run("""
+        attach
+        pid=$(server); both="$pid $(cat /proc/$pid/task/*/children)"
+        exec 3> mnt/open; head -c 8M /dev/zero > mnt/closed
+        for signal in TERM HUP TERM; do kill -$signal $both || true; done
+        until has_ended "$pid"; do sleep 0.1; done
+        returns 1 is_mounted mnt
+        exec 3>&-
+        attach
+        [ "$(stat -c %s mnt/closed)" = 8388608 ]
+        rm mnt/closed mnt/open; umount mnt
+    """)
+
+
 def test_umount_does_not_wait_for_a_file_of_a_detached_bind_mount(run: Run) -> None:
     output = run("""
         attach

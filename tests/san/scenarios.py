@@ -72,6 +72,7 @@ STORIES: Final = {
     "direct-killed-no-paths": direct.killed_without_paths,
     "direct-paths-lost": direct.paths_lost,
     "node-restarted": stories.node_restarted,
+    "rebooted": stories.rebooted_after_init,
     "node-added": stories.node_added,
     "demo": vm.demo,
 }
@@ -86,7 +87,7 @@ PLAN: Final = {
         "former-keys all-power-lost frozen-600",
     ),
     TWO: (
-        "snapshot grow power-lost node-frozen last-alone cut-while-frozen cut-without-keys cuts "
+        "rebooted snapshot grow power-lost node-frozen last-alone cut-while-frozen cut-without-keys cuts "
         "direct-killed-slow direct-killed-no-paths direct-paths-lost",
         "paths-lost frozen-30 frozen-90 keys-lost all-power-lost",
         "",

@@ -1,6 +1,7 @@
 """The scenarios that are not a pair of a fault and a moment."""
 
 import random
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -109,6 +110,31 @@ def node_restarted(stage: Stage) -> None:
             standby.wait_working()
             holder.check_kept(other)
             assert min(standby.acknowledged()) > max(holder.acknowledged())
+
+
+def rebooted_after_init(stage: Stage) -> None:
+    """Each host is rebooted with the mount that `corral init` has made in a login, under a service that writes while it
+    stops (HOST-1). Only on the first host the service declares the mount (HOST-3). No reboot may precede this story."""
+    rig = stage.rig
+    stage.may_reset(*stage.nodes)  # The writers of the rig start before the mount.
+    # `corral node add` copies this name into /etc/fstab, and an alias of multipath may differ between hosts.
+    stage.corral.wait_for_words(1, "status", "/dev/disk/by-id/dm-uuid-mpath-")
+    for node in sorted(stage.nodes):
+        assert "Started session-" in rig.journal(node), "logind has made no scope for the logins"
+        groups = rig.run(node, f"cat /proc/{stage.corral.mount_pid(node)}/cgroup")
+        assert re.search(r"/run-[^/]*\.scope$", groups, re.MULTILINE), f"the mount has no scope of its own: {groups}"
+        file, report = f"{PLACE}/n{node}/lastwords", rig.directory / f"{node}/lastwords.log"
+        report.touch()
+        order = "-p After=srv-lun1.mount" if node == min(stage.nodes) else ""
+        rig.run(node, f"systemd-run -p KillMode=mixed {order} /etc/rig/lastwords.sh {file} /rig/{node}/lastwords.log")
+        wait_for("the service", report.read_text)
+        boots = rig.resets(node)
+        rig.run(node, "(sleep 0.5; systemctl reboot) &")
+        wait_for("the reboot", lambda node=node, boots=boots: rig.resets(node) > boots)
+        assert report.read_text().split() == ["ready", "done"], report.read_text()
+        other = min(stage.nodes - {node})
+        assert rig.run(other, f"cat {file} {file}.last").split() == [*"12345678", "closed"]
+        stage.writers.wait_working()
 
 
 # -- the nodes change

@@ -18,6 +18,7 @@ CHOSEN = (
     "three/node-restarted",
     "three/paths-lost/alone",
     "three/keys-lost/fence",
+    "two/rebooted",
     "two/grow",
     "two/cuts",
     "two/frozen-30/alone",

@@ -304,6 +304,8 @@ async def _stop(node: Node, restart: Restart) -> NodeExit:
     if await restarting.is_restart_job():
         await _keep_mounts(node, restart)
     else:
+        if node.supervisor.storage_in_use:
+            await restarting.wait_for_other_stops()
         await restarting.stop_mount_units()
     systemd.extend_timeout(systemd.timeouts(node.config.recover_ns).stop)
     await node.leave()

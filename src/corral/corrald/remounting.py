@@ -10,14 +10,8 @@ from typing import Final, final
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
 from corral.node.hostmounts import RemovedMount
-from corral.real import systemd
+from corral.real import scopes, systemd
 
-# Without default dependencies, a shutdown does not stop the scope. The unmount ends the process, after the programs
-# that use the mount have ended.
-SCOPE: Final = (
-    "systemd-run", "--scope", "--quiet", "--collect", "--description=mount of corral",
-    "--property=DefaultDependencies=no",
-)  # fmt: skip
 # The environment variables with these prefixes belong to corrald's unit, so the mount does not inherit them.
 OF_THE_UNIT: Final = ("NOTIFY_SOCKET", "WATCHDOG_", "JOURNAL_STREAM", "INVOCATION_ID")
 
@@ -60,4 +54,4 @@ class Remounting:
 
 
 def _scope() -> tuple[str, ...]:
-    return SCOPE if systemd.is_notified() and os.geteuid() == 0 and os.path.isdir("/run/systemd/system") else ()
+    return scopes.SCOPE if systemd.is_notified() and scopes.are_available() else ()

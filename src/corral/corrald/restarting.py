@@ -20,6 +20,7 @@ LOCKPROTO_OPTION: Final = "--check-lockproto"
 CHECK_SECONDS: Final = 60
 WRONG_USAGE: Final = 2  # A version that lacks the option ends with this exit status.
 SYSTEMCTL_SECONDS: Final = 10
+LOOK_SECONDS: Final = 0.25
 UNMOUNT_SECONDS: Final = 300  # This includes the stop of the services that need the mounts.
 
 log = logging.getLogger("corral")
@@ -125,6 +126,33 @@ async def stop_mount_units() -> None:
     if mounts := [name for name in names if name.endswith(".mount")]:
         systemd.extend_timeout(UNMOUNT_SECONDS + SYSTEMCTL_SECONDS)
         await _systemctl("stop", "--", *mounts, seconds=UNMOUNT_SECONDS)
+
+
+async def wait_for_other_stops() -> None:
+    """Waits during a shutdown until systemd stops nothing but corrald. The units that are left then wait for corrald.
+
+    HOST-3  A shutdown takes a mount from no service or login that can stop before corrald, also if its unit does not
+            declare the mount, or /etc/fstab lacks it."""
+    unit, quiet = _unit(), 0
+    deadline = asyncio.get_running_loop().time() + UNMOUNT_SECONDS
+    # One look could fall between the end of a job and the start of the next one.
+    while unit and quiet < 2 and asyncio.get_running_loop().time() < deadline:
+        systemd.extend_timeout(3 * SYSTEMCTL_SECONDS)
+        stopping = other_stops(await _systemctl("list-jobs", "--no-legend", "--full", "--plain"), unit)
+        if stopping is None:
+            return
+        quiet = 0 if stopping else quiet + 1
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def other_stops(jobs: str, unit: str) -> list[str] | None:
+    """Returns the units that stop beside `unit` in this output of `systemctl list-jobs`, or None outside a shutdown.
+    Another corrald does not count, because it would wait for this one."""
+    rows = [words[1:4] for line in jobs.splitlines() if len(words := line.split()) >= 4]
+    if not any(name == "shutdown.target" for name, _, _ in rows):
+        return None
+    stopping = (name for name, kind, state in rows if (kind, state) == ("stop", "running"))
+    return [name for name in stopping if name != unit and not name.startswith("corrald")]
 
 
 async def start_mount_units() -> None:

@@ -27,12 +27,14 @@ FSTAB: Final = Path("/etc/fstab")
 
 def given_name(device: str) -> str:
     """Returns the name of a device as the operator has given it. For a link in /dev/disk, mount(8) passes a name such
-    as /dev/sdb to its helper, and that name can later refer to another disk. The link is in the command line of
-    mount(8), or in /etc/fstab."""
+    as /dev/sdb or /dev/mapper/mpatha to its helper, which can refer to another disk later or on another host. The link
+    is in the command line of mount(8), or in /etc/fstab."""
+    # The names of the device mapper are links to /dev/dm-N themselves.
+    node = os.path.realpath(device) if device.startswith("/dev/mapper/") else device
     for source in (Path(f"/proc/{os.getppid()}/cmdline"), FSTAB):
         with contextlib.suppress(OSError):
             for word in os.fsdecode(source.read_bytes()).replace("\0", " ").split():
-                if word == device or (word.startswith("/dev/") and os.path.realpath(word) == device):
+                if word == device or (word.startswith("/dev/") and os.path.realpath(word) == node):
                     return word
     return device
 

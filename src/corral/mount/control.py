@@ -23,6 +23,7 @@ from corral.ipc.restart import WaitingMount
 from corral.mount import callers, processes, servers
 from corral.mount.options import parse
 from corral.mount.result import EndingMount
+from corral.real import scopes
 
 MOUNT_SECONDS: Final = 20.0  # This is the time limit of the programs mount and umount.
 # A mount must start within this time while the cluster waits for nothing. A busy host starts it slowly.
@@ -188,7 +189,7 @@ def mount_in_background(
     `attempts` in all, because the cluster also evicts healthy mounts, and a boot would leave the filesystem out."""
     log = participants.with_name(f"mount{str(mountpoint).replace('/', '-')[-LOG_NAME_MAX:]}.log")
     name = name or callers.given_name(str(device))
-    environment = ["env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
+    enter = [*_scope(progress), "env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
     with processes.alone(log):
         refuse_used(mountpoint)  # again, because another command may have mounted it in the meantime
         end_left_behind(socket, participants, device, progress)
@@ -196,7 +197,7 @@ def mount_in_background(
             try:
                 start_mount(
                     socket, device, mountpoint,
-                    log=log, pid_file=log.with_suffix(".pid"), enter=environment, options=options, progress=progress,
+                    log=log, pid_file=log.with_suffix(".pid"), enter=enter, options=options, progress=progress,
                 )  # fmt: skip
             except StartKilled as error:
                 if not left:
@@ -205,6 +206,17 @@ def mount_in_background(
                 _wait_answering(socket)
             else:
                 return
+
+
+def _scope(progress: Progress) -> tuple[str, ...]:
+    try:
+        return scopes.for_mount()
+    except scopes.NoScope as error:
+        progress(
+            f"systemd has made no scope for the mount ({error}), so it ends with this login or service, and its "
+            "programs then get errors; to avoid that, unmount it and start its mount unit with `systemctl start`"
+        )
+        return ()
 
 
 def _wait_answering(socket: str) -> None:

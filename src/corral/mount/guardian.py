@@ -143,7 +143,7 @@ class Guardian:
 
     async def _until_unmounted(self, keeping: Awaitable[None]) -> None:
         stopped = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
         task = asyncio.ensure_future(keeping)
         while not task.done() and self._is_connected and not stopped.is_set():

@@ -1,8 +1,10 @@
 """The process of a mount: participant, filesystem and FUSE session of one node (`corral gfs mount`).
 
-It ends when it is unmounted, on SIGTERM (after unmounting), or when it may no longer act. In the last case its cached
-pages are dropped, and other nodes recover the journal. It also ends when corrald restarts. In these two cases its
-guardian keeps the mount point for the next process (docs/design/restart.md).
+It ends when it is unmounted, on SIGTERM or SIGHUP (after unmounting), or when it may no longer act. In the last case
+its cached pages are dropped, and other nodes recover the journal. It also ends when corrald restarts. In these two
+cases its guardian keeps the mount point for the next process (docs/design/restart.md).
+
+  HOST-2  After the signals of a shutdown, in any number and order, a mount writes all its changes and ends.
 """
 
 import asyncio
@@ -50,7 +52,7 @@ from corral.real.certificate import load_certificate
 from corral.real.disk import RealDisk
 from corral.real.hostfiles import mounted_disk
 from corral.real.resident import stay_in_memory
-from corral.real.run import StoppedByBug, run
+from corral.real.run import StoppedByBug, run, shutdown_signals
 from corral.real.world import RealWorld
 
 UNMOUNT_SECONDS: Final = 30.0
@@ -456,7 +458,10 @@ def serve_here(
         )  # fmt: skip
 
     try:
-        reason = run(body, state_directory="/nonexistent", certificate=certificate)
+        reason = run(
+            body, state_directory="/nonexistent", certificate=certificate, signals=(signal.SIGINT,),
+            once=shutdown_signals(),
+        )  # fmt: skip
     except OSError as error:
         raise ClusterError(f"{device} cannot be mounted: {error.strerror or error}") from None
     except StoppedByBug as error:

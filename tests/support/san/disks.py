@@ -24,7 +24,7 @@ KEPT_UNITS: Final = {
     "dbus.socket", "dbus.service", "remote-fs.target", "sys-fs-fuse-connections.mount", "sys-kernel-config.mount",
     "systemd-journald.service", "systemd-journald.socket", "systemd-journald-dev-log.socket",
     "systemd-udevd.service", "systemd-udevd-control.socket", "systemd-udevd-kernel.socket",
-    "iscsid.service", "iscsid.socket", "multipathd.service", "multipathd.socket",
+    "iscsid.service", "iscsid.socket", "multipathd.service", "multipathd.socket", "systemd-logind.service",
 }  # fmt: skip
 KEPT_RULES: Final = ("udev-default", "-dm", "sg3", "multipath", "persistent-storage", "systemd")
 
@@ -65,7 +65,10 @@ HostKey /etc/rig/host-key
 AuthorizedKeysFile /etc/rig/operator-key.pub
 PasswordAuthentication no
 KexAlgorithms curve25519-sha256
+UsePAM yes
 """
+# Each login gets a scope from logind, as on a server.
+PAM: Final = "auth required pam_permit.so\naccount required pam_permit.so\nsession required pam_systemd.so\n"
 SSH: Final = """\
 Host *
     User root
@@ -144,6 +147,7 @@ def node_files(directory: Path, shape: Shape, node: int) -> dict[str, str]:
         "etc/iscsi/initiatorname.iscsi": f"InitiatorName={IQN}:{names.host_name(node)}\n",
         "etc/multipath.conf": multipath_conf(shape, "fail" if shape.paths == "single" else shape.paths),
         "etc/ssh/sshd_config": SSHD,
+        "etc/pam.d/sshd": PAM,
         "etc/rig/host-key": (directory / "host-key").read_text(),
         "etc/rig/operator-key.pub": (directory / "operator-key.pub").read_text(),
         **{f"etc/systemd/system/{name}": text for name, text in services(node).items()},
@@ -154,6 +158,7 @@ def node_links(shape: Shape, node: int) -> dict[str, str]:
     own = services(node)
     wanted = {path.name for top in ("/etc", "/lib") for path in Path(top).glob("systemd/system/*.wants/*")}
     units = wanted - KEPT_UNITS - set(own) - {"corrald.service"} | {"systemd-remount-fs.service"}
+    units.add("user@.service")  # A guest would need seconds to start this manager for each login.
     rules = {path.name for path in Path("/lib/udev/rules.d").iterdir()}
     rules -= {rule for rule in rules if any(word in rule for word in KEPT_RULES)}
     if shape.paths == "single":

@@ -30,6 +30,7 @@ PROGRAMS: Final = {
     keeper.KERNEL: "user-mode-linux", "ip": "iproute2", "iscsiadm": "open-iscsi", "multipathd": "multipath-tools",
     "sg_persist": "sg3-utils", "socat": "socat", "udevadm": "udev", "dmsetup": "dmsetup", "modprobe": "kmod",
     "systemctl": "systemd", "sshd": "openssh-server", "ssh": "openssh-client", "mkfs.ext4": "e2fsprogs",
+    "dbus-daemon": "dbus",
 }  # fmt: skip
 
 
@@ -48,6 +49,8 @@ def missing() -> str:
         return "needs root"
     if packages := sorted(package for program, package in PROGRAMS.items() if not shutil.which(program)):
         return f"these Debian packages are not installed: {' '.join(packages)}"
+    if not any(Path("/lib").glob("*/security/pam_systemd.so")):
+        return "these Debian packages are not installed: libpam-systemd"
     return "" if os.path.exists("/dev/net/tun") else "needs /dev/net/tun"
 
 

@@ -1,0 +1,59 @@
+"""Gives the processes of a mount a unit of systemd of their own.
+
+HOST-1  A mount in the background does not belong to the login or the service that made it. systemd ends those
+        whatever uses the mount, and the logins first at a shutdown.
+"""
+
+import os
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+# Without default dependencies, a shutdown does not stop the scope. The unmount ends the process, after the programs
+# that use the mount have ended.
+SCOPE: Final = (
+    "systemd-run", "--scope", "--quiet", "--collect", "--description=mount of corral",
+    "--property=DefaultDependencies=no",
+)  # fmt: skip
+LITERAL: Final = "--expand-environment=no"  # Before version 254, systemd-run lacks this option, and expands nothing.
+TRIAL_SECONDS: Final = 60
+
+
+class NoScope(Exception):
+    """systemd runs this machine, and has not made a scope."""
+
+
+def are_available() -> bool:
+    return os.geteuid() == 0 and os.path.isdir("/run/systemd/system")
+
+
+def for_mount() -> tuple[str, ...]:
+    """Returns the beginning of a command line that replaces itself with the rest, in a new scope. Raises NoScope.
+
+    It is empty in a mount unit, which systemd stops by an unmount. It is also empty in a private mount namespace,
+    because the mount would keep that namespace for ever after the end of its only users."""
+    if not are_available() or _is_in_mount_unit() or not _shares_mounts_with_systemd():
+        return ()
+    for scope in ((*SCOPE, LITERAL), SCOPE):
+        try:
+            trial = subprocess.run(
+                [*scope, "true"], stdin=subprocess.DEVNULL, capture_output=True, timeout=TRIAL_SECONDS, check=False
+            )
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise NoScope(str(error)) from None
+        if trial.returncode == 0:
+            return scope
+    raise NoScope(trial.stderr.decode(errors="replace").strip())
+
+
+def _is_in_mount_unit() -> bool:
+    with suppress(OSError):
+        return any(line.endswith(b".mount") for line in Path("/proc/self/cgroup").read_bytes().splitlines())
+    return False
+
+
+def _shares_mounts_with_systemd() -> bool:
+    with suppress(OSError):
+        return os.path.samefile("/proc/self/ns/mnt", "/proc/1/ns/mnt")
+    return False
