@@ -44,6 +44,7 @@ from corral.ipc.ports import Welcome
 from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
 from corral.real.fork import FORKED
+from corral.real.logfiles import LogFiles
 from corral.real.world import RealWorld
 
 if TYPE_CHECKING:
@@ -214,12 +215,15 @@ class Cluster:
 
     @property
     def _ended(self) -> str:
-        """The reason why it never connects again, or "". This and `_spawn` are for the recipes on groups."""
+        """The reason why it never connects again, or "". This, `_spawn` and `_files` are for the recipes."""
         return self._link.ended
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Returns a task that `close` cancels."""
         return self._link.world.spawn(work, name)
+
+    def _files(self, path: str) -> LogFiles:
+        return LogFiles(path)
 
     def _disown(self) -> None:
         self._forked = True
@@ -335,6 +339,9 @@ class LocalCluster:
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         return self._world.spawn(work, name)
+
+    def _files(self, path: str) -> LogFiles:
+        return LogFiles(path)
 
     async def group(
         self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None

@@ -12,8 +12,11 @@
     queue.py        Queue          bounded, first in first out, taken exactly once (on Register)
     ledger.py       the shared state of a recipe on a group, as pure code        (no recipe of its own)
     replica.py      one process's copy of it, which outlives its corrald         (no recipe of its own)
-    shareddict.py   SharedDict     a dictionary that every member has              (on a replica)
-    jobs.py         Jobs           a job queue for up to 32 MiB                    (on a replica)
+    log.py          the log of a recipe with `path=`, as blocking code           (no recipe of its own)
+    stored.py       the calls of one process to that log                         (no recipe of its own)
+    values.py       the encoding of values and jobs                              (no recipe of its own)
+    shareddict.py   SharedDict     a dictionary that every member has              (on a replica or a log)
+    jobs.py         Jobs           a job queue for up to 32 MiB                    (on a replica or a log)
     blocking.py     the same for `corral.sync`
 
 Every wait takes a timeout in seconds and raises TimedOut, whose message names what it waited for. The recipes on locks
@@ -26,6 +29,7 @@ from corral.recipes.barrier import DoubleBarrier
 from corral.recipes.counter import Counter
 from corral.recipes.election import Election, Leadership
 from corral.recipes.jobs import Job, Jobs
+from corral.recipes.log import LogDamaged
 from corral.recipes.mutex import Mutex
 from corral.recipes.queue import Element, Queue
 from corral.recipes.ratelimit import RateLimit
@@ -34,6 +38,7 @@ from corral.recipes.replica import ChangesLost
 from corral.recipes.rwlock import ReadWriteLock
 from corral.recipes.semaphore import Permit, Semaphore
 from corral.recipes.shareddict import SharedDict
+from corral.recipes.stored import StorageError
 
 __all__ = [
     "ChangesLost",
@@ -44,6 +49,7 @@ __all__ = [
     "Job",
     "Jobs",
     "Leadership",
+    "LogDamaged",
     "Mutex",
     "Permit",
     "Queue",
@@ -52,6 +58,7 @@ __all__ = [
     "Register",
     "Semaphore",
     "SharedDict",
+    "StorageError",
     "ValueLost",
     "blocking",
 ]

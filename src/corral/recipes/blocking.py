@@ -21,6 +21,7 @@ from corral.base.time import Seconds
 from corral.recipes import barrier, counter, election, jobs, queue, ratelimit, register, semaphore, shareddict
 from corral.recipes.election import Leader
 from corral.recipes.replica import MAX_AGE, PATIENCE, Joining
+from corral.recipes.stored import Path
 from corral.recipes.waiting import named
 
 if TYPE_CHECKING:
@@ -315,9 +316,11 @@ class SharedDict:
         timeout: Seconds | None = None,
         patience: Seconds = PATIENCE,
         max_age: Seconds = MAX_AGE,
+        path: Path | None = None,
+        create: bool = True,
     ) -> Self:
         opening = shareddict.SharedDict.open(
-            _connected(cluster), name, timeout=timeout, patience=patience, max_age=max_age
+            _connected(cluster), name, timeout=timeout, patience=patience, max_age=max_age, path=path, create=create
         )
         loop = cluster._loop
         return cls(loop, loop.call(opening, lambda shared: loop.begin(shared.close())))
@@ -395,10 +398,32 @@ class Jobs:
 
     @classmethod
     def open(
-        cls, cluster: "Cluster", name: str, *, timeout: Seconds | None = None, patience: Seconds = PATIENCE
+        cls,
+        cluster: "Cluster",
+        name: str,
+        *,
+        timeout: Seconds | None = None,
+        patience: Seconds = PATIENCE,
+        path: Path | None = None,
+        create: bool = True,
+        retry_delay: Seconds = 0,
+        max_attempts: int | None = None,
+        failed: "Jobs | None" = None,
     ) -> Self:
-        opening = jobs.Jobs.open(_connected(cluster), name, timeout=timeout, patience=patience)
-        loop = cluster._loop
+        connected, loop = _connected(cluster), cluster._loop
+        if failed is not None and not (isinstance(failed, Jobs) and failed._loop is loop):
+            raise TypeError("failed is another Jobs of corral.recipes.blocking that was opened with the same cluster")
+        opening = jobs.Jobs.open(
+            connected,
+            name,
+            timeout=timeout,
+            patience=patience,
+            path=path,
+            create=create,
+            retry_delay=retry_delay,
+            max_attempts=max_attempts,
+            failed=None if failed is None else failed._jobs,
+        )
         return cls(loop, loop.call(opening, lambda queue: loop.begin(queue.close())))
 
     def put(self, job: Any, *, timeout: Seconds | None = None) -> None:
@@ -413,7 +438,7 @@ class Jobs:
 
     def _undo(self, job: jobs.Job | None) -> None:
         if job is not None:
-            self._loop.begin(job.give_back())
+            self._loop.begin(_at_once(job._drop))
 
     def length(self, *, timeout: Seconds | None = None) -> int:
         return self._loop.call(self._jobs.length(timeout=timeout))

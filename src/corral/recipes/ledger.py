@@ -9,6 +9,7 @@ makes it live. Only a live one applies calls.
   REPLICA-2  A member that had a copy is notified when the content may lack a confirmed change.
 """
 
+from collections.abc import Collection
 from typing import Annotated, Final, Generic, Protocol, TypeVar, final
 
 import msgspec
@@ -88,8 +89,16 @@ class Caller(msgspec.Struct, frozen=True, array_like=True):
 class Content(Protocol):
     """The data of a recipe. It is a msgspec Struct, and its methods depend on nothing else."""
 
+    size: int  # the bytes that count against its limit
+
+    def refusal(self, caller: Caller, body: bytes) -> int | None:
+        """Returns the result of a call that would change nothing, and None for any other call."""
+
     def apply(self, caller: Caller, body: bytes, version: int) -> int:
         """Returns a result of 0 or more. Raises msgspec.DecodeError before it changes anything."""
+
+    def holders(self) -> Collection[Seat]:
+        """Returns the clients that hold something."""
 
     def release(self, client: Seat) -> None:
         """Frees all that a lost member holds."""

@@ -13,7 +13,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar, final
 
@@ -21,7 +21,7 @@ import msgspec
 
 from corral.api.group import GroupChange, GroupMessage
 from corral.base.arguments import check_seconds
-from corral.base.errors import ClusterError, NoQuorum, NotMember, OutcomeUnknown, OutOfRange, TimedOut
+from corral.base.errors import ClusterError, NoQuorum, NotMember, OutcomeUnknown, TimedOut
 from corral.base.time import Seconds
 from corral.client.groups.group import Group
 from corral.client.groups.state import Restore, Snapshot
@@ -32,7 +32,6 @@ from corral.recipes.ledger import (
     Adopt,
     C,
     Call,
-    Caller,
     Hello,
     Ledger,
     Message,
@@ -44,6 +43,7 @@ from corral.recipes.ledger import (
     encode,
     seat_of,
 )
+from corral.recipes.log import Files
 from corral.recipes.register import ValueLost
 from corral.recipes.waiting import Wakeup, named_in
 
@@ -52,7 +52,6 @@ T = TypeVar("T")
 PATIENCE: Final = 60.0  # seconds; as long as a connection waits for its corrald
 MAX_AGE: Final = 10.0  # seconds
 CALL_PATIENCES: Final = 3  # A call waits so many times `patience` for the cluster: for corrald, a quorum, the members.
-VALUE_MAX: Final = 256 << 10  # bytes, encoded
 PART_SIZE: Final = 512 << 10
 SEATS_MAX: Final = 64  # Older memberships of this process count as missing, which only causes a report of a loss.
 PAUSE_SECONDS: Final = 0.1  # before a message or a join is tried again
@@ -74,6 +73,8 @@ class Joining(Protocol):
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
+    def _files(self, path: str) -> Files: ...
+
 
 class ChangesLost(ValueLost):
     """Confirmed changes of a dictionary or a job queue may be missing. The call had no effect, and the next one works.
@@ -86,16 +87,12 @@ class Unconfirmed(OutcomeUnknown, TimedOut):
     """A change has timed out after it was sent."""
 
 
-def packed(value: object, argument: str) -> bytes:
-    """Encodes a value of the program. Raises TypeError and OutOfRange, a ValueError."""
-    try:
-        data = encode(value)
-        msgspec.msgpack.decode(data)
-    except (TypeError, OverflowError, RecursionError, UnicodeError, msgspec.MsgspecError) as error:
-        raise TypeError(f"{argument} consists of None, bool, int, float, str, bytes, list and dict: {error}") from None
-    if len(data) > VALUE_MAX:
-        raise OutOfRange(f"{argument} has at most {VALUE_MAX} bytes, not {len(data)}; keep large data in a file")
-    return data
+def deadline(timeout: Seconds | None) -> float:
+    """Returns the time of the event loop at which a timeout ends, or `inf`."""
+    if timeout is None:
+        return inf
+    check_seconds(timeout)
+    return asyncio.get_running_loop().time() + timeout
 
 
 @final
@@ -113,6 +110,7 @@ class Replica(Generic[C]):
         *,
         patience: Seconds,
         max_age: Seconds = MAX_AGE,
+        create: bool = True,
     ) -> None:
         self.name: Final = f"{prefix}:{named_in(cluster, name)}"
         check_seconds(patience, "patience")
@@ -120,11 +118,13 @@ class Replica(Generic[C]):
         self.client: Seat | None = None
         self.calling = 0  # the number of the call whose caller still waits
         self.wakeup: Final = Wakeup()
+        self.guard: Final = nullcontext()  # Only the event loop changes this content.
         self._cluster = cluster
         self._kind = kind
         self._plain = plain
         self._patience = patience
         self._max_age = max_age
+        self._create = create
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
@@ -153,12 +153,6 @@ class Replica(Generic[C]):
         self.wakeup.notify()
 
     # --- calls -------------------------------------------------------------------------------------------------------
-
-    def deadline(self, timeout: Seconds | None) -> float:
-        if timeout is None:
-            return inf
-        check_seconds(timeout)
-        return self._loop.time() + timeout
 
     async def open(self, until: float) -> None:
         self._check()
@@ -276,9 +270,6 @@ class Replica(Generic[C]):
             if self._loop.time() >= until:
                 raise TimedOut(f"{self.name}: the timeout has ended while it waited for {what}")
             await self._nap(min(until, self._loop.time() + self._max_age))
-
-    def is_mine(self, caller: Caller) -> bool:
-        return caller.client == self.client
 
     @asynccontextmanager
     async def _bounded(self, until: float, is_sent: Callable[[], bool]) -> AsyncIterator[None]:
@@ -500,6 +491,9 @@ class Replica(Generic[C]):
         until = self._quorate_since + self._patience
         if not is_best or (awaited and self._loop.time() < until):
             await self._nap(until if is_best else inf)
+            return
+        if self._kept is None and not self._create:
+            self._end("no process has it open, and create=False forbids to begin empty; start a worker first")
             return
         state = b"" if self._kept is None else self._kept.encoded()
         starts = range(0, len(state), PART_SIZE)

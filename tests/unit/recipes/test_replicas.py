@@ -9,7 +9,7 @@ import pytest
 import corral
 from corral.base.errors import Busy, LockLost, NotMember, OutcomeUnknown, TimedOut
 from corral.base.ids import NodeId
-from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict
+from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict, values
 from corral.testing.suite import eventually
 from tests.support.plants.beside import caught_by
 from tests.unit.group.services import Nodes
@@ -83,8 +83,8 @@ def test_arguments_and_sizes_are_checked(monkeypatch: pytest.MonkeyPatch) -> Non
             (TypeError, (1, 1)),
             (ValueError, ("k" * 1025, 1)),
             (TypeError, ("k", object())),
-            (TypeError, ("k", 1 << 64)),
-            (ValueError, ("k", bytes(replica.VALUE_MAX))),
+            (TypeError, ("k", "\ud800")),
+            (ValueError, ("k", bytes(values.VALUE_MAX))),
             (Busy, ("k", bytes(300))),
         ):
             with pytest.raises(kind):
