@@ -24,6 +24,7 @@ SKIPS = Path(__file__).parent / "ci-skips.txt"
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [
+    "tests/year/test_year.py",
     *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored")),
     *(f"tests/integration/test_{name}.py" for name in ("upgrades", "killed_restarts", "certificates", "node_ssh")),
     *(
