@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-tools test-wheel test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-kernels test-year packages test-tools test-wheel test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -37,11 +37,12 @@ types: $(STAMP)  ## mypy --strict
 layers: $(STAMP)  ## import-linter: imports go down only
 	$(BIN)/lint-imports --no-cache
 
-# The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, tests/installed has new
-# environments, tests/san has guests, and ENGINES is all the rest. So each test, also one in a new file or directory,
-# belongs to one target.
-PROCESSES := tests/integration tests/released tests/linear
-ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) tests/installed tests/san)
+# The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, KERNELS have a Linux in
+# user mode, tests/installed has new environments, tests/san has guests, and ENGINES is all the rest. So each test, also
+# one in a new file or directory, belongs to one target.
+PROCESSES := tests/integration tests/released tests/linear tests/conformance tests/year
+KERNELS := tests/oracle tests/tipc
+ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) $(KERNELS) tests/installed tests/san)
 PYTEST := $(BIN)/pytest --durations 10
 
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
@@ -50,7 +51,7 @@ unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the rel
 check: lint types layers unit  ## what every commit passes: three minutes on two cores
 
 test: lint types layers $(STAMP)  ## what a change must pass: `check`, and every other test without the marker `slow`
-	$(MAKE) --no-print-directory --jobs=2 test-engines test-nodes
+	$(MAKE) --no-print-directory --jobs=2 --keep-going test-engines test-nodes
 
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
 test-engines: LOG := $(VENV)/test-engines.log
@@ -59,16 +60,22 @@ test-engines: $(STAMP)
 	status=$$?; cat $(LOG); exit $$status
 
 test-nodes: $(STAMP)
-	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES)
+	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES) $(KERNELS)
 
 test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing
-	$(PYTEST) -n 2 --dist worksteal -m slow $(ENGINES)
+	$(PYTEST) -n 2 --dist worksteal --timeout 1800 -m slow $(ENGINES)
+
+test-kernels: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, in user-mode kernels
+	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
 
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
 	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
 
+test-year: $(STAMP)  ## all features at once under two troubles at a time, judged by a model (root): MINUTES=60 [SEED=n]
+	$(BIN)/python -m tests.year --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))
+
 test-san: $(STAMP)  ## clusters of three and of two nodes with their own kernels on an iSCSI LUN, under the main faults (root; ten minutes)
-	$(PYTEST) -n 2 --dist loadgroup tests/san
+	$(PYTEST) -n 2 --dist loadgroup --timeout 1200 tests/san
 
 test-san-all: $(STAMP)  ## every fault of a SAN at the default timers, with results in dist/san.jsonl (root; hours): [ONLY='three/*/replay'] [OPTIONS='--short --cuts 10']
 	set -f; $(BIN)/python -m tests.san $(OPTIONS) $(ONLY)
@@ -83,6 +90,9 @@ test-tools:  ## install every package that a test needs (root; for a machine tha
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
 	$(BIN)/pytest tests/integration/test_stories.py tests/integration/test_partitions.py
+
+packages: $(STAMP)  ## build the wheels and the Debian package that tests install, unless dist/tested has them for these sources
+	$(BIN)/python -m tests.support.packages
 
 test-compiled: $(STAMP)  ## the whole test suite, or TESTS="tests/unit/...", against the wheel, whose engines are compiled
 	$(BIN)/python -m tests.compiled $(TESTS)
@@ -148,7 +158,7 @@ interrupts: $(STAMP)  ## SIGINT to the demo at MOMENTS (25) moments, with and wi
 linear: $(STAMP)  ## real clients of a cluster under kill and pause, every history checked, going on where it stopped: MINUTES=10
 	$(BIN)/python -m tests.linear.run --minutes $(MINUTES)
 
-MINUTES ?= $(if $(filter linear,$(MAKECMDGOALS)),10,30)
+MINUTES ?= $(if $(filter linear,$(MAKECMDGOALS)),10,$(if $(filter test-year,$(MAKECMDGOALS)),60,30))
 soak: $(STAMP)  ## MINUTES (30) of a local cluster on saturated cores: nothing slow may be taken for dead
 	$(BIN)/python -m bench.soak --minutes $(MINUTES)
 

@@ -2,7 +2,7 @@
 
 `--short` in the place of the arguments selects the tests that use the compiled modules most.
 
-The wheel is built and unpacked in a temporary directory, and the tests are run with that before this repository's
+The wheel is unpacked in a temporary directory, and the tests are run with that before this repository's
 sources. Tests that patch the inside of an engine are skipped: compiled code cannot be changed.
 """
 
@@ -14,27 +14,27 @@ from pathlib import Path
 
 import corral_build
 
+from tests.support import packages
+
 ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
 SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
+COMPILED = ("client", "comm", "dlm", "files", "fuse", "gfs", "ipc", "locks", "participant", "port", "real")
 SHORT = (
-    ("-n", "2", "--dist", "worksteal", "-m", "not slow", *QUICK),
-    (
-        *("-n", "2", "--dist", "worksteal", "-m", "not interpreted"),
-        *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
-        *(f"tests/integration/test_{name}.py" for name in ("explain", "top", "images")),
-    ),
+    *("-n", "3", "--dist", "worksteal", "-m", "not slow and not interpreted"),
+    *(f"tests/integration/test_{name}.py" for name in ("explain", "top", "images")),
+    *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
+    *(f"tests/unit/{name}" for name in COMPILED),
+    *("tests/oracle/test_oracle.py", "tests/scenario/dlm", "tests/conformance", "tests/year"),
 )
 
 
 def build(directory: Path) -> Path:
     """The wheel of these sources, unpacked."""
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", str(directory), str(ROOT)], check=True)
-    (wheel,) = directory.glob("*.whl")
     unpacked = directory / "site"
-    subprocess.run([*pip, "install", "--no-deps", "--target", str(unpacked), str(wheel)], check=True)
+    subprocess.run([*pip, "install", "--no-deps", "--target", str(unpacked), str(packages.wheel())], check=True)
     return unpacked
 
 
@@ -50,10 +50,9 @@ def main() -> None:
         print(f"engines compiled: {found.removeprefix('True ')}", flush=True)
         pytest = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
         given = tuple(sys.argv[1:])
-        for chosen in {(): (SIDE_BY_SIDE, BY_FILE), ("--short",): SHORT}.get(given, (given,)):
-            done = subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT)
-            if done.returncode:
-                raise SystemExit(done.returncode)
+        runs = {(): (SIDE_BY_SIDE, BY_FILE), ("--short",): (SHORT,)}.get(given, (given,))
+        statuses = [subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT).returncode for chosen in runs]
+        raise SystemExit(any(statuses))
 
 
 if __name__ == "__main__":

@@ -12,6 +12,8 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+from tests.support import packages
+
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OLDEST = (3, int(PROJECT["requires-python"].removeprefix(">=3.")))
@@ -46,10 +48,8 @@ def test(python: Path, versions: list[str], arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory:
         subprocess.run([python, "-m", "venv", directory], check=True)
         new = f"{directory}/bin/python"
-        subprocess.run(
-            [new, "-m", "pip", "install", "--quiet", "--no-compile", "--editable", f"{ROOT}[dev]", *versions],
-            check=True,
-        )
+        corral = f"{packages.wheel(pure=True)}[dev]"
+        subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", corral, *versions], check=True)
         return subprocess.run(
             [new, "-m", "pytest", "-n", "2", "-p", "no:cacheprovider", *arguments], cwd=ROOT
         ).returncode
@@ -58,7 +58,7 @@ def test(python: Path, versions: list[str], arguments: list[str]) -> int:
 def main() -> None:
     found = pythons()
     newest = max(found, default=OLDEST)
-    arguments = sys.argv[1:] or [*TESTS]
+    arguments, statuses = sys.argv[1:] or [*TESTS], []
     for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
         run = f"Python {version[0]}.{version[1]} with the {name} versions of the libraries"
         if version not in found:
@@ -67,8 +67,8 @@ def main() -> None:
             print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one", flush=True)
         else:
             print(run, flush=True)
-            if status := test(found[version], versions, arguments):
-                raise SystemExit(status)
+            statuses.append(test(found[version], versions, arguments))
+    raise SystemExit(any(statuses))
 
 
 if __name__ == "__main__":

@@ -5,15 +5,14 @@ import platform
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-TOOLS = ("dpkg-buildpackage", "dh", "lintian", "mmdebstrap")
+from tests.support import packages
+
 SECONDS = 1800  # a busy machine compiles the engines for minutes
 # What users have on a machine, so that removing corral can be compared with the state before it came.
 PACKAGES = "bash-completion,fuse3,man-db,python3,systemd"
@@ -25,7 +24,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.root,
     pytest.mark.xdist_group("debian"),
-    pytest.mark.skipif(any(shutil.which(tool) is None for tool in TOOLS), reason=f"needs {', '.join(TOOLS)}"),
+    pytest.mark.timeout(SECONDS),
+    pytest.mark.skipif(not packages.can_build_debian(), reason=f"needs {', '.join(packages.DEBIAN_TOOLS)}"),
 ]
 
 
@@ -65,10 +65,8 @@ class Machine:
 
 
 @pytest.fixture(scope="module")
-def package() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="corral-package-") as directory:
-        run(sys.executable, ROOT / "debian/build.py", directory)
-        yield next(Path(directory).glob("corral_*.deb"))
+def package() -> Path:
+    return packages.debian()
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,12 @@ from zipfile import ZipFile
 import corral_build
 import pytest
 
-pytestmark = pytest.mark.slow
+from tests.support import packages
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # A test may have to compile the wheel.
 
 ROOT = Path(__file__).parents[2]
-SECONDS = 900  # a busy machine compiles the engines for minutes
+SECONDS = 900
 
 
 def run(*command: object, cwd: Path, **variables: str) -> str:
@@ -47,16 +49,13 @@ def commit() -> str:
 
 @pytest.mark.xdist_group("pure")
 def test_from_a_git_url(tmp_path: Path) -> None:
-    """The next test compiles the engines from the same URL. Without a cache, it does not find this wheel."""
     check(install(tmp_path, commit(), CORRAL_PURE="1", PIP_NO_CACHE_DIR="1"), tmp_path, compiled=False)
 
 
 @pytest.mark.xdist_group("compiled")
 def test_from_a_wheel(tmp_path: Path) -> None:
-    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", commit(), cwd=tmp_path)
-    (wheel,) = tmp_path.glob("corral-*.whl")
     compiled = corral_build.may_compile()
-    check(install(tmp_path, wheel), tmp_path, compiled=compiled)
+    check(install(tmp_path, packages.wheel()), tmp_path, compiled=compiled)
     if not compiled:
         pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
 
@@ -89,16 +88,12 @@ def test_a_wheel_contains_no_module_of_an_earlier_build(tmp_path: Path, clone: P
 
 @pytest.mark.xdist_group("pure")
 @pytest.mark.parametrize(("tool", "command"), [("pipx", ["install"]), ("uv", ["tool", "install"])])
-def test_as_a_program_with_an_environment_of_its_own(
-    tmp_path: Path, clone: Path, tool: str, command: list[str]
-) -> None:
-    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", clone, cwd=tmp_path, CORRAL_PURE="1")
-    (wheel,) = tmp_path.glob("corral-*.whl")
+def test_as_a_program_with_an_environment_of_its_own(tmp_path: Path, tool: str, command: list[str]) -> None:
     places = {
         variable: str(tmp_path / variable)
         for variable in ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR", "UV_CACHE_DIR")
     }
-    run(install(tmp_path, tool) / tool, *command, wheel, cwd=tmp_path, **places)
+    run(install(tmp_path, tool) / tool, *command, packages.wheel(pure=True), cwd=tmp_path, **places)
     (corral,) = (place / "corral" for place in tmp_path.glob("*_BIN_DIR"))
     run(corral, "up", "--nodes", "1", "--dir", tmp_path / "cluster", cwd=tmp_path)
     run(corral, "down", "--dir", tmp_path / "cluster", cwd=tmp_path)

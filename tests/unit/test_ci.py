@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-(STEPS,) = (found.split() for found in re.findall(r"^STEPS=\((.*)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE))
+STEPS = " ".join(re.findall(r"^[A-Z]+=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE)).split()
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTEST_"))}
 
 
@@ -42,12 +42,13 @@ def test_the_steps_run_each_test_once() -> None:
 
 
 @pytest.mark.parametrize("failing", [*STEPS, "no step"])
-def test_a_step_that_fails_ends_the_run(tmp_path: Path, failing: str) -> None:
+def test_a_step_that_fails_makes_the_run_fail_at_its_end(tmp_path: Path, failing: str) -> None:
     (tmp_path / "make").write_text(f'#!/bin/sh\necho "ran $1 with CI=$CI"\ntest "$1" != "{failing}"\n')
     (tmp_path / "make").chmod(0o700)
     done = run("bash", ".ci/run", PATH=f"{tmp_path}:{os.environ['PATH']}")
-    expected = STEPS[: STEPS.index(failing) + 1] if failing in STEPS else STEPS
-    assert re.findall(r"^ran (.*) with CI=true$", done.stdout, re.MULTILINE) == expected
+    expected = STEPS[:1] if failing == "test-tools" else STEPS  # No test can run without its tools.
+    assert sorted(re.findall(r"^ran (.*) with CI=true$", done.stdout, re.MULTILINE)) == sorted(expected)
+    assert set(re.findall(r"make (.*): FAILED", done.stdout)) == {failing} & set(STEPS)
     assert done.returncode == (failing in STEPS)
 
 
