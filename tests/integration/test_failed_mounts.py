@@ -1,5 +1,6 @@
 """A mount point outlives the crash of its process: who gets errors, and who goes on (docs/design/restart.md)."""
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -8,12 +9,14 @@ import pytest
 
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at
+from corral.monitor.explain.openers import find_openers
 from corral.mount import processes
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+ATTEMPTS = 8
 
 
 @pytest.fixture(scope="module")
@@ -37,13 +40,14 @@ def cluster(whole):
 def test_programs_that_may_have_lost_something_get_errors_and_all_others_go_on(cluster, tmp_path):
     other = cluster.puppet(2)
     other("os.mkdir('a'); [open(f'a/{name}', 'w').write('old') for name in ('w', 'r', 'l', 'm')]")
-    writer, locker, mapper, closer, syncer, reader, idle = (cluster.puppet(1) for _ in range(7))
+    writer, locker, mapper, closer, syncer, reader, unlocker, idle = (cluster.puppet(1) for _ in range(8))
     writer(
         "f = os.open('a/w', os.O_WRONLY); older = subprocess.Popen(['sh', '-c', 'read x; ls a'], stdin=-1, stdout=-1)"
     )
     locker("f = os.open('a/l', os.O_RDONLY); fcntl.flock(f, fcntl.LOCK_EX); os.read(f, 1)")
     mapper("f = os.open('a/m', os.O_RDWR); m = mmap.mmap(f, 3); os.close(f); m[0]")
     reader("f = os.open('a/r', os.O_RDONLY); os.read(f, 1)")
+    unlocker("f = os.open('a/r', os.O_RDONLY); fcntl.lockf(f, fcntl.LOCK_SH); fcntl.lockf(f, fcntl.LOCK_UN)")
     idle("os.chdir('a')")
     bound = tmp_path / "bound"
     bound.mkdir()
@@ -62,10 +66,12 @@ def test_programs_that_may_have_lost_something_get_errors_and_all_others_go_on(c
         assert reader("os.read(f, 9)") == b"ew"
         assert syncer("open('a/s').read()") == (bound / "s").read_text() == "kept"
         assert writer("os.write(f, b'x')") == locker("os.read(f, 1)") == "EIO"
-        for barred in (writer, locker, mapper, closer):
+        for barred in (writer, locker, mapper):
             assert barred("open('a/r').read()") == "EIO"
+        assert closer("open('a/r').read()") == "EIO" or other("open('a/c').read()") == "lost"
+        assert unlocker("os.read(f, 3)") == b"new"
         assert writer("subprocess.run(['cat', 'a/r'], capture_output=True).stdout") == b""
-        assert b"w\n" in writer("older.communicate(b'')[0]")
+        assert writer("older.communicate(b'')[0]") == b""
         assert other("open('a/w').read()") == "old"
     finally:
         subprocess.run(["umount", "-i", "-l", bound], check=True)
@@ -79,6 +85,7 @@ def test_a_barred_mapping_cannot_change_the_pages_of_the_next_program(cluster):
     assert healthy("f = os.open('shared', os.O_RDWR); m = mmap.mmap(f, 0); m[0] = ord('b')") is None
     barred.begin("m[1] = ord('X')")
     assert barred.process.wait(60) == -signal.SIGBUS
+    assert healthy("m.flush()") == "EIO", "changes through the barred mapping may be lost"
     healthy("m.flush()")
     assert healthy("os.fstat(f).st_ino") == cluster.puppet(2)("os.stat('shared').st_ino")
     assert cluster.puppet(2)("open('shared').read(3)") == "baa"
@@ -158,11 +165,45 @@ def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
     until(lambda: processes.has_died(guardian), "the end of the guardian")
 
 
-def test_a_program_cannot_sync_a_directory_whose_rename_may_be_lost(cluster):
-    renamer, syncer = cluster.puppet(1), cluster.puppet(1)
-    sync = "os.fsync(os.open('.', os.O_RDONLY))"
-    syncer(f"os.mkdir('before'); {sync}")
-    renamer("import threading; t = threading.Thread(target=os.rename, args=('before', 'after')); t.start(); t.join()")
-    cluster.server(1, other_than=cluster.crash(1))
-    assert syncer(sync) is None
-    assert renamer(sync) == "EIO" or "after" in syncer("os.listdir()")
+def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
+    """A change can become durable at any moment, so each attempt is judged by what it has lost."""
+    other = cluster.puppet(2)
+    for attempt in range(ATTEMPTS):
+        script, earlier = cluster.puppet(1, "setsid"), cluster.puppet(1, "setsid")
+        script(f"os.makedirs('{attempt}/before'); {sync(attempt)}")
+        old = cluster.server(1)
+        script(f"subprocess.run(['mv', '{attempt}/before', '{attempt}/after']); os.kill({old.pid}, signal.SIGKILL)")
+        cluster.server(1, other_than=old)
+        if other(f"os.listdir('{attempt}')") == ["before"]:
+            break
+    else:
+        pytest.fail("no crash has lost the change")
+    later = cluster.puppet(1, "setsid")
+    assert script("os.listdir()") == "EIO"
+    assert [later(sync(attempt)), later(sync(attempt)), later(sync("."))] == ["EIO", None, None]
+    assert [earlier(sync(".")), earlier(sync("."))] == ["EIO", None]
+
+
+def sync(path):
+    return f"os.fsync(os.open('{path}', os.O_RDONLY))"
+
+
+def test_a_loop_device_is_named_as_an_opener_and_as_dead(cluster):
+    image, socket = cluster.mount(1) / "image", str(cluster.layout.node(1).socket)
+    cluster.puppet(1)("f = os.open('image', os.O_WRONLY | os.O_CREAT); os.ftruncate(f, 1 << 20); os.fsync(f)")
+    cluster.end_puppets()
+
+    def dead_loops():
+        mounts = cluster.ask(1, "node.state")["condition"]["mounts"]
+        return [loop["device"] for mount in mounts for loop in mount["dead_loops"]]
+
+    device = subprocess.check_output(["losetup", "--find", "--show", image], text=True).strip()
+    try:
+        openers, _ = asyncio.run(find_openers(socket, str(image)))
+        assert [(each.node, each.program) for each in openers if not each.pid] == [(1, device)]
+        assert dead_loops() == []
+        cluster.server(1, other_than=cluster.crash(1))
+        until(lambda: dead_loops() == [device], "the report of the dead loop device")
+    finally:
+        subprocess.run(["losetup", "--detach", device], check=True)
+    until(lambda: not dead_loops(), "the end of that report")

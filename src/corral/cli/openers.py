@@ -17,6 +17,7 @@ from corral.cli.output import json_option, print_json, print_lines, print_table,
 @click.pass_context
 def openers(context: click.Context, path: str, directory: Path, as_json: bool) -> None:
     """Show the processes of all nodes that have the file PATH open, such as the QEMU that runs an image.
+    Loop devices and the NFS server are shown too.
 
     It needs root, and shows at most 16 processes for each mount. Exit status 1 if no process is known."""
     from corral.cli.explain import best_socket, local_cluster
@@ -28,7 +29,8 @@ def openers(context: click.Context, path: str, directory: Path, as_json: bool) -
     if as_json:
         print_json({"path": path, "openers": [each._asdict() for each in found], "not_known": not_known})
     elif found:
-        print_table("", ("node", "name", "pid", "program"), found)
+        rows = [(each.node, each.node_name, each.pid or "-", each.program) for each in found]
+        print_table("", ("node", "name", "pid", "program"), rows)
     else:
         print_lines(f"{path}: no process {'is known to have' if not_known else 'has'} it open")
     for note in not_known:

@@ -146,7 +146,7 @@ class Attachment:
         return "the other mounts to admit this program (`corral status` shows the cause)"
 
     def _changed(self) -> None:
-        self._confirmed = self._filesystem.newest()
+        self._confirmed = self._filesystem.volume.journal.newest
 
     # -- the end
 

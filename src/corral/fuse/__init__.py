@@ -24,10 +24,14 @@ applied.py      the replies to SETATTR and LINK that the kernel has applied
 sizes.py        makes the kernel learn the size of a file
 
 ledger.py       the shared memory that outlives the process of a mount
+stakes.py       records there what a crash would lose, and for whom
 backlog.py      the requests that wait for the next process
 standin.py      serves the connection while a mount has no process after a failure
 victims.py      finds the open files and processes that may have lost data or a lock
 barred.py       decides which requests fail after a failure
+losses.py       the files and sessions whose next sync reports a loss
+processes.py    the tree of processes
+kernelusers.py  the loop devices and the NFS server that use a mount
 waiting.py      the state that a guardian shows
 
 Import from these modules. This one imports none of them, so that a guardian does not load the session.

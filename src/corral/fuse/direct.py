@@ -182,6 +182,7 @@ class DirectLoop:
         self.written = 0  # This counts the writes that the disk has completed.
         self.durable = 0  # A flush of the loop has covered so many of them.
         self.flushing = 0  # So many flushes are under way. Each needs a thread of the kernel, on this processor.
+        self.lost: dict[int, int] = {}  # The session serves the flushes of these files, to report a loss (FUSE-17).
         self.off_because = ""  # This is empty while the loop works.
         self._world: Final = world
         self._now: Final = world.now
@@ -303,7 +304,9 @@ class DirectLoop:
             return False
         slot.converts = False
         if slot.opcode == p.FSYNC:
-            if not grant.is_active or not self._disk.can_flush or not self._granter.needs_only_a_flush(grant):
+            if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
+                return False
+            if not self._granter.needs_only_a_flush(grant):
                 return False
             place = 0
             grant.begin(slot.size)

@@ -29,7 +29,12 @@ STAMP: Final = 16  # A request begins with so many bytes, of which the last eigh
 STAMPS: Final = 256  # The session has the first stamp, and each slot of the direct loop has a further one.
 _STAMPS_AT: Final = 4096
 _TABLES_AT: Final = 8192
-_SHAPES: Final = ((1 << 20, 1), (1 << 16, 3), (1 << 16, 3), (1 << 21, 3), (1 << 24, 3))  # rows, and words in a row
+# These are the rows of each table, and the words in a row. The last five tables have taken the end of the table of
+# nodes, because release a85930e accepts no other size.
+_SHAPES: Final = (
+    (1 << 20, 1), (1 << 16, 3), (1 << 16, 3), (1 << 21, 3), (15 << 20, 3),
+    (1 << 17, 3), (1 << 18, 3), (1 << 19, 3), (1 << 16, 3), (1 << 16, 3),
+)  # fmt: skip
 SIZE: Final = _TABLES_AT + sum(8 * rows * width for rows, width in _SHAPES)  # Only used pages take memory.
 
 # These are the marks of an open file, above its flags.
@@ -39,6 +44,7 @@ RECORD_LOCKED: Final = 1 << 34
 DEAD: Final = 1 << 35  # Its data or its locks may be lost, so all its requests fail.
 FLAGS: Final = DIRECTORY - 1
 
+CLOSED: Final = 1 << 61  # This is added to the transaction of a changed file when a writer has closed it.
 RETIRED: Final = 0  # A node id with this generation names no file any more.
 
 
@@ -107,7 +113,7 @@ class Table:
         if self._free:
             return self._free.pop()
         length = self.words[self._length]
-        if length == self._rows:
+        if length >= self._rows:
             self.words[OVERFLOWED] = 1
             return 0
         self.words[self._length] = length + 1
@@ -119,10 +125,15 @@ class Ledger:
     """The ledger in the file `fd`, or a new one. Its tables are empty until `load`. Raises LedgerError.
 
     requests    the number of a request that waits
-    writers     a process, and the transaction with its last change
-    barred      a process, its start time, and the time of the failure, both in ticks since the boot
+    writers     a process, the transaction with its last change, and the time of its first one
+    barred      a process, its start time, and the time from which its children are barred, in ticks since the boot
     handles     an open file, its node id, and its flags with the marks
     nodes       a node id, its generation, and the kernel's lookups
+    lineage     a process, its start time, and its parent if that is in the same session
+    changed     the inode number of a file whose changes are not durable, its generation, and the transaction
+    lost        the inode number of a file whose next sync reports a loss, and its generation
+    sessions    the number of a session that has not learnt of a loss, plus 1, and the time of that loss
+    loops       the number of a dead loop device, plus 1, and the number of its attachment
     """
 
     def __init__(self, fd: int = -1) -> None:
@@ -139,7 +150,15 @@ class Ledger:
         self.barred: Final = Table(words, 2)
         self.handles: Final = Table(words, 3)
         self.nodes: Final = Table(words, 4)
-        self._tables: Final = (self.requests, self.writers, self.barred, self.handles, self.nodes)
+        self.lineage: Final = Table(words, 5)
+        self.changed: Final = Table(words, 6)
+        self.lost: Final = Table(words, 7)
+        self.sessions: Final = Table(words, 8)
+        self.loops: Final = Table(words, 9)
+        self._tables: Final = [
+            self.requests, self.writers, self.barred, self.handles, self.nodes,
+            self.lineage, self.changed, self.lost, self.sessions, self.loops,
+        ]  # fmt: skip
 
     def load(self) -> None:
         for table in self._tables:

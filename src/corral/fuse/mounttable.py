@@ -17,6 +17,7 @@ class MountEntry(NamedTuple):
     type: str
     source: str
     read_only: bool = False  # for all mounts of this filesystem on the node
+    root: str = "/"  # the directory of the filesystem that a bind mount shows
 
 
 def mounts(table: str = "/proc/self/mountinfo") -> list[MountEntry]:
@@ -44,7 +45,8 @@ def _mountinfo(line: str) -> MountEntry | None:
         return None
     read_only = len(rest) > 2 and "ro" in rest[2].split(",")
     major, minor = map(int, fields[2].split(":"))
-    return MountEntry(major << _MINOR_BITS | minor, unescape(fields[4]), rest[0], unescape(rest[1]), read_only)
+    device, root, path = major << _MINOR_BITS | minor, unescape(fields[3]), unescape(fields[4])
+    return MountEntry(device, path, rest[0], unescape(rest[1]), read_only, root)
 
 
 def unescape(text: str) -> str:

@@ -34,8 +34,9 @@ from corral.base.world import Buffer
 from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
-from corral.fuse.ledger import DIRECTORY, FLAGS, FLOCKED, RECORD_LOCKED, Ledger
-from corral.fuse.writers import Writers
+from corral.fuse.ledger import DIRECTORY, FLAGS, Ledger
+from corral.fuse.losses import report_loss
+from corral.fuse.stakes import HARMLESS, Stakes
 from corral.fuse.xattrs import XattrOperations
 
 Payload: TypeAlias = bytes | Sequence[Buffer]
@@ -59,7 +60,7 @@ class FuseOperations:
 
     def __init__(self, filesystem: Filesystem, setattrs: SetattrReplies, ledger: Ledger) -> None:
         self.filesystem = filesystem
-        self.writers: Final = Writers(ledger)
+        self.stakes: Final = Stakes(ledger)
         self._ledger: Final = ledger
         self._setattrs = setattrs
         self.freezes: freezing.Freezes | None = None
@@ -85,11 +86,30 @@ class FuseOperations:
         ):
             table[opcode] = same
         if isinstance(filesystem, ExtendedAttributes):
-            for opcode, handler in XattrOperations(filesystem, self.writers).handlers.items():
+            for opcode, handler in XattrOperations(filesystem).handlers.items():
                 table[opcode] = handler
         self._temporary: Final = filesystem if isinstance(filesystem, TemporaryFiles) else None
         self._syncing: Final = filesystem if isinstance(filesystem, Syncing) else None
+        self._handlers: Final = list(table)
+        for opcode in range(p.OPCODES):
+            if table[opcode] is not None and opcode not in HARMLESS:
+                table[opcode] = self._with_stake
         self.table: Final = table
+
+    async def _with_stake(self, node: int, head: p.Head, body: Body) -> Payload:
+        """Serves a request that may change something, and records its stake before the reply (FUSE-16)."""
+        handler = self._handlers[head[1]]
+        assert handler is not None
+        payload: Payload = await handler(node, head, body)
+        self.stakes.note_request(head[1], head[6], body)
+        return payload
+
+    def _synced(self, node: int, head: p.Head) -> bytes:
+        """Returns the reply to a sync that has succeeded. Raises EIO if it has to report a loss (FUSE-17)."""
+        self.stakes.note_sync(node)
+        if self._ledger.lost.at or node == ROOT:
+            report_loss(self._ledger, node, head[6])
+        return b""
 
     # --- the kernel's references ---------------------------------------------------------------------------------
 
@@ -98,17 +118,13 @@ class FuseOperations:
             self._count(entry)
         return replies.entry_out(entry)
 
-    def _made(self, head: p.Head, entry: Entry) -> bytes:
-        self.writers.note_change(head[6])
-        return self._entry(entry)
-
     def _count(self, entry: Entry) -> None:
         lookups = self.known[entry.ino] = self.known.get(entry.ino, 0) + 1
         self._ledger.nodes.put(entry.ino, entry.generation, lookups)
 
     def inherit(self) -> None:
         """Takes over the references in the ledger, which an earlier process has given to the kernel."""
-        self._ledger.writers.clear()  # Their changes are durable, or they are barred.
+        self.stakes.inherit()
         self.known.update({node: lookups for node, _, lookups in self._ledger.nodes.rows()})
         for handle, node, flags in self._ledger.handles.rows():
             self._note_open(handle, node, flags & FLAGS, direct=is_direct(flags & FLAGS) and not flags & DIRECTORY)
@@ -161,31 +177,29 @@ class FuseOperations:
 
     async def mknod(self, node: int, head: p.Head, body: Body) -> Payload:
         mode, rdev, umask, _, name = body
-        return self._made(head, await self.filesystem.mknod(node, name, mode, rdev, _caller(head, umask)))
+        return self._entry(await self.filesystem.mknod(node, name, mode, rdev, _caller(head, umask)))
 
     async def mkdir(self, node: int, head: p.Head, body: Body) -> Payload:
         mode, umask, name = body
-        return self._made(head, await self.filesystem.mkdir(node, name, mode, _caller(head, umask)))
+        return self._entry(await self.filesystem.mkdir(node, name, mode, _caller(head, umask)))
 
     async def symlink(self, node: int, head: p.Head, body: Body) -> Payload:
         name, target = body
-        return self._made(head, await self.filesystem.symlink(node, name, target, _caller(head)))
+        return self._entry(await self.filesystem.symlink(node, name, target, _caller(head)))
 
     async def link(self, node: int, head: p.Head, body: Body) -> Payload:
         old_node, name = body
         self._setattrs.named(head[6], old_node)
         entry = await self.filesystem.link(old_node, node, name, _caller(head))
         self._setattrs.made(old_node)
-        return self._made(head, entry)
+        return self._entry(entry)
 
     async def unlink(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.unlink(node, body[0], _caller(head))
-        self.writers.note_change(head[6])
         return b""
 
     async def rmdir(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.rmdir(node, body[0], _caller(head))
-        self.writers.note_change(head[6])
         return b""
 
     async def rename(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -193,7 +207,6 @@ class FuseOperations:
         flags = body[1] if head[1] == p.RENAME2 else 0
         self._setattrs.renaming(head[6], (node, body[-2]), (body[0], body[-1]))
         await self.filesystem.rename(node, body[-2], body[0], body[-1], flags, _caller(head))
-        self.writers.note_change(head[6])
         return b""
 
     async def readlink(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -209,7 +222,6 @@ class FuseOperations:
     async def setattr(self, node: int, head: p.Head, body: Body) -> Payload:
         handle = body[2] if body[0] & p.FATTR_FH else None
         attributes, valid_ns = await self.filesystem.setattr(node, _changes(body), handle, _caller(head))
-        self.writers.note_change(head[6])
         if stat.S_ISREG(attributes.mode):
             self._setattrs.made(node)
         # Older kernels use this reply even if a notification has dropped the attributes in the meantime.
@@ -223,8 +235,7 @@ class FuseOperations:
         if self._syncing is None:
             raise OSError(errno.ENOSYS, "this filesystem has no syncfs")
         await self._syncing.syncfs()
-        self.writers.forget_durable()
-        return b""
+        return self._synced(node, head)
 
     # --- files ---------------------------------------------------------------------------------------------------
 
@@ -245,6 +256,7 @@ class FuseOperations:
         self.opened[handle] = node
 
     def _release(self, node: int, handle: int, flock_owner: int | None) -> Awaitable[None]:
+        self.stakes.note_release(node, handle)
         self.opened.pop(handle, None)
         self._ledger.handles.remove(handle)
         self._direct.pop(handle, None)
@@ -264,7 +276,7 @@ class FuseOperations:
             # Another node has created the file first. ESTALE makes the kernel look up again and open that file, with
             # its permissions.
             raise OSError(errno.ESTALE, "another node has created the file in the meantime") from None
-        return self._made(head, entry) + self._open_out(entry.ino, opened, flags)
+        return self._entry(entry) + self._open_out(entry.ino, opened, flags)
 
     async def tmpfile(self, node: int, head: p.Head, body: Body) -> Payload:
         flags, mode, umask, _, _ = body
@@ -302,8 +314,11 @@ class FuseOperations:
         return replies.write_out(written)
 
     async def flush(self, node: int, head: p.Head, body: Body) -> Payload:
-        self.writers.note_close(head[6], body[0])
+        stakes = self.stakes
+        stakes.note_close(node, body[0], head[6], is_mappable=body[0] in self.mappable)
         await self.filesystem.flush(node, body[0], body[3])
+        if stakes.has_locks(node):
+            stakes.check_locks(node)
         return b""
 
     async def release(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -313,8 +328,7 @@ class FuseOperations:
 
     async def fsync(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.fsync(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
-        self.writers.forget_durable()
-        return b""
+        return self._synced(node, head)
 
     async def fallocate(self, node: int, head: p.Head, body: Body) -> Payload:
         handle, offset, length, mode, _ = body
@@ -352,8 +366,6 @@ class FuseOperations:
         handle, _, command, argument, _, size, request = body
         if (short := command & 0xFFFF) in fileflags.COMMANDS:
             reply = await fileflags.serve(self.filesystem, node, short, request, size, _caller(head))
-            if short in fileflags.SETTING:
-                self.writers.note_change(head[6])
             return replies.ioctl_out(0) + reply
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
@@ -408,8 +420,7 @@ class FuseOperations:
 
     async def fsyncdir(self, node: int, head: p.Head, body: Body) -> Payload:
         await self.filesystem.fsyncdir(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
-        self.writers.forget_durable()
-        return b""
+        return self._synced(node, head)
 
     # --- locks ---------------------------------------------------------------------------------------------------
 
@@ -419,18 +430,17 @@ class FuseOperations:
 
     async def setlk(self, node: int, head: p.Head, body: Body) -> Payload:
         handle, owner, start, end, type_, pid, lk_flags, _ = body
-        await self.filesystem.setlk(
-            node,
-            handle,
-            owner,
-            _lock_range(start, end, type_, pid),
-            wait=head[1] == p.SETLKW,
-            flock=bool(lk_flags & p.LK_FLOCK),
-        )
-        if lk_flags & p.LK_FLOCK:
-            self._ledger.mark(handle, FLOCKED, type_ != F_UNLCK)
-        elif type_ != F_UNLCK:  # Other ranges and owners may be left after an unlock, so this mark stays.
-            self._ledger.mark(handle, RECORD_LOCKED)
+        lock, is_flock, is_held = _lock_range(start, end, type_, pid), bool(lk_flags & p.LK_FLOCK), False
+        try:
+            await self.filesystem.setlk(node, handle, owner, lock, wait=head[1] == p.SETLKW, flock=is_flock)
+            is_held = type_ != F_UNLCK
+        finally:
+            if not is_flock and not is_held:
+                self.stakes.check_locks(node)
+        if is_flock:
+            self.stakes.note_flock(handle, is_held=is_held)
+        elif is_held:
+            self.stakes.note_record_lock(node, handle)
         return b""
 
 

@@ -58,9 +58,9 @@ from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version
 from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.requests import Waiting
+from corral.fuse.stakes import Durability
 from corral.fuse.statistics import Counts, FuseStatistics
 from corral.fuse.window import STALLED_NS, TransferWindow
-from corral.fuse.writers import Durability
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # the session's share of the 5 ms that one turn of the loop may take
@@ -71,7 +71,7 @@ CLOSE_GRACE_S: Final = 30.0  # the time at the end for requests that change some
 ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal; then caches are dropped anyway
 CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
 PASS_POLL_S: Final = 0.001
-DURABLE_S: Final = 0.5  # This is the time between two searches for writers whose changes are durable.
+TIDY_S: Final = 0.5  # This is the time between two searches for processes that the ledger no longer needs.
 RECEIVED_S: Final = 10.0  # the longest wait for the requests that the kernel has queued
 FROZEN_MAX: Final = 1 << 30  # Up to this many bytes of writes can wait for a thaw without blocking other requests.
 THREADS_ASKING: Final = 1024  # Threads may have queued this many requests in addition to the background requests.
@@ -188,16 +188,16 @@ class Session:
         return backlog
 
     def watch_durability(self, durability: Durability) -> None:
-        """Begins to record in the ledger which processes have changes that are not durable. This method repeats every
-        DURABLE_S, and removes the processes whose changes have become durable."""
-        writers = self._operations.writers
-        writers.durability = durability
-        writers.forget_durable()
-        writers.forget_threads()
+        """Begins to record in the ledger what a crash would lose. Call it before `resume`."""
+        self._operations.stakes.watch(durability)
+        self._tidy()
+
+    def _tidy(self) -> None:
+        self._operations.stakes.forget_processes()
         if self.barred is not None and not self.barred.is_needed:
             self.barred = None
         if self._serving:
-            self._loop.call_later(DURABLE_S, self.watch_durability, durability)
+            self._loop.call_later(TIDY_S, self._tidy)
 
     async def run(self) -> None:
         """Returns when the mount has ended and the filesystem is destroyed.
@@ -213,6 +213,7 @@ class Session:
     def serve_directly(self, direct: DirectLoop) -> None:
         """Connects the direct loop, which the session closes."""
         self._direct = self.counts.direct = direct
+        direct.lost = self.ledger.lost.at
 
     @property
     def device(self) -> dev.FuseDevice:

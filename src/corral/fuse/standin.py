@@ -16,12 +16,14 @@ from corral.api.gfs import ROOT
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.backlog import head_of
-from corral.fuse.barred import Barred, ticks_now
+from corral.fuse.barred import Barred
 from corral.fuse.device import FuseDevice
 from corral.fuse.interrupts import Signalled
 from corral.fuse.ledger import Ledger
+from corral.fuse.losses import open_generations, remember_files, remember_sessions
 from corral.fuse.negotiation import FuseLimits
-from corral.fuse.victims import Losses, find_victims, mark_losses
+from corral.fuse.processes import name_of, ticks_now
+from corral.fuse.victims import Losses, Victims, find_victims, mark_losses
 
 HELD_MAX: Final = 1 << 16  # While so many requests wait here, further ones wait in the kernel.
 TURN_REQUESTS: Final = 256
@@ -46,15 +48,9 @@ class StandIn:
 
     async def begin(self, passed: list[bytes], *, has_crashed: bool) -> None:
         """Returns when the kernel has dropped its caches. `passed` has the requests of a restart that has failed."""
-        ledger, since = self._ledger, ticks_now()
-        losses = mark_losses(ledger)
-        self.has_losses = any(losses) or bool(ledger.writers.at)
-        for pid in ledger.writers.at:
-            self.barred.bar(pid, since)
-        ledger.writers.clear()
-        # The search comes before the first error, because a program that gets one may close its files and go on.
-        for pid in await self._find_victims(losses):
-            self.barred.bar(pid, since)
+        ledger = self._ledger
+        # This comes before the first error, because a program that gets one may close its files and go on.
+        await self._count_losses()
         if has_crashed:
             self.fail_unanswered()
         ledger.requests.clear()
@@ -64,6 +60,21 @@ class StandIn:
         self.resume()
         opened = dict.fromkeys(node for _, node, _ in ledger.handles.rows())
         await self._invalidate(0, opened, [ROOT, *(node for node in ledger.nodes.at if node not in opened)])
+
+    async def _count_losses(self) -> None:
+        """Bars the processes that may have lost data or a lock, and records the files that have lost changes."""
+        ledger, since = self._ledger, ticks_now()
+        has_lost_data = remember_files(ledger)
+        generations = open_generations(ledger)
+        losses = mark_losses(ledger)
+        victims = await self._find_victims(losses)
+        for number in victims.mapped & generations.keys():  # Only the kernel knows whether their pages have changed.
+            ledger.lost.put(number, generations[number], 0)
+        if has_lost_data or victims.mapped:
+            remember_sessions(ledger, [process.session for process in victims.processes.values()], ticks_now())
+        self.has_losses = has_lost_data or any(losses)
+        self.barred.bar_victims(victims.holders, victims.processes, since)
+        ledger.writers.clear()
 
     def fail_unanswered(self) -> None:
         """Answers the requests that the dead process has read. They are never carried out again."""
@@ -96,7 +107,7 @@ class StandIn:
         else:
             self._loop.remove_reader(self._device.fd)
 
-    async def _find_victims(self, losses: Losses) -> set[int]:
+    async def _find_victims(self, losses: Losses) -> Victims:
         return await asyncio.to_thread(find_victims, self._connection, losses)
 
     def _drop(self, offset: int, nodes: Iterable[int]) -> Callable[[], bool]:
@@ -163,7 +174,7 @@ class StandIn:
         if opcode == p.SYNCFS:
             return errno.EIO  # Waiting would save nothing, and would hold up every sync(2) of the machine.
         # umount(8) examines the mount point first, and looks into the mount table after an error.
-        return errno.EIO if opcode in (p.GETATTR, p.STATFS) and _name_of(thread) == b"umount" else None
+        return errno.EIO if opcode in (p.GETATTR, p.STATFS) and name_of(thread) == b"umount" else None
 
     def _interrupt(self, unique: int, report: bytes) -> None:
         request = self._held.get(unique)
@@ -190,9 +201,3 @@ class StandIn:
     def _reply(self, unique: int, error: int) -> None:
         with suppress(OSError):  # It has been answered, or the connection has ended.
             self._device.send(replies.error(unique, error))
-
-
-def _name_of(thread: int) -> bytes:
-    with suppress(OSError), open(f"/proc/{thread}/comm", "rb") as file:
-        return file.read().strip()
-    return b""

@@ -12,7 +12,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from corral.api.gfs import INO_MASK
+from corral.fuse.kernelusers import is_nfs_server, nfs_files
 from corral.fuse.ledger import DEAD, FLOCKED, RECORD_LOCKED, RETIRED, Ledger
+from corral.fuse.processes import Process, all_processes
 
 _AT_FDCWD: Final = -100
 _DONT_SYNC: Final = 0x4000
@@ -28,6 +30,15 @@ class Losses(NamedTuple):
 
     written: set[int]
     locked: set[int]
+
+
+class Victims(NamedTuple):
+    """`holders` have one of the lost files open or mapped, and `mapped` has the inode numbers of the mapped ones.
+    `processes` has all processes of the machine."""
+
+    holders: set[int]
+    mapped: set[int]
+    processes: dict[int, Process]
 
 
 def mark_losses(ledger: Ledger) -> Losses:
@@ -50,15 +61,19 @@ def mark_losses(ledger: Ledger) -> Losses:
     return losses
 
 
-def find_victims(connection: int, losses: Losses) -> set[int]:
-    """Returns the processes that have one of these files open for writing, mapped shared, or open with a lock on it.
+def find_victims(connection: int, losses: Losses) -> Victims:
+    """Finds the processes that have one of these files open for writing, mapped shared, or open with a lock on it.
     The kernel does not show which open file has a lock. It blocks, so call it in a thread."""
-    found = set()
-    for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()) if any(losses) else ():
+    victims = Victims(set(), set(), all_processes())
+    for pid in victims.processes if any(losses) else ():
         with suppress(OSError):  # The process has ended, or belongs to another user.
-            if _has_open(pid, connection, losses) or not losses.written.isdisjoint(_mapped(pid, connection)):
-                found.add(pid)
-    return found
+            mapped = losses.written.intersection(_mapped(pid, connection))
+            victims.mapped.update(mapped)
+            if mapped or _has_open(pid, connection, losses):
+                victims.holders.add(pid)
+    if not (losses.written | losses.locked).isdisjoint(nfs_files(connection)):
+        victims.holders.update(pid for pid, process in victims.processes.items() if is_nfs_server(process))
+    return victims
 
 
 def _has_open(pid: int, connection: int, losses: Losses) -> bool:

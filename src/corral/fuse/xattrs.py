@@ -7,16 +7,14 @@ from typing import Any, Final, final
 from corral.api.gfs import Caller, ExtendedAttributes
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.writers import Writers
 
 
 @final
 class XattrOperations:
     """`handlers` has the entries for the table of `FuseOperations`."""
 
-    def __init__(self, filesystem: ExtendedAttributes, writers: Writers) -> None:
+    def __init__(self, filesystem: ExtendedAttributes) -> None:
         self._filesystem: Final = filesystem
-        self._writers: Final = writers
         self.handlers: Final = {
             p.GETXATTR: self._get,
             p.LISTXATTR: self._list,
@@ -41,12 +39,10 @@ class XattrOperations:
         kill_sgid = bool(head[4] if extra is None else extra & p.SETXATTR_ACL_KILL_SGID)
         caller = Caller(head[4], head[5], head[6])
         await self._filesystem.setxattr(node, name, value, flags, caller, kill_sgid=kill_sgid)
-        self._writers.note_change(head[6])
         return b""
 
     async def _remove(self, node: int, head: p.Head, body: tuple[Any, ...]) -> bytes:
         await self._filesystem.removexattr(node, body[0], Caller(head[4], head[5], head[6]))
-        self._writers.note_change(head[6])
         return b""
 
 

@@ -56,6 +56,7 @@ from corral.gfs.discards import Discards
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
+from corral.gfs.durability import Durability
 from corral.gfs.freezing import Freezing, gated
 from corral.gfs.locking.features import PROTECTION, XATTRS
 from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
@@ -123,6 +124,7 @@ class GfsFilesystem:
         self.listing = Listing(self.names)
         self.files = FileOperations(self.names, self.content)
         self.records = RecordLocks(world, volume.locks, slot, volume.graces, lockspace)
+        self.durability = Durability(volume, self.handles, self.records)
         self.flocks = Flocks(world, lockspace, volume.graces)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
@@ -215,24 +217,6 @@ class GfsFilesystem:
     def lost_changes(self) -> bool:
         """True if the mount has withdrawn with changes that were not durable, so they may be lost."""
         return self.volume.withdrawn is not None and not self.volume.journal.all_durable
-
-    def unsynced(self, handle: int) -> int:
-        """Returns the transaction with the last change of an open file, or 0 if its content is safe from a crash of
-        this process."""
-        found = self.handles.by_number.get(handle)
-        if found is None or not found.writable:
-            return 0
-        inode = found.inode
-        has_data = inode.data is not None and not inode.data.is_clean
-        return inode.transaction if has_data or inode.metadata_transaction > self.durable() else 0
-
-    def newest(self) -> int:
-        """Returns the number of the newest journal transaction that contains a change."""
-        return self.volume.journal.newest
-
-    def durable(self) -> int:
-        """Returns the number of the newest journal transaction that is safely on the disk."""
-        return self.volume.journal.durable
 
     # --- recovery ----------------------------------------------------------------------------------------------------
 

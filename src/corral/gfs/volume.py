@@ -114,6 +114,7 @@ class Volume:
         self.root = superblock.root
         self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
+        self.report_change: Callable[[Inode], None] = lambda _inode: None  # See durability.py.
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
         self.handovers = HandOvers(device, slot, self.locks.give_up)
@@ -497,6 +498,9 @@ class Volume:
             inode.metadata_transaction = inode.transaction
             if inode.quota_epoch and inode.quota_blocks != inode.blocks:
                 self.uncharged(inode)
+        if inode.reported_in != inode.transaction and not (times_only and (inode.data is None or inode.data.is_clean)):
+            inode.reported_in = inode.transaction
+            self.report_change(inode)
 
     def touch_group(self, rgrp: Rgrp) -> None:
         """Adds a group that this step has changed to the running transaction, with its changed bitmaps (GFS-48)."""

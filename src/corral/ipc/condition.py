@@ -13,7 +13,7 @@ from corral.ipc.freezes import Freeze
 from corral.ipc.restart import WaitingMount, WaitKind
 
 MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount for its MountReport
-BARRED_MAX: Final = 16  # A mount reports so many of its barred processes.
+BARRED_MAX: Final = 16  # A mount reports so many of its barred processes, and of its dead loop devices.
 
 
 class MountState(StrEnum):
@@ -81,6 +81,13 @@ class SyncKind(StrEnum):
     FSYNC = "fsync"  # Only an fsync of the mount point does it.
 
 
+class DeadLoop(msgspec.Struct, frozen=True):
+    """A loop device that gives errors since a failure of the mount that has its file."""
+
+    device: str
+    file: str
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -111,6 +118,8 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     is_successor: bool = False  # Its process has taken the mount point over from an earlier one.
     losses: str = ""  # Programs have lost data or a lock in this failure, after which the process has taken over.
     sync: str = ""  # This is a SyncKind. It is empty if the mount has not reported one.
+    nfsd_barred: bool = False  # The NFS server of the kernel gets errors until it is restarted.
+    dead_loops: tuple[DeadLoop, ...] = ()
 
     @property
     def shown_state(self) -> str:
@@ -141,6 +150,8 @@ class MountReport(msgspec.Struct, frozen=True):
     is_successor: bool = False
     losses: str = ""
     sync: str = ""
+    nfsd_barred: bool = False
+    dead_loops: tuple[DeadLoop, ...] = ()
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -81,12 +81,13 @@ class NodeWaits(msgspec.Struct):
 
 class FileDetails(msgspec.Struct):
     """The details that one mount knows about an inode. `openers` are the pids that have it open; None: they were not
-    looked for."""
+    looked for. `kernel_users` names the loop devices and the NFS server that have it open."""
 
     group: str
     file: int
     path: str = ""
     openers: list[int] | None = None
+    kernel_users: list[str] = []
 
 
 class NodeDetails(msgspec.Struct):

@@ -11,7 +11,7 @@ import msgspec
 
 from corral.base.causes import ClosedPort, Probation, unpacked
 from corral.base.ids import NodeId
-from corral.base.text import shell_word
+from corral.base.text import shell_word, shell_words
 from corral.base.time import SECOND
 from corral.base.words import count
 from corral.ipc.answers import PackedCause, ServiceWait
@@ -419,6 +419,35 @@ class BarredPrograms(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = "end these programs, and start them again; this lists them"
         return site.step(node, text, f"ps -f -p {','.join(map(str, self.mount.barred))}")
+
+
+class BarredNfsServer(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return (
+            f"the NFS server (nfsd) gets errors in the mount {self.mount.mountpoint} on {site.node(node)}, because its "
+            "clients may have lost data or a lock when that mount failed"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "restart it, so that its clients send their unconfirmed writes again"
+        return site.step(node, text, "systemctl restart nfs-server")
+
+
+class DeadLoopDevices(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        loops = ", ".join(f"{loop.device} ({loop.file})" for loop in self.mount.dead_loops)
+        return (
+            f"loop devices on {site.node(node)} give errors, and lose what is written to them, since the mount "
+            f"{self.mount.mountpoint} has failed: {loops}"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "stop the container or unmount the filesystem on each device, detach it, and set it up again"
+        return site.step(node, text, shell_words(["losetup", "-d", *(loop.device for loop in self.mount.dead_loops)]))
 
 
 class DiskFault(HealthFinding, frozen=True):

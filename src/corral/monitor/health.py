@@ -434,6 +434,10 @@ def _mount(node: NodeId, mount: MountCondition) -> Failed:
         yield CheckCode.MOUNT_RESTARTING, node, findings.MountRestart(mount.filesystem, mount)
     if mount.barred:
         yield CheckCode.PROGRAMS_BARRED, node, findings.BarredPrograms(mount)
+    if mount.nfsd_barred:
+        yield CheckCode.PROGRAMS_BARRED, node, findings.BarredNfsServer(mount)
+    if mount.dead_loops:
+        yield CheckCode.LOOP_DEVICE_DEAD, node, findings.DeadLoopDevices(mount)
     if mount.direct_off:
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
     if mount.discard_error:

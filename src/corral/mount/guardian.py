@@ -217,7 +217,7 @@ class Guardian:
         kills = parse([self._mount.options], sloppy=True).kills
         standin = StandIn(self._orders.fuse, self._mount.connection, self._ledger, kills=kills)
         await asyncio.gather(standin.begin(passed, has_crashed=has_crashed), self._wait_gone(standin, has_crashed))
-        barred = standin.barred.pids()
+        barred = standin.barred.programs()
         names = f"; the processes {', '.join(map(str, barred[:16]))} may have lost data or a lock" * bool(barred)
         log.warning("%s waits for its next process (%s)%s", self._path, reason, names)
 
@@ -227,7 +227,7 @@ class Guardian:
         first, longest = FAILURE_PAUSE_S
         losses = succession.failed(reason).reason if standin.has_losses else ""
         while True:
-            self._show(barred=len(standin.barred.pids()))
+            self._show(barred=len(standin.barred.programs()))
             if self._mount.failures:
                 await asyncio.sleep(min(first * 2 ** min(self._mount.failures - 1, 16), longest))
             await self._wait_for_corrald()

@@ -21,6 +21,7 @@ from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt
 from corral.fuse.direct import DirectLoop
+from corral.fuse.kernelusers import dead_loops, kernel_users
 from corral.fuse.ledger import SERVER
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
@@ -212,9 +213,9 @@ async def _serve(
         session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         hand_over = None
         if cluster is not None and isinstance(native, NativeMount):
+            session.watch_durability(native.filesystem.durability)
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
-            session.watch_durability(native.filesystem)
             _report(mounted, mountpoint, world, native, cluster, direct)
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
@@ -323,6 +324,7 @@ def _report(
     session, answers, participant = mounted.session, native.answers, cluster.participant
     answers.file_uses, answers.requests = session.counts.file_uses, session.waiting
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
+    answers.kernel_users = lambda paths: asyncio.to_thread(kernel_users, mounted.entry.device, paths)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
     assert native.filesystem is not None
     participant.answers[MOUNT_REPORT] = reporter = MountReporter(
@@ -330,7 +332,7 @@ def _report(
     )
     discards = native.filesystem.discards
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
-    reporter.barred = lambda: () if session.barred is None else session.barred.pids()
+    reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kept_for = native.keeper.kept_for
     if cluster.succession is not None:

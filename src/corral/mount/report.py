@@ -9,12 +9,14 @@ import msgspec
 
 from corral.api.gfs import Filesystem, FilesystemUsage
 from corral.base.errors import ClusterError
+from corral.base.text import encodable
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
+from corral.fuse.kernelusers import LoopDevice
 from corral.fuse.ledger import SYNCFS
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
-from corral.ipc.condition import BARRED_MAX, MountReport, SyncKind
+from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, SyncKind
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
@@ -47,7 +49,7 @@ class MountReporter:
         self.freeze: Callable[[], Freeze | None] = lambda: None
         self.direct_off: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
-        self.barred: Callable[[], Iterable[int]] = tuple
+        self.dead_loops: Callable[[], Iterable[LoopDevice]] = tuple
         self.kept_for: Callable[[], Iterable[int]] = tuple
         self.is_successor, self.losses = False, ""
         self.sync = ""
@@ -71,9 +73,12 @@ class MountReporter:
         if self._world.now() >= self._stale_at and (self._reading is None or self._reading.done()):
             self._reading = self._world.spawn(self._read(), "read the free space")
             await asyncio.wait((self._reading,), timeout=READ_SECONDS)
+        barred, loops = self._session.barred, [DeadLoop(each.name, encodable(each.file)) for each in self.dead_loops()]
         report = msgspec.structs.replace(
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
-            barred=tuple(sorted(self.barred())[:BARRED_MAX]), kept_for=tuple(sorted(set(self.kept_for()))),
+            barred=() if barred is None else tuple(barred.programs()[:BARRED_MAX]),
+            nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
+            kept_for=tuple(sorted(set(self.kept_for()))),
             is_successor=self.is_successor, losses=self.losses, sync=self.sync,
         )  # fmt: skip
         return msgspec.to_builtins(report)

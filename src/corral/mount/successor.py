@@ -23,6 +23,7 @@ from corral.base.text import encodable
 from corral.fuse import protocol as p
 from corral.fuse.backlog import head_of, read_backlog
 from corral.fuse.barred import Barred
+from corral.fuse.kernelusers import remember_loops
 from corral.fuse.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
 from corral.fuse.mount import Mount, served
 from corral.fuse.mounttable import SUBTYPE, MountEntry
@@ -109,6 +110,8 @@ class Successor:
             native.keeper.release(self._orders.abandoned)
         self._backlog = await self._ask_for_connection(world)
         ledger.load()
+        if state is None:
+            remember_loops(ledger, self.mount.connection)
         for _, opcode, unique, *_ in map(head_of, self._backlog):
             if opcode != p.INTERRUPT:
                 ledger.requests.add(unique)

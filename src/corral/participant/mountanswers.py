@@ -40,13 +40,14 @@ class DetailsAsked(msgspec.Struct):
 
 @final
 class MountAnswers:
-    """The server of the mount sets `file_uses`, `requests` and `openers`. A program that uses the files without the
-    kernel has none of the three."""
+    """The server of the mount sets `file_uses`, `requests`, `openers` and `kernel_users`. A program that uses the
+    files without the kernel has none of them."""
 
     def __init__(self, group: str, filesystem: GfsFilesystem, follower: FreezeFollower | None = None) -> None:
         self.file_uses: Callable[[int], list[FileUse]] = lambda _limit: []
         self.requests: Callable[[], list[WaitingRequest]] = list
         self.openers: Callable[[Sequence[int]], Awaitable[dict[int, list[int]]]] | None = None
+        self.kernel_users: Callable[[dict[int, bytes]], Awaitable[dict[int, list[str]]]] | None = None
         self.records: RecordWaits | None = None
         self._group: Final = group
         self._follower: Final = follower
@@ -133,8 +134,10 @@ class MountAnswers:
         ino_of = self._volume.kernel.ino_of
         paths = self._paths(asked.files)
         openers = await self.openers(list(map(ino_of, asked.opened))) if self.openers and asked.opened else {}
+        opened = {inode: self._volume.inodes.path_of(ino_of(inode)) for inode in asked.opened}
+        users = await self.kernel_users(opened) if self.kernel_users and opened else {}
         return [
-            FileDetails(self._group, inode, paths.get(inode, ""), openers.get(ino_of(inode)))
+            FileDetails(self._group, inode, paths.get(inode, ""), openers.get(ino_of(inode)), users.get(inode, []))
             for inode in sorted({*asked.files, *asked.opened})
         ]
 

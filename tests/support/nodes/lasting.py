@@ -23,7 +23,7 @@ from corral.fuse.ledger import STAMP, Ledger
 from corral.fuse.negotiation import FuseLimits
 from corral.fuse.session import Session
 from corral.fuse.standin import StandIn
-from corral.fuse.victims import Losses
+from corral.fuse.victims import Losses, Victims
 from corral.sim.kernel import STALL, KernelInode, SimKernel, fail
 from corral.sim.openfiles import OpenFile
 from corral.sim.process import Process
@@ -347,7 +347,11 @@ class BarredCalls(Barred):
             self._ledger.barred.remove(thread)
         return sorted(self._ledger.barred.at)
 
-    def bar(self, thread: int, since: int) -> None:
+    def bar_victims(self, holders: set[int], _processes: Any, _since: int) -> None:
+        for thread in [*self._ledger.writers.at, *sorted(holders)]:
+            self.bar_holder(thread)
+
+    def bar_holder(self, thread: int) -> None:
         if thread in self._kernel.callers:
             self._ledger.barred.put(thread, 0, 0)
 
@@ -368,14 +372,15 @@ class SimStandIn(StandIn):
         self._device = Device(kernel, kernel.process)
         self._kernel = kernel
 
-    async def _find_victims(self, losses: Losses) -> set[int]:
+    async def _find_victims(self, losses: Losses) -> Victims:
         await asyncio.sleep(self._kernel.process.rng.random() / 50)
-        return {
+        holders = {
             thread
             for thread, calls in self._kernel.callers.items()
             for file in calls.files
             if file.inode.ino & INO_MASK in (losses.locked | losses.written if file.writable else losses.locked)
         }
+        return Victims(holders, set(), {})
 
     def _drop(self, offset: int, nodes: Iterable[int]) -> Callable[[], bool]:
         async def drop() -> None:

@@ -178,8 +178,8 @@ class Server:
         session.barred, session.leaves = barred if barred.is_needed else None, self.leave
         self._watch(native, session)
         kernel.server = self
+        session.watch_durability(native.filesystem.durability)
         session.resume(backlog)
-        session.watch_durability(native.filesystem)
         hand_over = self.hand_over_service = HandOver(native.restarting, session, self, GRACE_S)
         hand_over.begun.add_done_callback(lambda _: point.reach("begun"))
         participant.answers[RESTART] = hand_over
@@ -227,6 +227,7 @@ class MountPoint:
         self.ledger.words[MINOR] = p.MINOR
         weakref.finalize(self, self.ledger.close)
         self.failures = 0
+        self.reported: set[tuple[int, object]] = set()  # A sync of each file has failed after so many `failures`.
         self.successor: Server | None = None
         self.at_step: dict[str, Callable[[], None]] = {}
         self.starts_from = 0  # No successor can start before this time, as if the installed version were broken.

@@ -50,6 +50,33 @@ SWAPPED = 2
 Work = list[Callable[[], Coroutine[Any, Any, None]]]
 
 
+class NewCalls(Calls):
+    """The calls of a program that repeats a sync if that reports a loss from before its start."""
+
+    def __init__(self, program: "Program", process: Process) -> None:
+        super().__init__(program.kernel, process)
+        self._program = program
+
+    async def fsync(self, file: OpenFile, *, data_only: bool = False) -> None:
+        await self._sync(file.inode.ino, partial(super().fsync, file, data_only=data_only))
+
+    async def fsync_directory(self, path: bytes | str) -> None:
+        await self._sync(path, partial(super().fsync_directory, path))
+
+    async def _sync(self, file: object, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        point = self._program.point
+        try:
+            await call()
+        except OSError as error:
+            if error.errno != errno.EIO or not 0 < self._program.failures == point.failures:
+                raise
+            if (report := (point.failures, file)) in point.reported:
+                raise Violation(f"FUSE-17 a second sync of {file!r} reports the same loss") from error
+            point.reported.add(report)
+            point.count("losses reported")
+            await call()
+
+
 class Program(mounts.Application):
     """Works until its first error, or until the run ends. Another process then takes its place."""
 
@@ -65,7 +92,7 @@ class Program(mounts.Application):
         self.worked_at = cluster.sim.now
 
     async def main(self, world: World) -> int:
-        self.calls, self.world = Calls(self.kernel, self.point.machine.processes[world.process.me.pid]), world
+        self.calls, self.world = NewCalls(self, self.point.machine.processes[world.process.me.pid]), world
         try:
             while not self.cluster.is_over:
                 await world.rng.choice(self.work())()

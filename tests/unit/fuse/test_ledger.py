@@ -4,18 +4,15 @@ import asyncio
 import os
 import random
 import struct
-import subprocess
-import sys
-import time
 from contextlib import closing
 
 import pytest
 
-from corral.fuse import barred, replies
 from corral.fuse import ledger as ledgers
 from corral.fuse import protocol as p
+from corral.fuse import replies
 from corral.fuse.backlog import head_of, read_backlog, write_backlog
-from corral.fuse.barred import Barred, ticks_now
+from corral.fuse.barred import Barred
 from corral.fuse.errors import LedgerError
 from corral.fuse.ledger import DEAD, FLOCKED, RETIRED, Ledger
 from corral.fuse.victims import mark_losses
@@ -49,6 +46,12 @@ def test_a_table_agrees_with_a_dictionary_also_in_another_process(ledger):
         if rng.random() < 0.02:
             ledger.load()
     assert sorted(seen_by_guardian(ledger).nodes.rows()) == sorted((key, *row) for key, row in model.items())
+
+
+def test_the_tables_of_release_a85930e_have_kept_their_places(ledger):
+    tables = (ledger.requests, ledger.writers, ledger.barred, ledger.handles, ledger.nodes)
+    assert [8 * table._first for table in tables] == [8192, 8396800, 9969664, 11542528, 61874176]
+    assert (ledgers.VERSION, ledgers.SIZE) == (1, 464527360)
 
 
 def test_a_full_table_is_marked_and_harms_no_other(ledger):
@@ -132,43 +135,3 @@ def test_only_files_that_could_be_written_or_had_a_lock_are_dead(ledger):
     assert [refuses(p.FSYNC, 0, (handle, 0, 0)) for handle in (1, 2, 3)] == [False, True, True]
     assert refuses(p.SETATTR, 0, (p.FATTR_FH, 0, 3))
     assert not refuses(p.RELEASE, 0, (3, 0, 0, 0))
-
-
-PARENT = """
-import subprocess, sys
-children = []
-for _ in sys.stdin:
-    children.append(subprocess.Popen(["cat"], stdin=subprocess.PIPE))
-    print(children[-1].pid, flush=True)
-"""
-
-
-def test_a_barred_process_passes_its_errors_to_its_new_children_only(ledger):
-    argv = [sys.executable, "-c", PARENT]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
-
-        def child():
-            parent.stdin.write(b"\n")
-            return int(parent.stdout.readline())
-
-        older, table = child(), Barred(ledger, kills=False)
-        time.sleep(2 / barred.TICKS)
-        table.bar(parent.pid, ticks_now())
-        verdicts = [table.refuses(p.LOOKUP, pid, (b"f",)) for pid in (parent.pid, child(), older, os.getpid())]
-    assert verdicts == [True, True, False, False], "FUSE-15"
-    assert parent.pid not in table.pids()
-
-
-@caught_by("FUSE-15", test_a_barred_process_passes_its_errors_to_its_new_children_only)
-def test_children_are_not_barred(patch):
-    patch.setattr(barred, "ANCESTORS_MAX", 1)
-
-
-def test_a_barred_process_that_has_ended_is_forgotten_before_its_parent_waits(ledger):
-    table = Barred(ledger, kills=False)
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        table.bar(process.pid, ticks_now())
-        assert table.pids() == [process.pid]
-        process.stdin.close()
-        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        assert table.pids() == []

@@ -203,6 +203,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="SUSPENDED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_RESTARTING",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PROGRAMS_BARRED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="LOOP_DEVICE_DEAD",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MOUNT_MISSING",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FENCE_MAY_FAIL",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CONFIG_DIFFERS",severity="warning"}', values: 0x10 1x70}
@@ -393,6 +394,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: PROGRAMS_BARRED}
             exp_annotations:
               summary: Programs of cluster home get errors since a mount has failed, and need a new start
+              description: *health
+      - {eval_time: 11m, alertname: CorralLoopDeviceDead}
+      - eval_time: 75m
+        alertname: CorralLoopDeviceDead
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: LOOP_DEVICE_DEAD}
+            exp_annotations:
+              summary: A loop device in cluster home gives errors since a mount has failed
               description: *health
       - {eval_time: 11m, alertname: CorralMountMissing}
       - eval_time: 75m

@@ -25,6 +25,7 @@ from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import (
     Absence,
+    DeadLoop,
     FileCondition,
     FileState,
     MountReturn,
@@ -143,6 +144,8 @@ FAULTS = [
     ("MOUNT_RESTARTING", mounted(state=MountState.STARTING, waiting=RESTARTING), 2, "corral status"),
     ("MOUNT_RESTARTING", mounted(state=MountState.STARTING, waiting=replace(RESTARTING, **REFUSED)), 2, "tail /log"),
     ("PROGRAMS_BARRED", mounted(barred=(7, 8)), 2, "ps -f -p 7,8"),
+    ("PROGRAMS_BARRED", mounted(nfsd_barred=True), 2, "systemctl restart nfs-server"),
+    ("LOOP_DEVICE_DEAD", mounted(dead_loops=(DeadLoop("/dev/loop3", "/srv/data/a"),)), 2, "losetup -d /dev/loop3"),
     ("MOUNT_WITHDRAWN", mounted(DEAD, state=MountState.WITHDRAWN), 2, "corral gfs mount /dev/sdb /srv/data"),
     ("DISK_SILENT", on_2(disks=[MountDisk("data", 70, "/dev/sdb", waited_ns=6 * SECOND)]), 2, "dmesg | tail -n 40"),
     ("MOUNT_NOT_ANSWERING", mounted(state=MountState.NOT_ANSWERING), 2, "kill -CONT 70"),

@@ -71,6 +71,7 @@ class Inode(ExtentOwner):
         "quota_epoch",
         "rdev",
         "recent",
+        "reported_in",
         "size",
         "transaction",
         "truncated_in",
@@ -117,6 +118,7 @@ class Inode(ExtentOwner):
         self.iopen: Glock | None = None  # held in SH to show other nodes that the file is in use here
         self.transaction = 0  # the newest transaction that has changed the inode
         self.metadata_transaction = 0  # likewise, but changes of times alone do not count; for fdatasync
+        self.reported_in = 0  # the newest transaction whose change of the inode `Volume.report_change` has got
         self.truncated_in = 0  # the newest transaction that cut off a part of a block
         self.content_version = 0  # rises with every change of the content; a read-ahead under way is then dropped
         self.version_at_grant = 0  # the version when this node got the glock

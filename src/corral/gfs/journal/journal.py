@@ -187,6 +187,7 @@ class Journal:
         self.sequence = sequence  # the sequence number of the next commit
         self.position = position  # the place of the next commit in the ring
         self.durable = 0  # number of the newest durable transaction
+        self.report_commit: Callable[[int], None] = lambda _transaction: None
         self.running = Transaction(1)
         self.is_changed = False  # Each change sets this, and commits.py resets it to find a pause.
         self.limit = min(RUNNING_MAX, max(8, ring.blocks // 4))
@@ -516,6 +517,7 @@ class Journal:
         for call in transaction.when_durable:
             call()  # GFS-5
         self.durable = transaction.number
+        self.report_commit(transaction.number)
 
     async def _make_room(self, writes: OrderedWrites, length: int) -> None:
         if length + SPARE > self.ring.blocks - self.used:

@@ -19,7 +19,7 @@ from corral.monitor.snapshot import NotKnown
 class Opener(NamedTuple):
     node: NodeId
     node_name: str
-    pid: int
+    pid: int  # This is 0 for a loop device and for the NFS server of the kernel.
     program: str
 
 
@@ -49,6 +49,7 @@ async def _ask_mounts(corrald: Askable, facts: WaitFacts, space: str, inode: int
             continue
         facts.add_details(node, [], answer)
         found += [Opener(node, name, pid, names.program(node, pid)) for pid in facts.openers_of(space, node, inode)]
+        found += [Opener(node, name, 0, user) for file in answer.files for user in file.kernel_users]
         if sum(file.openers is not None for file in answer.files) < mounts.count(node):
             gaps.append(f"not all processes on {name} are known: a mount could not list them; run `fuser -v` there")
     return found, gaps

@@ -267,6 +267,14 @@ groups:
           summary: Programs of cluster {{ $labels.cluster }} get errors since a mount has failed, and need a new start
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralLoopDeviceDead
+        expr: cluster:corral_health_check:max{code="LOOP_DEVICE_DEAD"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A loop device in cluster {{ $labels.cluster }} gives errors since a mount has failed
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralMountMissing
         expr: cluster:corral_health_check:max{code="MOUNT_MISSING"} > 0
         for: 10m

@@ -5,7 +5,7 @@ One process writes files of this node. Another appends to a log of all nodes, un
 Nothing stays open between two records, and no directory is made, so without a mount every attempt fails.
 
 A process ends at its first error, because a failed mount may have barred it. Its parent, which never uses the
-filesystem, starts the next one.
+filesystem, starts the next one. Each has its own session, so that the parent is not barred in its place.
 """
 
 import contextlib
@@ -86,6 +86,7 @@ def main(directory, node, report):
     def start(kind):
         if pid := os.fork():
             return pid
+        os.setsid()
         run(kind, directory, node, descriptor)
         sys.exit()
 

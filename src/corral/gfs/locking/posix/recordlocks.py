@@ -117,6 +117,15 @@ class RecordLocks:
             return None if kept is None else (ELSEWHERE, kept)
         return found
 
+    def locking_handles(self, number: int) -> set[int]:
+        """Returns the open files through which this node holds locks on a file."""
+        handles: set[int] = set()
+        glock = self._locks.table.glocks.get((PLOCK, number))
+        table: RecordTable | None = None if glock is None else glock.cached
+        for through in table.through.values() if table is not None else ():
+            handles.update(through.owners())
+        return handles
+
     def held(self) -> list[HeldLock]:
         """Returns the locks of this node."""
         found = []

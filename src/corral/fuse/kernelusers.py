@@ -1,0 +1,96 @@
+"""Finds the users of a mount that are not processes: loop devices, and the kernel's NFS server.
+
+The search reads /sys and /proc only, so it never waits for the mount.
+"""
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from corral.fuse.ledger import Ledger
+from corral.fuse.mounttable import MountEntry, mounts
+from corral.fuse.processes import Process, name_of
+
+BLOCK_DEVICES: Final = Path("/sys/block")
+NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")
+NFSD: Final = "nfsd"
+_NFS_STATE: Final = re.compile(rb'superblock: "00:([0-9a-f]+):(\d+)"')
+
+
+class LoopDevice(NamedTuple):
+    number: int
+    attachment: int  # This changes each time the device gets a file.
+    file: str  # This is the path in this mount namespace.
+    inside: str  # This is the path from the root of the filesystem.
+    is_writable: bool
+
+    @property
+    def name(self) -> str:
+        return f"/dev/loop{self.number}"
+
+
+def loop_devices(connection: int) -> list[LoopDevice]:
+    """Returns the loop devices whose files are in the mount with this connection. The kernel shows only the path of a
+    file without a request. So a device is missed if its file has another path in this mount namespace."""
+    attached = [each for each in BLOCK_DEVICES.glob("loop*/loop") if each.parent.name[4:].isdecimal()]
+    table = mounts() if attached else []
+    found = []
+    for directory in attached:
+        with suppress(OSError):  # The device has been detached.
+            file = os.fsdecode((directory / "backing_file").read_bytes()).removesuffix("\n").removesuffix(" (deleted)")
+            mount = _mount_of(file, table)
+            if mount is not None and mount.device == connection:
+                inside = os.path.normpath(os.path.join(mount.root, os.path.relpath(file, mount.path)))
+                is_writable = (directory.parent / "ro").read_text().strip() == "0"
+                found.append(
+                    LoopDevice(int(directory.parent.name[4:]), directory.stat().st_ino, file, inside, is_writable)
+                )
+    return sorted(found)
+
+
+def _mount_of(file: str, table: list[MountEntry]) -> MountEntry | None:
+    above = [mount for mount in reversed(table) if Path(file).is_relative_to(mount.path)]
+    return max(above, key=lambda mount: len(mount.path), default=None)
+
+
+def remember_loops(ledger: Ledger, connection: int) -> None:
+    """Records the loop devices that a failure has left dead, which are all that could write."""
+    ledger.loops.clear()
+    for loop in loop_devices(connection):
+        if loop.is_writable:
+            ledger.loops.put(loop.number + 1, loop.attachment, 0)
+
+
+def dead_loops(ledger: Ledger, connection: int) -> list[LoopDevice]:
+    """Returns the recorded loop devices that have not been detached since, and forgets the others."""
+    attached = loop_devices(connection) if ledger.loops.at else []
+    dead = [loop for loop in attached if ledger.loops.get(loop.number + 1) == (loop.attachment, 0)]
+    for key in set(ledger.loops.at) - {loop.number + 1 for loop in dead}:
+        ledger.loops.remove(key)
+    return dead
+
+
+def nfs_files(connection: int) -> Iterator[int]:
+    """Yields the inode numbers of the files that NFSv4 clients have open. NFSv3 has no open files."""
+    with suppress(OSError):  # Only root may read this.
+        for client in NFS_CLIENTS.iterdir():
+            with suppress(OSError):  # The client has gone.
+                states = _NFS_STATE.findall((client / "states").read_bytes())
+                yield from (int(number) for device, number in states if int(device, 16) == connection)
+
+
+def kernel_users(connection: int, paths: dict[int, bytes]) -> dict[int, list[str]]:
+    """Returns the names of the users of some files. `paths` has the path of each from the root of the filesystem, by
+    its inode number."""
+    loops, exported = loop_devices(connection), set(nfs_files(connection))
+    return {
+        number: [loop.name for loop in loops if os.fsencode(loop.inside) == path] + [NFSD] * (number in exported)
+        for number, path in paths.items()
+    }
+
+
+def is_nfs_server(process: Process) -> bool:
+    return process.is_of_kernel and name_of(process.pid) in (b"nfsd", b"lockd")

@@ -1,0 +1,215 @@
+"""Which real processes are barred or killed after a failure, and which users of the kernel are found."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing, suppress
+from unittest import mock
+
+import pytest
+
+from corral.fuse import barred, kernelusers
+from corral.fuse import protocol as p
+from corral.fuse.barred import Barred
+from corral.fuse.ledger import Ledger
+from corral.fuse.mounttable import MountEntry
+from corral.fuse.processes import PF_KTHREAD, Process, all_processes, read_process, ticks_now
+from corral.fuse.stakes import Durability, Stakes
+from tests.support.plants.beside import caught_by
+from tests.support.real.stories import until
+
+# A process starts a child when it gets SIGUSR1. It then reads from the common pipe whether the child leads a session.
+TREE = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+while True:
+    os.write(1, b"%d\\n" % os.getpid())
+    while True:
+        signal.sigwait([signal.SIGUSR1])
+        order = os.read(0, 1)
+        if not os.fork():
+            break
+    if order == b"s":
+        os.setsid()
+"""
+
+
+class Family:
+    """Processes that start children on command. `root` leads a session."""
+
+    def __init__(self):
+        argv, pipe = [sys.executable, "-SI", "-c", TREE], subprocess.PIPE
+        self._process = subprocess.Popen(argv, stdin=pipe, stdout=pipe, bufsize=0, start_new_session=True)
+        self._pidfds = {}
+        self.root = self._started()
+        self.ledger = Ledger()
+        self.stakes = Stakes(self.ledger)
+        self.stakes.watch(mock.Mock(Durability, pending=lambda: 5))
+
+    def _started(self):
+        pid = int(self._process.stdout.readline())
+        self._pidfds[pid] = os.pidfd_open(pid)
+        return pid
+
+    def child(self, parent, *, new_session=False):
+        self._process.stdin.write(b"s" if new_session else b"c")
+        os.kill(parent, signal.SIGUSR1)
+        return self._started()
+
+    def change_and_end(self, pid, *others):
+        self.stakes.note_request(p.MKDIR, pid, ())
+        self.stakes.forget_processes()
+        for each in (pid, *others):
+            os.kill(each, signal.SIGKILL)
+        until(lambda: all(map(has_ended, (pid, *others))), "the end of the writer")
+
+    def fail(self, *holders, kills=False):
+        """Returns whether a request of a process is refused after the failure, which has a tick of its own."""
+        since = next_tick()
+        table = Barred(self.ledger, kills=kills)
+        table.bar_victims(set(holders), all_processes(), since)
+        return lambda *pids: [table.refuses(p.LOOKUP, pid, (b"f",)) for pid in pids]
+
+    def close(self):
+        for pidfd in self._pidfds.values():
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            os.close(pidfd)
+        self._process.communicate()
+        self.ledger.close()
+
+
+def next_tick():
+    tick = ticks_now() + 1
+    until(lambda: ticks_now() >= tick, "the next tick")
+    return tick
+
+
+def has_ended(pid):
+    return (process := read_process(pid)) is None or process.has_ended
+
+
+@pytest.fixture
+def family():
+    with closing(Family()) as made:
+        yield made
+
+
+def test_all_descendants_of_a_holder_are_barred_also_after_its_end():
+    with closing(Family()) as family:
+        holder, sibling = family.child(family.root), family.child(family.root)
+        older = family.child(holder, new_session=True)
+        grandchild = family.child(older)
+        refused = family.fail(holder)
+        assert refused(holder, family.child(holder), sibling, family.root) == [True, True, False, False], "FUSE-15"
+        os.kill(holder, signal.SIGKILL)
+        until(lambda: has_ended(holder), "the end of the holder")
+        assert refused(older, grandchild, family.child(grandchild)) == [True] * 3, "FUSE-15"
+
+
+@caught_by("FUSE-15", test_all_descendants_of_a_holder_are_barred_also_after_its_end)
+def test_plant_older_children_are_not_collected(patch):
+    patch.setattr(barred, "with_descendants", lambda roots, processes, _left_out: [processes[pid] for pid in roots])
+
+
+@caught_by("FUSE-15", test_all_descendants_of_a_holder_are_barred_also_after_its_end)
+def test_plant_new_children_are_not_barred(patch):
+    patch.setattr(barred, "ANCESTORS_MAX", 1)
+
+
+def test_a_living_writer_is_barred_with_its_new_children_only(family):
+    writer = family.child(family.root)
+    older = family.child(writer)
+    family.stakes.note_request(p.MKDIR, writer, ())
+    assert family.fail()(writer, family.child(writer), older, family.root) == [True, True, False, False]
+
+
+def test_the_nearest_living_ancestor_is_barred_for_a_writer_that_has_ended():
+    with closing(Family()) as family:
+        script = family.child(family.root)
+        subshell, older = family.child(script), family.child(script)
+        family.change_and_end(family.child(subshell), subshell)
+        next_tick()
+        next_command = family.child(script)
+        refused = family.fail()
+        assert refused(script, next_command, older, family.root) == [True, True, False, False], "FUSE-15"
+
+
+@caught_by("FUSE-15", test_the_nearest_living_ancestor_is_barred_for_a_writer_that_has_ended)
+def test_plant_ancestors_are_not_barred(patch):
+    patch.setattr(Barred, "_nearest_living", lambda _self, pid, processes: processes.get(pid))
+
+
+def test_an_ancestor_in_another_session_is_not_barred(family):
+    login = family.child(family.root, new_session=True)
+    family.change_and_end(family.child(login), login)
+    assert family.fail()(family.root) == [False]
+
+
+def test_holders_are_killed_with_their_descendants_and_an_ancestor_never(family):
+    holder, writer = family.child(family.root), family.child(family.root)
+    grandchild = family.child(child := family.child(holder))
+    family.stakes.note_request(p.MKDIR, writer, ())
+    family.change_and_end(family.child(family.root))
+    refused = family.fail(holder, kills=True)
+    until(lambda: all(map(has_ended, (holder, child, grandchild, writer))), "the end of the barred processes")
+    assert refused(family.root) == [True]
+    assert family.child(family.root)
+
+
+def test_a_barred_process_that_has_ended_is_forgotten_before_its_parent_waits():
+    with closing(Ledger()) as ledger, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        table = Barred(ledger, kills=False)
+        table.bar_holder(process.pid)
+        assert table.pids() == [process.pid]
+        process.stdin.close()
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert table.pids() == []
+
+
+def test_one_thread_of_the_nfs_server_bars_all_and_none_is_killed(monkeypatch):
+    first = 1 << 23  # No real process has such a number.
+    names = {first: b"nfsd", first + 1: b"nfsd", first + 2: b"kswapd0"}
+    processes = {pid: Process(pid, 2, 0, 9, PF_KTHREAD, 1) for pid in names}
+    monkeypatch.setattr(kernelusers, "name_of", names.get)
+    monkeypatch.setattr(barred, "read_process", processes.get)
+    with closing(Ledger()) as ledger, mock.patch.object(os, "kill") as kill:
+        ledger.writers.put(first, 5, 0)
+        table = Barred(ledger, kills=True)
+        table.bar_victims(set(), processes, 10)
+        assert (table.pids(), table.programs(), table.has_nfs_server()) == ([first, first + 1], [], True)
+    kill.assert_not_called()
+
+
+def test_loop_devices_and_nfs_clients_are_found_by_their_files(tmp_path, monkeypatch):
+    def attach(number, file, read_only=0):
+        (tmp_path / f"block/loop{number}/loop").mkdir(parents=True)
+        (tmp_path / f"block/loop{number}/loop/backing_file").write_text(file + "\n")
+        (tmp_path / f"block/loop{number}/ro").write_text(f"{read_only}\n")
+
+    table = [
+        MountEntry(47, "/srv/data", "fuse.corral", "a"),
+        MountEntry(47, "/images", "fuse.corral", "a", root="/vm"),
+        MountEntry(48, "/srv/data/tmp", "tmpfs", "b"),
+    ]
+    monkeypatch.setattr(kernelusers, "mounts", lambda: table)
+    monkeypatch.setattr(kernelusers, "BLOCK_DEVICES", tmp_path / "block")
+    monkeypatch.setattr(kernelusers, "NFS_CLIENTS", tmp_path / "clients")
+    for number, file in enumerate(("/srv/data/vm/a", "/images/a (deleted)", "/srv/data/tmp/a", "/srv/database")):
+        attach(number, file)
+    attach(10, "/srv/data/iso", read_only=1)
+    (tmp_path / "clients/3").mkdir(parents=True)
+    state = '- 0x01: {{ type: open, access: rw, deny: --, superblock: "{}", filename: "a", owner: "o" }}\n'
+    (tmp_path / "clients/3/states").write_text(state.format("00:2f:6") + state.format("00:30:7"))
+    assert kernelusers.kernel_users(47, {5: b"/vm/a", 6: b"/iso", 7: b""}) == {
+        5: ["/dev/loop0", "/dev/loop1"],
+        6: ["/dev/loop10", "nfsd"],
+        7: [],
+    }
+    with closing(Ledger()) as ledger:
+        kernelusers.remember_loops(ledger, 47)
+        (tmp_path / "block/loop0").rename(tmp_path / "detached")
+        attach(0, "/srv/data/vm/a")
+        assert [loop.name for loop in kernelusers.dead_loops(ledger, 47)] == ["/dev/loop1"]

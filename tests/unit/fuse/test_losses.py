@@ -1,0 +1,232 @@
+"""What a crash of the mount loses, and which sync reports it. The real handlers serve a filesystem in memory, whose
+clock stands still, so only a sync makes a change durable."""
+
+import errno
+import os
+import subprocess
+from contextlib import closing
+from fcntl import F_RDLCK, F_UNLCK
+from unittest import mock
+
+import pytest
+
+from corral.api.gfs import ROOT
+from corral.fuse import fileflags, losses, operations, replies, stakes
+from corral.fuse import protocol as p
+from corral.fuse.applied import SetattrReplies
+from corral.fuse.ledger import RECORD_LOCKED, Ledger
+from corral.fuse.operations import FuseOperations
+from corral.fuse.processes import ticks_now
+from corral.fuse.victims import mark_losses
+from tests.support.gfs.mounted import Mounted, fails
+from tests.support.plants.beside import caught_by
+
+pytestmark = pytest.mark.interpreted
+BIG = b"x" * 10_000
+
+
+class Server:
+    """A mount point whose process can crash. Its directory `d` has the durable files `old` and `other`."""
+
+    def __init__(self):
+        self.mounted, self.ledger = Mounted(), Ledger()
+        self.mounted.mkdir("d")
+        self._serve()
+        for name in (b"old", b"other"):
+            self.write(name, os.O_CREAT)
+        self.sync()
+        self.sync(b"d")
+
+    def close(self):
+        self.ledger.close()
+
+    def _serve(self):
+        self.operations = FuseOperations(self.mounted.fs, mock.Mock(SetattrReplies), self.ledger)
+        self.operations.stakes.watch(self.mounted.fs.durability)
+        self.operations.inherit()
+
+    def crash(self):
+        if losses.remember_files(self.ledger):
+            losses.remember_sessions(self.ledger, [os.getsid(0)], ticks_now())
+        self.ledger.handles.clear()
+        self.ledger.nodes.clear()
+        self.mounted.crash()
+        self._serve()
+
+    def ask(self, opcode, node, *body, pid=None):
+        head = (0, opcode, 2, node, 0, 0, pid or os.getpid(), 0, 0)
+        return self.mounted.run(self.operations.table[opcode](node, head, body))
+
+    def node(self, *names):
+        node = ROOT
+        for name in names:
+            node = replies.entry_node(self.ask(p.LOOKUP, node, name))
+        return node
+
+    def open(self, name, flags):
+        if flags & os.O_CREAT:
+            created = self.ask(p.CREATE, self.node(b"d"), flags, 0o644, 0, 0, name)
+            return replies.entry_node(created), replies.open_handle(created)
+        node = self.node(b"d", name)
+        return node, replies.open_handle(self.ask(p.OPEN, node, flags, 0))
+
+    def write(self, name, flags=0, *, offset=0, closes=True):
+        node, handle = self.open(name, flags | os.O_WRONLY)
+        self.ask(p.WRITE, node, handle, offset, len(BIG), 0, 0, 0, 0, BIG)
+        if closes:
+            self.ask(p.FLUSH, node, handle, 0, 0, 1)
+            self.ask(p.RELEASE, node, handle, 0, 0, 0)
+        return node, handle
+
+    def sync(self, *names, pid=None):
+        self.ask(p.FSYNC if len(names) == 2 else p.FSYNCDIR, self.node(*names), 0, 0, 0, pid=pid)
+
+    def failing_syncs(self):
+        """Syncs `d` and all files in it, and returns the names for which that fails."""
+        failing = set()
+        for names in ([b"d"], [b"d", b"old"], [b"d", b"other"]):
+            try:
+                self.sync(*names)
+            except OSError as error:
+                failing.add((names[-1], error.errno))
+        assert {code for _, code in failing} <= {errno.EIO}
+        return {name for name, _ in failing}
+
+
+@pytest.fixture
+def server():
+    with closing(Server()) as made:
+        yield made
+
+
+def replace_by_rename(server):
+    server.write(b"new", os.O_CREAT)
+    server.ask(p.RENAME, server.node(b"d"), server.node(b"d"), b"new", b"old")
+
+
+def remove_and_create(server):
+    server.ask(p.UNLINK, server.node(b"d"), b"old")
+    server.write(b"old", os.O_CREAT)
+
+
+def overwrite_after_fdatasync(server):
+    node, handle = server.write(b"old", closes=False)
+    server.ask(p.FSYNC, node, handle, p.FSYNC_DATA_ONLY, 0)
+    server.write(b"old", closes=False)
+
+
+def overwrite_and_fdatasync(server):
+    node, handle = server.write(b"old", closes=False)
+    server.ask(p.FSYNC, node, handle, p.FSYNC_DATA_ONLY, 0)
+
+
+CHANGES = {
+    "overwrite": (lambda server: server.write(b"old"), {b"old"}),
+    "overwrite of an open file": (lambda server: server.write(b"old", closes=False), {b"old"}),
+    "overwrite after fdatasync": (overwrite_after_fdatasync, {b"old"}),
+    "overwrite and fdatasync": (overwrite_and_fdatasync, set()),
+    "direct, closed": (lambda server: server.write(b"old", os.O_DIRECT, offset=1 << 20), {b"old"}),
+    "direct, open": (lambda server: server.write(b"old", os.O_DIRECT, offset=1 << 20, closes=False), set()),
+    "create": (lambda server: server.write(b"new", os.O_CREAT), {b"d"}),
+    "rename": (replace_by_rename, {b"d", b"old"}),
+    "remove and create": (remove_and_create, {b"d", b"old"}),
+    "link": (lambda server: server.ask(p.LINK, server.node(b"d"), server.node(b"d", b"old"), b"new"), {b"d", b"old"}),
+    "read": (lambda server: server.open(b"old", os.O_RDONLY), set()),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_the_next_sync_of_each_file_that_has_lost_a_change_fails(name):
+    change, lost = CHANGES[name]
+    with closing(Server()) as server:
+        change(server)
+        server.crash()
+        server.crash()  # A second failure forgets nothing.
+        assert server.failing_syncs() == lost, "FUSE-17"
+        assert server.failing_syncs() == set()
+
+
+def test_a_replaced_file_reports_its_loss():
+    test_the_next_sync_of_each_file_that_has_lost_a_change_fails("rename")
+
+
+@caught_by("FUSE-17", test_a_replaced_file_reports_its_loss)
+def test_plant_files_forget_their_losses(patch):
+    patch.setattr(losses, "_take_file", lambda *_: False)
+
+
+def test_a_new_file_in_the_block_of_a_lost_one_has_lost_nothing(server):
+    lost, _ = server.write(b"new", os.O_CREAT)
+    server.crash()
+    assert server.write(b"second", os.O_CREAT)[0] == lost
+    server.sync(b"d", b"second")
+
+
+def test_a_sync_of_the_root_fails_once_for_each_session_from_before_the_loss(server):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as earlier:
+        server.write(b"old")
+        assert losses.remember_files(server.ledger)
+        losses.remember_sessions(server.ledger, [os.getsid(0), earlier.pid], ticks_now())
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as later:
+            server.sync(pid=later.pid)
+            server.ledger.sessions.put(later.pid + 1, 1, 0)  # An earlier session has had its number.
+            server.sync(pid=later.pid)
+        for pid in (os.getpid(), earlier.pid):
+            with fails(errno.EIO):
+                server.sync(pid=pid)
+            server.sync(pid=pid)
+
+
+def test_a_crash_that_loses_nothing_fails_no_sync(server):
+    server.write(b"old", closes=False)
+    server.sync(b"d", b"old")
+    server.crash()
+    server.sync()
+    assert server.failing_syncs() == set()
+
+
+def test_a_change_is_at_stake_until_it_is_durable():
+    with closing(Server()) as server:
+        writers, directory = server.ledger.writers, server.node(b"d")
+        assert not writers.at
+        for opcode, *body in ((p.MKDIR, 0o755, 0, b"e"), (p.SETXATTR, 0, None, b"user.a", b"b"), (p.RMDIR, b"e")):
+            server.ask(opcode, directory, *body)
+            assert list(writers.at) == [os.getpid()], "FUSE-16"
+            server.ask(p.IOCTL, directory, 0, 0, fileflags.GET_FLAGS, 0, 0, 4, b"", pid=os.getppid())
+            server.ask(p.GETATTR, directory, 0, 0, 0, pid=os.getppid())
+            server.operations.stakes.forget_processes()
+            assert list(writers.at) == [os.getpid()]
+            assert os.getpid() in server.ledger.lineage.at
+            server.sync(b"d")
+            server.operations.stakes.forget_processes()
+            assert (writers.at, server.ledger.lineage.at, server.ledger.changed.at) == ({}, {}, {})
+
+
+@caught_by("FUSE-16", test_a_change_is_at_stake_until_it_is_durable)
+def test_plant_a_change_counts_as_harmless(patch):
+    patch.setattr(operations, "HARMLESS", stakes.HARMLESS | {p.RMDIR})
+
+
+def test_changes_through_a_mapping_after_the_last_close_are_at_stake(server):
+    node, handle = server.open(b"old", os.O_RDWR)
+    server.ask(p.FLUSH, node, handle, 0, 0, 1)
+    assert not server.ledger.writers.at
+    server.ask(p.WRITE, node, handle, 0, len(BIG), 0, 0, 0, 0, BIG)
+    server.ask(p.RELEASE, node, handle, 0, 0, 0, pid=1 << 30)
+    assert list(server.ledger.writers.at) == [os.getpid()]
+
+
+def test_a_record_lock_is_at_stake_until_its_last_range_is_released(server):
+    (node, first), (_, second) = (server.open(b"old", os.O_RDONLY) for _ in range(2))
+
+    def marked_after(opcode, *body):
+        server.ask(opcode, node, *body)
+        return [handle for handle, _, flags in server.ledger.handles.rows() if flags & RECORD_LOCKED]
+
+    assert marked_after(p.SETLK, first, 7, 0, 9, F_RDLCK, 1, 0, 0) == [first]
+    assert marked_after(p.SETLK, first, 7, 0, 4, F_UNLCK, 0, 0, 0) == [first]
+    assert marked_after(p.SETLK, second, 8, 0, 9, F_UNLCK, 0, 0, 0) == [first]
+    assert marked_after(p.SETLK, second, 7, 0, 9, F_UNLCK, 0, 0, 0) == []
+    assert marked_after(p.SETLK, first, 7, 0, 9, F_RDLCK, 1, 0, 0) == [first]
+    assert marked_after(p.FLUSH, second, 0, 0, 7) == []
+    assert mark_losses(server.ledger) == (set(), set())
