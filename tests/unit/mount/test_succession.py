@@ -38,8 +38,8 @@ def test_the_page_has_every_field_in_its_order():
 
 
 def test_the_page_has_the_tables_of_the_ledger():
-    rows = re.findall(r"^\| \w+ \| 2\^(\d+) \|", PAGE.read_text(), re.MULTILINE)
-    assert [1 << int(each) for each in rows] == [count for count, _ in ledger._SHAPES]
+    rows = re.findall(r"^\| \w+ \| (?:(\d+) \* )?2\^(\d+) \|", PAGE.read_text(), re.MULTILINE)
+    assert [int(factor or 1) << int(power) for factor, power in rows] == [count for count, _ in ledger._SHAPES]
     assert ledger.SIZE == 464_527_360
 
 
