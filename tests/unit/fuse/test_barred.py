@@ -1,4 +1,4 @@
-"""Which real processes are barred or killed after a failure, and which users of the kernel are found."""
+"""Tests the barring and killing of real processes after a failure, and the search for users in the kernel."""
 
 import os
 import signal

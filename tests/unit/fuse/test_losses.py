@@ -1,4 +1,4 @@
-"""What a crash of the mount loses, and which sync reports it. The real handlers serve a filesystem in memory, whose
+"""Tests the losses of a crash, and the syncs that report them. The real handlers serve a filesystem in memory, whose
 clock stands still, so only a sync makes a change durable."""
 
 import errno
