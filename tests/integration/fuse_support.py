@@ -1,6 +1,7 @@
 """Where FUSE tests get their mounts from, and what cleans up after them whatever happens."""
 
 import asyncio
+import errno
 import json
 import os
 import shutil
@@ -9,11 +10,13 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import uvloop
 
+from corral.fuse import notify, probe, replies, sizes
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import FUSERMOUNT, Options, unmount
 from corral.fuse.mounttable import mounted_at
@@ -42,6 +45,22 @@ def mountpoint_in(directory: Path) -> Iterator[Path]:
     while mounted_at(str(path)) is not None:
         unmount(str(path), lazy=True)
     path.rmdir()
+
+
+def without_locking_notifications(patch: pytest.MonkeyPatch) -> None:
+    """Lets INVAL_ENTRY end without the lock of its directory, as Linux 7.0 does for a regular file."""
+    changed = vars(replies) | {"inval_entry": lambda _parent, name: replies.inval_entry(1 << 62, name)}
+    for module in (notify, probe):
+        patch.setattr(module, "replies", SimpleNamespace(**changed))
+
+
+def without_handles(patch: pytest.MonkeyPatch) -> None:
+    """Refuses to open a file by its handle, as the kernel does for an ordinary user."""
+
+    def refuse(*_arguments: int) -> int:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    patch.setattr(sizes, "open_by_handle", refuse)
 
 
 class Server:

@@ -21,7 +21,15 @@ import pytest
 from corral.api.gfs import ROOT
 from corral.fuse import sizes
 from corral.fuse.mount import Mount
-from tests.integration.fuse_support import ended, mountpoint_in, needs_fuse, python, serve
+from tests.integration.fuse_support import (
+    ended,
+    mountpoint_in,
+    needs_fuse,
+    python,
+    serve,
+    without_handles,
+    without_locking_notifications,
+)
 from tests.support.models.memfs import MemoryFilesystem
 
 pytestmark = needs_fuse
@@ -428,17 +436,22 @@ def test_a_thread_is_runnable_from_its_reply_until_it_has_run(mountpoint: Path) 
 @needs_statx
 @needs_two_processors
 @pytest.mark.parametrize(
-    ("request_", "change"),
+    ("request_", "change", "by_handle"),
     [
-        ("setattr", "os.chmod(path, 0o600)"),
-        ("setattr", "open(path, 'wb')"),
-        ("link", "os.link(path, path + '2')"),
+        ("setattr", "os.chmod(path, 0o600)", True),
+        ("setattr", "open(path, 'wb')", True),
+        ("link", "os.link(path, path + '2')", True),
+        ("setattr", "os.chmod(path, 0o600)", False),
     ],
 )
 def test_a_reply_with_a_size_is_waited_for_until_its_caller_has_run(
-    mountpoint: Path, request_: str, change: str
+    mountpoint: Path, request_: str, change: str, by_handle: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller has to run on a processor that another program does not leave."""
+    """The caller has to run on a processor that another program does not leave. INVAL_ENTRY waits for no lock here, as
+    in Linux 7.0, and without handles the mount is like that of an ordinary user."""
+    without_locking_notifications(monkeypatch)
+    if not by_handle:
+        without_handles(monkeypatch)
 
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         filesystem.keep = True

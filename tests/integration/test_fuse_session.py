@@ -365,6 +365,7 @@ AS_NOBODY = """
 import asyncio, concurrent.futures.thread, os, sys
 from corral.fuse.mount import mount
 from corral.fuse.mounttable import mounted_at
+from corral.fuse.probe import probe
 from tests.support.models.memfs import MemoryFilesystem
 path = sys.argv[1]
 if os.stat("/dev/fuse").st_mode & 0o006 == 0o006:
@@ -373,6 +374,7 @@ if os.stat("/dev/fuse").st_mode & 0o006 == 0o006:
 else:  # no udev has opened the device to everybody: only walk the ordinary user's way
     os.geteuid = lambda: 65534
 async def main():
+    assert (barriers := await probe()).by_call, barriers
     async with await mount(MemoryFilesystem, path) as mounted:
         def use():
             with open(path + "/file", "w") as file:

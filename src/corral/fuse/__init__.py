@@ -21,6 +21,8 @@ replies.py      the bytes of replies and notifications
 device.py       the descriptor and the buffers
 notify.py       notifications that drop the kernel's caches, in threads of their own
 applied.py      the replies to SETATTR and LINK that the kernel has applied
+barrier.py      waits for the kernel's lock of a file, by a system call
+probe.py        tests which barriers wait on this kernel
 sizes.py        makes the kernel learn the size of a file
 
 ledger.py       the shared memory that outlives the process of a mount

@@ -9,9 +9,9 @@ and for a COPY_FILE_RANGE, after which it drops the pages of the target.
 The thread holds the file's lock in the kernel (`i_rwsem`) from before the request until it has applied the reply. So a
 reply is applied when another holder has this lock. Two events show that:
 
-    INVAL_ENTRY with a regular file as the directory waits for the lock, and then ends with ENOTDIR.
+    A barrier has passed: a thread of this process has waited for the lock (barrier.py, and `_pass_lock` of notify.py).
     A request arrives from a thread that holds the lock. Such a request may itself wait for the cluster lock, or for a
-        node that waits for it. So the notification alone would make a deadlock.
+        node that waits for it. So the barrier alone would make a deadlock.
 
 A request does not name every file that its thread has locked: UNLINK and RENAME have only names. The kernel has looked
 them up immediately before, because in a cluster it may keep only names of directories. So the last two LOOKUPs of each
@@ -19,9 +19,6 @@ thread are stored. GETATTR is no proof, because only lseek() holds the lock for 
 while it waits here.
 
 A SETATTR costs one entry of a dictionary. Everything else happens only when another node wants the file.
-
-In Linux 6.19 and 7.0 INVAL_ENTRY ends before it takes the lock. There a reply that is applied late can still undo a
-newer size.
 """
 
 import asyncio
@@ -53,22 +50,23 @@ _NONE: Final[Named] = (0, _NOWHERE)
 
 @final
 class SetattrReplies:
-    """The replies that the kernel may not have applied yet. `barrier(node)` sends the notification. `asking(since_ns)`
-    returns the requests that have come since and wait for the filesystem, `is_held(node)` whether a reply to SETATTR
-    for this file may not be sent yet; the session sets both.
+    """The replies that the kernel may not have applied yet. `barrier(node, thread)` completes when the thread of
+    the last reply has released the file's lock. `asking(since_ns)` returns the requests that have come since and wait
+    for the filesystem, `is_held(node)` whether a reply to SETATTR for this file may not be sent yet; the session sets
+    both.
     """
 
-    def __init__(self, barrier: Callable[[int], "asyncio.Future[bool]"]) -> None:
+    def __init__(self, barrier: Callable[[int, int], "asyncio.Future[bool]"]) -> None:
         self.asking: Callable[[int], Iterable[Asking]] = lambda _since_ns: ()
         self.is_held: Callable[[int], bool] = lambda _node: False
         self._barrier = barrier
-        self._made: dict[int, int] = {}  # file -> time of its last reply, until the kernel has applied it
+        self._made: dict[int, tuple[int, int]] = {}  # file -> time and thread of its last reply, until it is applied
         self._named: dict[int, tuple[Named, Named]] = {}  # by thread: the files that it has named last, newest first
         self._waits: dict[int, asyncio.Future[None]] = {}  # file -> the call of `applied` that waits
 
-    def made(self, node: int) -> None:
+    def made(self, node: int, thread: int = 0) -> None:
         """Records a reply. It is called while this node still has the file's cluster lock."""
-        self._made[node] = time.monotonic_ns()
+        self._made[node] = time.monotonic_ns(), thread
 
     def forgotten(self, node: int) -> None:
         """The kernel has no such file any more."""
@@ -104,9 +102,9 @@ class SetattrReplies:
     async def applied(self, node: int) -> None:
         """Waits until the kernel has applied the replies for this file that were made before the call."""
         made = self._made.pop(node, None)
-        if made is None or any(node in self._locked_by(*request) for request in self.asking(made)):
+        if made is None or any(node in self._locked_by(*request) for request in self.asking(made[0])):
             return
-        wait = self._pass(node, self._barrier(node))
+        wait = self._pass(node, self._barrier(node, made[1]))
         while not (await asyncio.wait([wait], timeout=LATE_S))[0]:
             if not self.is_held(node):
                 log.warning(
@@ -129,10 +127,15 @@ class SetattrReplies:
         wait = self._waits[node] = asyncio.get_running_loop().create_future()
 
         def passed(_: object) -> None:
-            barrier.exception()  # marks it as retrieved: an error is counted where it occurs
+            if not barrier.cancelled():
+                barrier.exception()  # marks it as retrieved: an error is counted where it occurs
             self._end(node, wait)
 
+        def ended(_: object) -> None:
+            barrier.cancel()
+
         barrier.add_done_callback(passed)
+        wait.add_done_callback(ended)
         return wait
 
     def _end(self, node: int, wait: "asyncio.Future[None] | None" = None) -> None:

@@ -56,6 +56,12 @@ _MOVE_MOUNT: Final = 429
 _FROM_DESCRIPTOR: Final = 0x4
 _BENEATH: Final = 0x200
 _AT_FDCWD: Final = -100
+_FSOPEN: Final = 430
+_FSCONFIG: Final = 431
+_FSMOUNT: Final = 432
+_FS_CLOEXEC: Final = 1
+_SET_STRING: Final = 1
+_CREATE: Final = 6
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -191,6 +197,38 @@ def why_not_here(path: str) -> str:
     return ""
 
 
+def mount_hidden_file() -> tuple[int, int]:
+    """Mounts a filesystem whose root is a regular file, and which is in no table of mounts. Returns the non-blocking
+    descriptor of its connection, and one of the kind O_PATH for the file. Raises MountError or OSError."""
+    if os.geteuid() != 0:
+        with tempfile.NamedTemporaryFile(prefix="corral-probe-") as place:
+            fd = _mount_by_fusermount(place.name, ["fsname=probe"])
+            try:
+                return fd, os.open(place.name, os.O_PATH | os.O_CLOEXEC)
+            finally:
+                unmount(place.name, lazy=True)
+    with contextlib.ExitStack() as on_error:
+        fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
+        on_error.callback(os.close, fd)
+        context = _system_call(_FSOPEN, b"fuse", _FS_CLOEXEC)
+        try:
+            for key, value in {"fd": fd, "rootmode": 100000, "user_id": os.getuid(), "group_id": os.getgid()}.items():
+                _system_call(_FSCONFIG, context, _SET_STRING, key.encode(), b"%d" % value, 0)
+            _system_call(_FSCONFIG, context, _CREATE, None, None, 0)
+            file = _system_call(_FSMOUNT, context, _FS_CLOEXEC, 0)
+        finally:
+            os.close(context)
+        on_error.pop_all()
+    return fd, file
+
+
+def _system_call(number: int, *arguments: int | bytes | None) -> int:
+    result: int = _libc.syscall(number, *arguments)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
 def _mount_as_root(path: str, options: Options) -> int:
     try:
         fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -297,7 +335,6 @@ def _why_not_mounted(path: str, number: int) -> str:
 
 
 def _mount_as_user(path: str, options: Options) -> int:
-    program = _fusermount("mounting")
     chosen = [
         "ro" if options.read_only else "rw",
         f"fsname={options.source.replace(',', '_')}",
@@ -309,6 +346,11 @@ def _mount_as_user(path: str, options: Options) -> int:
         chosen.append("noexec")
     if options.allow_other:
         chosen.append("allow_other")
+    return _mount_by_fusermount(path, chosen)
+
+
+def _mount_by_fusermount(path: str, chosen: list[str]) -> int:
+    program = _fusermount("mounting")
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with ours, theirs:
         ours.settimeout(FUSERMOUNT_TIMEOUT_S)

@@ -29,6 +29,11 @@ A thread that waits for one inode must not delay the others, so another thread i
 INVAL_INODE of this node, before a lock is demoted here. So each kind of notification has threads of its own. The
 filesystem bounds the number of notifications, because one that was refused here would end the mount.
 
+A barrier waits for the kernel's lock of a file (FUSE-6). It is a system call on the file (barrier.py). If the file
+cannot be reached for that, INVAL_ENTRY with the file as its directory waits for the lock, and ends with ENOTDIR. Some
+kernels from 6.19 to 7.1.3 end it before they take the lock (probe.py). There the scheduler must show that the thread of
+the reply has run, which is an argument about time and no guarantee, so `corral health` reports it.
+
 PRUNE (protocol 7.45, Linux 6.18) drops the names of unused files. INVAL_ENTRY is no substitute on older kernels,
 because it also unmounts what a container has mounted on a file.
 
@@ -50,13 +55,17 @@ from mmap import mmap
 from typing import Final, TypeAlias, final
 
 from corral.api.gfs import REPLY_HELD
+from corral.base.time import MILLISECOND
 from corral.base.world import Buffer
 from corral.fuse import device, replies, sizes
 from corral.fuse.applied import SetattrReplies
+from corral.fuse.barrier import FileBarrier
 from corral.fuse.threads import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
 DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
+LOOK_S: Final = 0.002  # the time between two looks at a thread that has not applied its reply
+PROGRESS_NS: Final = 10 * MILLISECOND  # processor time in which a thread has certainly applied it
 
 # The kernel does not have the entry that it was asked to drop.
 _UNKNOWN: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENOTEMPTY, errno.EBUSY})
@@ -97,6 +106,9 @@ class KernelNotifier:
         )
         self._all_writers = (*self._device_writers, self._learning, self._looking, self._nudging)
         self.setattrs = SetattrReplies(self._pass_lock)
+        self.barrier: Final = FileBarrier()
+        self.entry_waits = False  # A probe has shown that INVAL_ENTRY waits for the lock of a file.
+        self.known: Callable[[int], tuple[int, int] | None] = lambda _node: None  # generation and lookups of a node
         self._attached = False
         self.all_received: Callable[[], Awaitable[None]] | None = None  # set by the session
         self.held_threads: Callable[[], set[int]] = set  # threads whose replies are held; set by the session
@@ -162,7 +174,7 @@ class KernelNotifier:
     async def requests_received(self, ino: int = 0) -> None:
         if self._attached and ino:
             # The kernel holds pages back only while a thread has the lock of their file.
-            await self.setattrs.lock_passed(ino, partial(self._syncing.write, replies.inval_entry(ino, b"/")))
+            await self.setattrs.lock_passed(ino, partial(self._pass_lock, ino, 0, self._syncing))
         if self._attached and self.all_received is not None:
             await self.all_received()
 
@@ -190,9 +202,30 @@ class KernelNotifier:
         if self._attached:
             await self.setattrs.applied(ino)
 
-    def _pass_lock(self, ino: int) -> asyncio.Future[bool]:
-        """Completes when this notification has got the lock of a regular file in the kernel. It has no other effect."""
-        return self._barriers.write(replies.inval_entry(ino, b"/"))
+    def _pass_lock(self, ino: int, thread: int = 0, writers: "_Writers | None" = None) -> asyncio.Future[bool]:
+        """Completes when the kernel's lock of a regular file has been free, which `thread` may hold now. It has no
+        other effect."""
+        return asyncio.ensure_future(self._pass(ino, thread, writers or self._barriers))
+
+    async def _pass(self, ino: int, thread: int, writers: "_Writers") -> bool:
+        place, known = self.place, self.known(ino)
+        if self._attached and place and known and await writers.write(partial(self.barrier.run, place, ino, known[0])):
+            return True
+        if self._attached:
+            await writers.write(replies.inval_entry(ino, b"/"))
+        if thread and not self.entry_waits:
+            await self._has_run(thread)
+        return True
+
+    async def _has_run(self, thread: int) -> None:
+        """Waits until a thread that has got a reply sleeps again, has ended, or has used processor time."""
+        first = 0
+        while (used := (await self.runnable([thread])).get(thread)) is not None:
+            if first <= 0:
+                first = used
+            elif used - first >= PROGRESS_NS:
+                return
+            await asyncio.sleep(LOOK_S)
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
         held = self.held_threads()

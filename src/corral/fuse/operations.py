@@ -191,7 +191,7 @@ class FuseOperations:
         old_node, name = body
         self._setattrs.named(head[6], old_node)
         entry = await self.filesystem.link(old_node, node, name, _caller(head))
-        self._setattrs.made(old_node)
+        self._setattrs.made(old_node, head[6])
         return self._entry(entry)
 
     async def unlink(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -223,7 +223,7 @@ class FuseOperations:
         handle = body[2] if body[0] & p.FATTR_FH else None
         attributes, valid_ns = await self.filesystem.setattr(node, _changes(body), handle, _caller(head))
         if stat.S_ISREG(attributes.mode):
-            self._setattrs.made(node)
+            self._setattrs.made(node, head[6])
         # Older kernels use this reply even if a notification has dropped the attributes in the meantime.
         return replies.attributes_out(attributes, valid_ns if self.dated_setattr else 0)
 
@@ -334,7 +334,7 @@ class FuseOperations:
         handle, offset, length, mode, _ = body
         await self.filesystem.fallocate(node, handle, offset, length, mode)
         if mode & ~FALLOC_KEEP_SIZE:  # The kernel zeroes parts of its pages when it applies this reply.
-            self._setattrs.made(node)
+            self._setattrs.made(node, head[6])
         # The server must clear the setuid bits. The request does not show privileges, so only root keeps them.
         if head[4]:
             await self.filesystem.setattr(node, Changes(kill_suidgid=True), handle, _caller(head))
@@ -354,7 +354,7 @@ class FuseOperations:
             raise OSError(errno.ENOSYS, "this filesystem cannot share blocks")
         self._asked_to_copy = True
         shared = await self._cloning.clone(source, source_offset, target, offset, length, kill_suidgid=bool(head[4]))
-        self._setattrs.made(node)
+        self._setattrs.made(node, head[6])
         return shared
 
     async def lseek(self, node: int, head: p.Head, body: Body) -> Payload:

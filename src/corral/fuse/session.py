@@ -14,8 +14,8 @@ Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
     FUSE-2  The buffer with the data of a WRITE is not read into before its handler has ended.
     FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, which reports no state of the filesystem,
-            and that to a SYNCFS with nothing to do. Held replies are sent in order, or become EIO by `withdraw` (see
-            heldreplies.py).
+            those of barrier.py, and that to a SYNCFS with nothing to do. Held replies are sent in order, or become EIO
+            by `withdraw` (see heldreplies.py).
     FUSE-4  Lookups and handles of a reply that the kernel did not accept are returned to the filesystem.
     FUSE-5  This thread never writes notifications (see notify.py).
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
@@ -121,6 +121,8 @@ class Session:
         notifier.setattrs.is_held = self._holds_setattr
         notifier.all_received = self._all_received
         notifier.held_threads = self._held_threads
+        notifier.known = self.ledger.nodes.get
+        self._barrier_threads: Final = notifier.barrier.threads
         self._table = self._operations.table
         self._serving = True
         self._reading = False
@@ -382,6 +384,10 @@ class Session:
         body = p.decode(opcode, length - 8 * head[7], device.header, device.data)
         if body is None:
             self._undecodable(opcode, unique, node)
+            return
+        if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _UNANSWERED:
+            error, payload = self.notifier.barrier.reply(opcode, head[6])
+            self._send(unique, opcode, node, error, payload)  # FUSE-18
             return
         handler = self._table[opcode]
         if handler is None or not self._minor:

@@ -94,23 +94,36 @@ def _learn(file: int) -> None:
 def _open(mountpoint: str, ino: int, generation: int, path: bytes) -> int:
     directory = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        handle = _FILE_HANDLE.pack(*_NODE_AND_GENERATION, ino >> 32, ino & _HALF, generation & _HALF)
-        file: int = _libc.open_by_handle_at(directory, handle, os.O_PATH | os.O_CLOEXEC)
-        if file >= 0:
-            return file
-        number = ctypes.get_errno()
-        if number not in (errno.EPERM, errno.ENOSYS) or not path.startswith(b"/"):
-            raise _failure(number)
+        return open_by_handle(directory, ino, generation)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.ENOSYS) or not path.startswith(b"/"):
+            raise
         return os.open(path.lstrip(b"/"), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     finally:
         os.close(directory)
 
 
+def open_by_handle(directory: int, node: int, generation: int) -> int:
+    """Returns a descriptor of the kind O_PATH for a file in the mount of `directory`. Raises OSError."""
+    handle = _FILE_HANDLE.pack(*_NODE_AND_GENERATION, node >> 32, node & _HALF, generation & _HALF)
+    file: int = _libc.open_by_handle_at(directory, handle, os.O_PATH | os.O_CLOEXEC)
+    if file < 0:
+        raise _failure(ctypes.get_errno())
+    return file
+
+
 def _statx(file: int, sync: int) -> FoundSize:
+    return FoundSize(*_STATX.unpack_from(statx(file, sync)))
+
+
+def statx(file: int, sync: int = _DONT_SYNC) -> bytes:
+    """Returns the struct statx of an open file. By default it causes no request."""
+    if not hasattr(_libc, "statx"):
+        raise _failure(errno.ENOSYS)
     found = ctypes.create_string_buffer(_STATX_LENGTH)
     if _libc.statx(file, b"", _AT_EMPTY_PATH | sync, _STATX_SIZE, found) != 0:
         raise _failure(ctypes.get_errno())
-    return FoundSize(*_STATX.unpack_from(found))
+    return found.raw
 
 
 def _failure(number: int) -> OSError:

@@ -109,6 +109,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     spare_bytes: int | None = None  # A grow to the end of this node's device would add this space.
     direct_off: str = ""  # This says why the direct loop has been switched off.
     discard_error: str = ""  # The option `discard` has met this error, and no discard has succeeded since.
+    kernel_lack: str = ""  # This says why the mount cannot wait for the kernel's lock of a file.
     returns: MountReturn | None = None  # This is set if the mount is dead and will be mounted again.
     freeze: Freeze | None = None  # The changes of the mount wait for the end of this freeze.
     waiting: WaitingMount | None = None  # This is set while the process `guardian` keeps the mount point.
@@ -145,6 +146,7 @@ class MountReport(msgspec.Struct, frozen=True):
     freeze: Freeze | None = None
     direct_off: str = ""
     discard_error: str = ""
+    kernel_lack: str = ""
     barred: tuple[int, ...] = ()
     kept_for: tuple[NodeId, ...] = ()
     is_successor: bool = False

@@ -509,6 +509,22 @@ class LinkFault(HealthFinding, frozen=True):
         return NextStep(text, site.corral(site.asked, "cman", "links"))
 
 
+class KernelLack(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return (
+            f"if {site.node(node)} is overloaded, programs can see an old size of a file in {self.mount.mountpoint} "
+            f"that another node extends, because {self.mount.kernel_lack}"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = (
+            "mount it again as root, or start another kernel, such as Linux 6.18 or 7.1.4; this shows the present one"
+        )
+        return site.step(node, text, "uname -r")
+
+
 class DiscardFailure(HealthFinding, frozen=True):
     mount: MountCondition
 

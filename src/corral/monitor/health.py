@@ -438,6 +438,8 @@ def _mount(node: NodeId, mount: MountCondition) -> Failed:
         yield CheckCode.PROGRAMS_BARRED, node, findings.BarredNfsServer(mount)
     if mount.dead_loops:
         yield CheckCode.LOOP_DEVICE_DEAD, node, findings.DeadLoopDevices(mount)
+    if mount.kernel_lack:
+        yield CheckCode.KERNEL_LACKS_LOCK, node, findings.KernelLack(mount)
     if mount.direct_off:
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
     if mount.discard_error:

@@ -26,6 +26,7 @@ from corral.fuse.ledger import SERVER
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
 from corral.fuse.notify import KernelNotifier
+from corral.fuse.probe import Barriers, probe
 from corral.fuse.pump import RealPump, fastest_calls
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
@@ -199,6 +200,7 @@ async def _serve(
     mounted: Mount | None = None
     guard: Guard | None = None
     try:
+        barriers = None if cluster is None else await probe()
         mounted = await _mount(world, native, cluster, device, mountpoint, options)
         session = mounted.session
         assert native.filesystem is not None
@@ -212,11 +214,12 @@ async def _serve(
         take_name(mounted.entry.device)
         session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         hand_over = None
-        if cluster is not None and isinstance(native, NativeMount):
+        if cluster is not None and barriers is not None and isinstance(native, NativeMount):
+            _use_barriers(barriers, session.notifier)
             session.watch_durability(native.filesystem.durability)
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
-            _report(mounted, mountpoint, world, native, cluster, direct)
+            _report(mounted, mountpoint, world, native, cluster, direct, barriers)
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
             )
@@ -312,6 +315,18 @@ def _serve_directly(world: RealWorld, session: Session, native: AnyMount, disk: 
     return direct
 
 
+def _use_barriers(barriers: Barriers, notifier: KernelNotifier) -> None:
+    notifier.entry_waits = barriers.by_notification
+    if lack := barriers.lack():
+        log.warning(
+            "%s; on an overloaded node, programs can see an old size of a file that another node extends; `corral "
+            "health` has the next step",
+            lack,
+        )
+    elif barriers.untested:
+        log.info("the kernel's locks of files could not be tested: %s", barriers.untested)
+
+
 def _report(
     mounted: Mount,
     mountpoint: str,
@@ -319,6 +334,7 @@ def _report(
     native: NativeMount,
     cluster: InCluster,
     direct: DirectLoop | None,
+    barriers: Barriers,
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     session, answers, participant = mounted.session, native.answers, cluster.participant
@@ -334,6 +350,7 @@ def _report(
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
     reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
+    reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
     reporter.kept_for = native.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

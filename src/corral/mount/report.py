@@ -50,6 +50,7 @@ class MountReporter:
         self.direct_off: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
         self.dead_loops: Callable[[], Iterable[LoopDevice]] = tuple
+        self.kernel_lack: Callable[[], str] = str
         self.kept_for: Callable[[], Iterable[int]] = tuple
         self.is_successor, self.losses = False, ""
         self.sync = ""
@@ -79,7 +80,7 @@ class MountReporter:
             barred=() if barred is None else tuple(barred.programs()[:BARRED_MAX]),
             nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
             kept_for=tuple(sorted(set(self.kept_for()))),
-            is_successor=self.is_successor, losses=self.losses, sync=self.sync,
+            is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

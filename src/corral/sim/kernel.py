@@ -37,7 +37,8 @@ WRITE is sent, and are not locked: they can be read, changed through a mapping a
 locked until the answer, shared by LOOKUP and exclusively by requests that change names; INVAL_ENTRY takes this lock
 exclusively. So a handler that awaits the wrong notification before it answers hangs here, as it would with a real
 kernel. A file has such a lock too. A system call that writes the file, changes its attributes, syncs it, gives it a
-name or takes one from it, or seeks its end, holds the lock until its caller has run.
+name or takes one from it, or seeks its end, holds the lock until its caller has run. No notification waits for it:
+as in Linux 6.19 to 7.1.3, INVAL_ENTRY ends at once if its directory is a regular file.
 
 System calls and notifications run in the kernel (`in_kernel`): they end, and release their locks, even if the calling
 process dies. As in the real FUSE session, a handler is started outside any task, and continues in a task if it does not
@@ -557,7 +558,7 @@ class SimKernel:
     async def _invalidate_entry(self, parent: int, name: bytes) -> None:
         await self._notify()
         inode = self.inodes.get(parent)
-        if inode is not None and not self.withdrawn:
+        if inode is not None and not self.withdrawn and not stat.S_ISREG(inode.attributes.mode):
             async with inode.names.held(exclusive=True):
                 self.forget_name(inode, name)
                 self.outdate(inode)
@@ -567,7 +568,7 @@ class SimKernel:
             await self.in_kernel(self.copies_written(self.inodes[ino]))
 
     async def setattr_applied(self, ino: int) -> None:
-        """Waits for the replies to SETATTR as fuse/applied.py does: a notification waits for the file's lock. A request
+        """Waits for the replies to SETATTR as fuse/applied.py does: a system call waits for the file's lock. A request
         whose caller holds this lock proves the same, and may itself wait for the cluster lock that the server is about
         to give up."""
         inode = self.inodes.get(ino)

@@ -53,7 +53,7 @@ from corral.recipes import Counter, RateLimit
 from corral.recipes.ledger import Ledger
 from corral.recipes.replica import Replica
 from corral.sim.harness import Body
-from corral.sim.kernel import SimKernel
+from corral.sim.kernel import KernelInode, SimKernel
 from tests.support.nodes import (
     changes,
     clients,
@@ -316,6 +316,16 @@ def give_up_before_replies_apply(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SimKernel, "setattr_applied", setattr_applied)
 
 
+def a_notification_is_the_barrier(patch: pytest.MonkeyPatch) -> None:
+    """INVAL_ENTRY is taken to wait for the lock of a file, which it does only on some kernels."""
+
+    async def pass_lock(self: SimKernel, inode: KernelInode) -> None:
+        await self._invalidate_entry(inode.ino, b"/")
+        inode.confirm()
+
+    patch.setattr(SimKernel, "_pass_lock", pass_lock)
+
+
 def written_sizes_are_believed(patch: pytest.MonkeyPatch) -> None:
     """The kernel is taken to have the size after a write as soon as the reply is made."""
     right = KernelView.extension_sent
@@ -490,6 +500,7 @@ PLANTS = (
     Plant(answers_are_enough, ("SIM-13",), mounts.calm_lines, 2),
     Plant(truncations_are_like_other_changes, ("SIM-13",), mounts.calm_lines, 1),
     Plant(short_replies_are_enough, ("SIM-16",), mounts.calm_polls, 2),
+    Plant(a_notification_is_the_barrier, ("SIM-13",), mounts.calm_lines, 3),
     Plant(give_up_before_replies_apply, ("SIM-13",), mounts.calm_lines, 3),
     Plant(written_sizes_are_believed, ("GFS-26",), mount_views.calm_stripes),
     Plant(only_opens_keep_a_file, ("GFS-27",), mount_views.calm_trees),

@@ -24,7 +24,7 @@ class Rig:
         self.replies = SetattrReplies(self.barrier)
         self.replies.asking = self.requests
 
-    def barrier(self, node: int) -> asyncio.Future[bool]:
+    def barrier(self, node: int, thread: int) -> asyncio.Future[bool]:
         self.barriers.append(asyncio.get_running_loop().create_future())
         return self.barriers[-1]
 

@@ -49,7 +49,7 @@ def test_a_waiting_copy_shows_that_the_lock_of_its_target_has_passed() -> None:
         filesystem = Sharing()
         async with Kernel(filesystem) as kernel:
             setattrs = kernel.session.notifier.setattrs
-            setattrs._barrier = lambda _node: asyncio.get_running_loop().create_future()
+            setattrs._barrier = lambda _node, _thread: asyncio.get_running_loop().create_future()
             for node in (SOURCE, TARGET):
                 setattrs.made(node)
             waits = [asyncio.create_task(setattrs.applied(node)) for node in (SOURCE, TARGET)]

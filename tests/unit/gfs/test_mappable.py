@@ -26,7 +26,7 @@ HEAD = (0, 0, 1, 0, 1000, 100, 1, 0, 0)
 )
 def test_a_file_is_mappable_for_both_while_it_is_open_for_reading_and_writing(flags: int, *, mappable: bool) -> None:
     m = Mounted(journal_blocks=64)
-    operations = FuseOperations(m.fs, SetattrReplies(lambda _node: Future()), Ledger())
+    operations = FuseOperations(m.fs, SetattrReplies(lambda _node, _thread: Future()), Ledger())
     m.write("file", b"data")
     node = m.ino("file")
     inode = m.volume.inodes.known(node)

@@ -213,6 +213,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="LONG_WAIT",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DIRECT_IO_SLOW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="KERNEL_LACKS_LOCK",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DISCARD_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DOWN",severity="warning"}', values: 0x10 1x70}
@@ -490,6 +491,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: LINK_DOWN}
             exp_annotations:
               summary: One of the networks between the nodes of cluster home has failed
+              description: *health
+      - {eval_time: 11m, alertname: CorralKernelLacksLock}
+      - eval_time: 75m
+        alertname: CorralKernelLacksLock
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: KERNEL_LACKS_LOCK}
+            exp_annotations:
+              summary: A mount of cluster home cannot wait for the kernel's lock of a file
               description: *health
       - {eval_time: 11m, alertname: CorralDiscardFailed}
       - eval_time: 75m

@@ -152,6 +152,7 @@ FAULTS = [
     ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True), 2, "mount /srv/data"),
     ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True, mountpoint="/a\nb"), 2, r"mount $'/a\012b'"),
     ("FILESYSTEM_DAMAGED", mounted(damaged_blocks=1), 2, "corral gfs fsck /dev/sdb"),
+    ("KERNEL_LACKS_LOCK", mounted(kernel_lack="the mount cannot open its files by handle"), 2, "uname -r"),
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("FILESYSTEM_FULL", mounted(free_bytes=0), None, "du -xhd 1 /srv/data | sort -h"),
