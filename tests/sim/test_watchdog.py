@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from corral.api.fence_config import Device, Method, NodeFencing, manual_fencing
 from corral.base.causes import FenceWatchdog
 from corral.base.errors import ConfigurationError
+from corral.base.hostfiles import MountedDisk
 from corral.base.time import SECOND
 from corral.cman import recovery
 from corral.node import watchdog
@@ -227,6 +228,20 @@ def test_a_node_whose_watchdog_is_unfit_may_not_write(defect, value, sentence):
         assert not cluster.oracle.nodes[1].fencing.watch.problems
 
     harness.run(1, body)
+
+
+def test_a_mounted_disk_beyond_the_reset_fails_the_check():
+    async def story(sim, cluster):
+        node = cluster.oracle.nodes[3]
+        for local in node.supervisor.locals.values():
+            local.disks.append(MountedDisk("/dev/vdb", 1))
+        await corrald(sim).call(node.fencing.check())
+        cluster.watchdogs[3].beyond_reset = "this is a virtual machine"
+        with pytest.raises(ConfigurationError, match="cannot guard /dev/vdb, because this is a virtual machine"):
+            await corrald(sim).call(node.fencing.check())
+        assert node.fencing.watch.problems, "FENCE-29"
+
+    run(story)
 
 
 @pytest.mark.slow

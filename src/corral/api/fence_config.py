@@ -259,11 +259,12 @@ def manual_fencing(nodes: Collection[NodeId]) -> FenceConfig:
     )
 
 
-def reservation_fencing(nodes: Collection[NodeId], disk: str = "") -> FenceConfig:
+def reservation_fencing(nodes: Collection[NodeId], disk: str = "", *, reset: bool = False) -> FenceConfig:
     """Returns the configuration that fences by keys on every mounted disk, and on the unit named `disk`."""
     method = Method("key", ["disk"])
+    parameters = ({"disk": disk} if disk else {}) | ({"reset": "1"} if reset else {})
     return FenceConfig(
-        devices=[Device("disk", RESERVATIONS, {"disk": disk} if disk else {}, limit=0)],
+        devices=[Device("disk", RESERVATIONS, parameters, limit=0)],
         nodes={node: NodeFencing([method]) for node in sorted(nodes)},
     )
 

@@ -55,6 +55,10 @@ class MachineControl(Protocol):
         """Returns why this watchdog cannot be used, with the next step, or "" if no reason is known. It does not open
         the device."""
 
+    async def beyond_reset(self, device_number: int) -> str:
+        """Returns why a write to this block device can land after a reset, with the next step, or "" if no reason is
+        known. Raises OSError."""
+
     def open_watchdog(self, device: str) -> Watchdog:
         """Starts the timer. Raises OSError, also if a process has the device open."""
 

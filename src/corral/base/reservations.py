@@ -6,6 +6,7 @@ are always allowed. Only a path that has a key can remove another key, so of two
 exactly one succeeds.
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
@@ -85,6 +86,26 @@ class Unit(Protocol):
 
     async def clear(self, path: str, key: int) -> None:
         """Removes all keys and the reservation."""
+
+
+async def split_keys(unit: Unit, paths: Sequence[str]) -> str:
+    """Returns a sentence if two paths show different keys or reservations, otherwise "" (FENCE-30). A difference counts
+    only if two rounds of reads have the same results, because other hosts change keys meanwhile. Raises OSError."""
+
+    async def read_all() -> list[tuple[frozenset[int], Reservation]]:
+        lists = [await unit.read(path) for path in paths]
+        return [(frozenset(each.keys), each.reservation) for each in lists]
+
+    if len(paths) < 2:
+        return ""
+    found = await read_all()
+    other = next((path for path, each in zip(paths, found, strict=True) if each != found[0]), None)
+    if other is None or await read_all() != found:
+        return ""
+    return (
+        f"the disk {unit.name} shows different keys or reservations on the paths {paths[0]} and {other}, so its "
+        "controllers do not share them, and a fenced host could write through one of them"
+    )
 
 
 class Units(Protocol):

@@ -26,7 +26,7 @@ from corral.deploy import agents, choice, edits
 from corral.deploy import units as unit
 from corral.deploy.archives import make
 from corral.deploy.firewall import default_ports, firewall_lines
-from corral.deploy.host import Action, act
+from corral.deploy.host import Action, UnitReport, act
 from corral.deploy.ssh.survey import Asked
 from corral.node.config import (
     PROVIDERS,
@@ -220,19 +220,21 @@ def _fenced_by(wanted: tuple[str, ...], config: ClusterConfig, device: str | Non
         return config
     if len(wanted) > 1:
         raise click.UsageError("a choice among several methods needs --ssh; give --fence-by one of them")
-    (method,), disk = wanted, ""
+    (method,) = wanted
+    units: list[UnitReport] = []
     reason = choice.ruled_out(method, config)
     if method == RESERVATIONS and not reason:
         if device is None:
             raise click.UsageError("--fence-by reservations needs --device, on a machine that has the shared disk")
         report = act(device, [Action("look")])
-        reason = report.failure or report.no_reservations
-        disk = min((each.name for each in report.units), default="")
-        for line in choice.foreign_keys(device, report.units, "a node"):
+        if report.unshared:
+            raise ConfigurationError(f"{device} cannot be shared: {report.unshared}")
+        reason, units = report.failure or report.no_reservations, report.units
+        for line in (*choice.foreign_keys(device, units, "a node"), *choice.forgetful(units)):
             tell(line)
     if reason:
         raise ConfigurationError(f"fencing by {method} is not possible: {reason}")
-    return choice.with_fencing(config, choice.fencing_by(method, config.node_ids, disk))
+    return choice.with_fencing(config, choice.fencing_by(method, config.node_ids, units))
 
 
 def _roll_out(

@@ -71,9 +71,10 @@ def method_of(fence: FenceConfig) -> str:
     return next((method for method in METHODS if agents == {method}), "")
 
 
-def fencing_by(method: str, nodes: Sequence[NodeId], disk: str = "") -> FenceConfig:
+def fencing_by(method: str, nodes: Sequence[NodeId], units: Sequence[UnitReport] = ()) -> FenceConfig:
     if method == RESERVATIONS:
-        return reservation_fencing(nodes, disk)
+        disk = min((unit.name for unit in units), default="")
+        return reservation_fencing(nodes, disk, reset=not all(unit.persistent for unit in units))
     return watchdog_fencing(nodes) if method == WATCHDOG else manual_fencing(nodes)
 
 
@@ -96,6 +97,16 @@ def foreign_keys(device: str, units: Sequence[UnitReport], node: str) -> Iterato
             yield (
                 f"{device} has keys of another cluster or program on {unit.name}, such as {unit.keys[0]:#x}. Make sure "
                 f"that nothing uses that disk, then run on {node}: corral fence clear {device}"
+            )
+
+
+def forgetful(units: Sequence[UnitReport]) -> Iterator[str]:
+    for unit in units:
+        if not unit.persistent:
+            yield (
+                f"The disk {unit.name} forgets its keys when its target restarts, and would then accept the queued "
+                "writes of a fenced node. So `reset` is set: a fenced node resets its machine "
+                "(docs/guide/fencing-disk.md)"
             )
 
 
@@ -135,8 +146,11 @@ class Choice:
 
     async def look(self, size: int, *, keeps_filesystem: bool) -> None:
         """Examines the nodes and changes nothing. `size` is the size of the device. Raises ClusterError if the disk may
-        have another user, or if no wanted method is possible."""
+        have another user or cannot be shared, or if no wanted method is possible."""
         self._reports = await self._ask({node: [Action("look")] for node in self._config.node_ids})
+        unshared = self._reasons({node: report.unshared for node, report in self._reports.items()})
+        if unshared and len(self._reports) > 1:
+            raise ClusterError(f"{self._device} cannot be shared: {unshared}")
         for method in self._wanted:
             if obstacle := ruled_out(method, self._config) or self._obstacle(method, size):
                 self._obstacles[method] = obstacle
@@ -151,8 +165,7 @@ class Choice:
         notes: list[str] = []
         for method in self._wanted:
             if method not in self._obstacles:
-                disk = min((unit.name for unit in self._reports[self._first].units), default="")
-                fence = fencing_by(method, self._config.node_ids, disk)
+                fence = fencing_by(method, self._config.node_ids, self._reports[self._first].units)
                 return Chosen(with_fencing(self._config, fence), [*notes, *self._warnings(method)])
             notes.append(f"Fencing by {method} is not possible: {self._obstacles[method]}")
         if notes:
@@ -245,6 +258,8 @@ class Choice:
 
     def _warnings(self, method: str) -> Iterator[str]:
         soft = [self._name(node) for node, report in self._reports.items() if report.soft_watchdog]
+        if method == RESERVATIONS:
+            yield from forgetful(self._reports[self._first].units)
         if method == WATCHDOG and soft:
             yield (
                 f"The watchdog of {', '.join(soft)} is softdog, which cannot reset a kernel that hangs, and which must "

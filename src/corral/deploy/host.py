@@ -17,8 +17,8 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.tools.inuse import read_signs
-from corral.real import watchdog
-from corral.real.blockdevices import attribute, device_number
+from corral.real import layers, watchdog
+from corral.real.blockdevices import SYSFS, attribute, device_at, device_number
 from corral.real.reservations import RealUnit, RealUnits, trial
 from corral.real.world import RealWorld
 
@@ -37,13 +37,15 @@ class Action(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UnitReport(msgspec.Struct, frozen=True):
-    """The state of one unit. `keys` omits trial keys. `leftover` is set if an interrupted trial has left some."""
+    """The state of one unit. `keys` omits trial keys. `leftover` is set if an interrupted trial has left some.
+    `persistent`: the unit can keep its keys over a restart."""
 
     name: Text
     size: int
     keys: list[int] = []
     reserved: bool = False
     leftover: bool = False
+    persistent: bool = True
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -56,6 +58,7 @@ class Report(msgspec.Struct, frozen=True):
     soft_watchdog: bool = False
     units: list[UnitReport] = []
     is_open: bool = False  # the device has a filesystem that was not unmounted
+    unshared: Text = ""  # a layer of the device keeps data on this host, or that could not be ruled out
 
 
 def act(device: str, actions: Sequence[Action]) -> Report:
@@ -63,9 +66,21 @@ def act(device: str, actions: Sequence[Action]) -> Report:
     if [action.name for action in actions] != ["look"]:
         return asyncio.run(reported(_try(device, actions)))
     report = asyncio.run(reported(_look(device))) if device else Report()
+    number = device_number(device)
     return msgspec.structs.replace(
-        report, no_watchdog=watchdog.why_unusable(), soft_watchdog=watchdog.identity() == watchdog.SOFTDOG
+        report,
+        no_watchdog=watchdog.why_unusable() or layers.beyond_reset(number, SYSFS),
+        soft_watchdog=watchdog.identity() == watchdog.SOFTDOG,
+        unshared=_unshared(number) if number else "",
     )
+
+
+def _unshared(number: int) -> str:
+    try:
+        reason = layers.host_state(SYSFS, device_at(SYSFS, number))
+    except OSError as error:
+        return f"its layers cannot be examined, because {_reason(error)}"
+    return reason and f"{reason}: {layers.PLAIN_LAYERS}"
 
 
 async def reported(work: Awaitable[Report]) -> Report:
@@ -100,7 +115,8 @@ async def look_at_units(units: Sequence[RealUnit]) -> Report:
                 )
             )
             for path in await unit.paths():
-                await unit.capabilities(path)
+                if not (await unit.capabilities(path)).persistent:
+                    reports[-1] = msgspec.structs.replace(reports[-1], persistent=False)
         except Unsupported as error:
             reason = reason or _reason(error)
     return Report(no_reservations=reason, units=reports)

@@ -148,6 +148,11 @@ class Keeper:
         self._having = set()
         self._refused |= refused
 
+    @property
+    def tested_paths(self) -> list[str]:
+        """The paths that had this node's key when they were tested last."""
+        return sorted(self._having)
+
     def give_up_key(self) -> None:
         """Notes that this node changes its key itself, so that the loss is not taken for a fence."""
         self.ready = self._had_key = False

@@ -145,7 +145,23 @@ class Feeder:
     # -- problems
 
     async def _problem_of(self, node: NodeId) -> str:
-        return (await self._why_unusable() or self._unfit or self._stuck_on) if node == self._host.node else ""
+        if node != self._host.node:
+            return ""
+        return await self._why_unusable() or self._unfit or self._stuck_on or await self._unguarded_disk()
+
+    async def _unguarded_disk(self) -> str:
+        """Returns why the watchdog cannot guard the disk of a writer (FENCE-29). The writer is admitted all the same,
+        because earlier versions have admitted it."""
+        if self._settings is None or self._machine is None:
+            return ""
+        for disk in sorted({disk for local in self._writers() for disk in local.disks}):
+            try:
+                reason = await self._machine.beyond_reset(disk.number)
+            except OSError as error:
+                reason = f"that disk cannot be examined ({_text(error)}); try again"
+            if reason:
+                return f"the watchdog cannot guard {disk.path}, because {reason}"
+        return ""
 
     async def _why_unusable(self) -> str:
         if self._settings is None:

@@ -21,18 +21,23 @@ from corral.base.machine import WATCHDOG_DEVICE, WatchdogNote, WriterNote
 from corral.base.text import printable
 from corral.real import interfaces
 from corral.real.atomic import write_file
+from corral.real.layers import beyond_reset
+from corral.real.reservations.device import FROM_KERNEL, TO_KERNEL, request
 from corral.real.workers import Workers
 
-GET_SUPPORT: Final = 0x80285700
-SET_OPTIONS: Final = 0x80045704
-KEEP_ALIVE: Final = 0x80045705
-SET_TIMEOUT: Final = 0xC0045706
-GET_TIMEOUT: Final = 0x80045707
-DISABLE_CARD: Final = 0x0001
-MAGIC_CLOSE: Final = 0x0100  # the timer goes on when the device is closed, unless "V" was written before
-ALARM_ONLY: Final = 0x0400
 SUPPORT: Final = struct.Struct("=II32s")
 INT: Final = struct.Struct("=i")
+GET_SUPPORT: Final = request(FROM_KERNEL, "W", 0, SUPPORT.size)
+SET_OPTIONS: Final = request(FROM_KERNEL, "W", 4, INT.size)
+KEEP_ALIVE: Final = request(FROM_KERNEL, "W", 5, INT.size)
+SET_TIMEOUT: Final = request(FROM_KERNEL | TO_KERNEL, "W", 6, INT.size)
+GET_TIMEOUT: Final = request(FROM_KERNEL, "W", 7, INT.size)
+SET_PRETIMEOUT: Final = request(FROM_KERNEL | TO_KERNEL, "W", 8, INT.size)
+GET_PRETIMEOUT: Final = request(FROM_KERNEL, "W", 9, INT.size)
+DISABLE_CARD: Final = 0x0001
+MAGIC_CLOSE: Final = 0x0100  # the timer goes on when the device is closed, unless "V" was written before
+PRETIMEOUT: Final = 0x0200  # the device acts some seconds before its timeout; hpwdt then panics the kernel
+ALARM_ONLY: Final = 0x0400
 RESTART: Final = 0x01234567  # of reboot(2)
 
 SOFTDOG: Final = "Software Watchdog"
@@ -114,7 +119,16 @@ class RealWatchdog:
             raise OSError(errno.EOPNOTSUPP, "its driver does not promise to keep it running when corrald is killed")
         with suppress(OSError):  # A device with a fixed timeout refuses this, and reports its own.
             self._ask(SET_TIMEOUT, seconds)
+        if options & PRETIMEOUT:
+            self._end_pretimeout()
         return self._ask(GET_TIMEOUT)
+
+    def _end_pretimeout(self) -> None:
+        """Gives the writers the whole second half of the timeout to end (FENCE-22)."""
+        with suppress(OSError):
+            self._ask(SET_PRETIMEOUT, 0)
+        if early := self._ask(GET_PRETIMEOUT):
+            raise OSError(errno.EOPNOTSUPP, f"it acts {early} s before its timeout, and that pretimeout stays on")
 
     def feed(self) -> None:
         self._ask(KEEP_ALIVE)
@@ -131,8 +145,8 @@ class RealWatchdog:
     def abandon(self) -> None:
         os.close(self._descriptor)
 
-    def _ask(self, request: int, value: int = 0) -> int:
-        answer: int = INT.unpack(fcntl.ioctl(self._descriptor, request, INT.pack(value)))[0]
+    def _ask(self, number: int, value: int = 0) -> int:
+        answer: int = INT.unpack(fcntl.ioctl(self._descriptor, number, INT.pack(value)))[0]
         return answer
 
 
@@ -148,6 +162,10 @@ class RealMachine:
 
     async def why_unusable(self, device: str) -> str:
         reason: str = await self._workers.submit(why_unusable, device)
+        return reason
+
+    async def beyond_reset(self, device_number: int) -> str:
+        reason: str = await self._workers.submit(beyond_reset, device_number)
         return reason
 
     def open_watchdog(self, device: str) -> RealWatchdog:

@@ -29,6 +29,7 @@ class SimWatchdog:
         self.shortest = 1
         self.holder = ""
         self.nowayout = False
+        self.beyond_reset = ""  # why the machine's writes can land after a reset
         self.resets = 0
         self.seconds = 60
         self.note: WatchdogNote | None = None
@@ -114,6 +115,9 @@ class SimControl:
 
     async def why_unusable(self, device: str) -> str:
         return f"{self._device.holder} holds the watchdog {device}" if self._device.holder else ""
+
+    async def beyond_reset(self, device_number: int) -> str:
+        return self._device.beyond_reset
 
     def open_watchdog(self, device: str) -> OpenWatchdog:
         self._process.check_alive()

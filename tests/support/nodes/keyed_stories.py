@@ -7,6 +7,7 @@ import msgspec
 from corral.base.reservations import Conflict
 from corral.base.time import SECOND
 from corral.fence.key import Key
+from corral.node.keys.watch import DOUBT_NS
 from corral.sim.disk import DiskWrite, Outage
 from corral.sim.registrations import Login
 from corral.sim.units import HeldWrites, LostKeys, PathFault
@@ -148,6 +149,25 @@ async def the_key_0_is_reported(sim):
     cut(cluster, "n3")
     await run_for(cluster, 4)
     assert "the key 0" in cluster.node(1).fencing.watch.problems[0]
+
+
+async def paths_with_different_keys_are_reported(sim):
+    cluster = await started(sim, 3, KeyedLocks)
+    (watch,) = cluster.node(2).keys.table.watches.values()
+    read = watch._unit.read
+
+    async def read_from_two_controllers(path):
+        found = await read(path)
+        return found._replace(keys=(*found.keys, 77)) if path == "path1" else found
+
+    watch._unit.read = read_from_two_controllers
+    watch._doubted_at -= DOUBT_NS
+    await run_for(cluster, 3)
+    assert "on the paths path0 and path1" in cluster.node(2).fencing.watch.problems[0], "FENCE-30"
+    watch._unit.read = read
+    watch._doubted_at -= DOUBT_NS
+    await run_for(cluster, 3)
+    assert not cluster.node(2).fencing.watch.problems
 
 
 async def a_path_that_refuses_its_key_is_reported(sim):
@@ -407,6 +427,7 @@ STORIES = (
     a_taken_key_ends_the_mount,
     a_foreign_key_is_reported_and_goes_with_a_fence,
     the_key_0_is_reported,
+    paths_with_different_keys_are_reported,
     a_path_that_refuses_its_key_is_reported,
     the_disk_of_another_cluster_is_refused,
     a_filesystem_waits_for_its_own_disk,

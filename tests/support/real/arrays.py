@@ -44,7 +44,8 @@ def require(condition, code=None):
 
 class Lun:
     """A unit. A login is one path of a SCSI host, or a whole NVMe host. `lacks` may contain "reservations", "aptpl",
-    "all registrants", "abort", "enforcement" and "extended report"."""
+    "all registrants", "abort", "enforcement", "extended report", "whole length" (as LIO before 2018) and "do not
+    retry" (as SPDK)."""
 
     def __init__(self, serial=1, *, nvme=False, lacks=()):
         self.nvme, self.lacks = nvme, set(lacks)
@@ -124,6 +125,8 @@ class Lun:
         body = b"".join(key.to_bytes(8) for key in self.keys.values())
         if command[1] == 1:
             body = bytes(13) + bytes([SCSI_TYPES[self.kind], 0, 0]) if self.kind else b""
+        if "whole length" in self.lacks:
+            body = body[: int.from_bytes(command[7:9]) - 8]
         return (struct.pack(">II", self.generation, len(body)) + body)[: int.from_bytes(command[7:9])]
 
     def report(self, extended):
@@ -280,7 +283,7 @@ class Path:
                 case _:
                     raise AssertionError((opcode, dword10, keys))
         except Refused as refusal:
-            return 0x4083 if refusal.code is None else 0x4002
+            return 0x4083 if refusal.code is None else 0x2 if "do not retry" in lun.lacks else 0x4002
         return 0
 
 

@@ -13,8 +13,11 @@ from corral.base.errors import ClusterError
 from corral.base.reservations import Unsupported
 from corral.deploy import host
 from corral.deploy.choice import METHODS, Choice, method_of
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig
+from corral.node.config import ClusterConfig, CmanTable, NodeConfig, parse
+from corral.node.configtext import dumps
+from corral.real.reservations.commands import Capabilities
 from corral.sim.registrations import Login, Registrations
+from tests.support.real.arrays import Host
 
 SIZE = 1 << 30
 FOREIGN = 0xABC
@@ -51,6 +54,7 @@ class Seen:
             raise Unsupported("it has no reservations")
         if self.lun.flaw == "dead path" and (self.node, path) == (2, "b"):
             raise OSError(EIO, "path b is down")
+        return Capabilities(persistent=self.lun.flaw != "forgets", all_registrants=True)
 
     async def read(self, path):
         return self.lun.read()
@@ -161,6 +165,39 @@ def test_the_watchdog_needs_three_nodes_and_a_free_device_on_each(site):
     assert site.choose() == "watchdog"
     assert "The watchdog of n2 is softdog" in site.notes
     assert site.choose(wanted=("reservations", "manual")) == "manual"
+
+
+def test_a_fenced_node_resets_if_the_disk_forgets_its_keys(site):
+    assert site.choose() == "reservations"
+    assert not site.config.fence.reservations.reset
+    site.luns = [Lun(flaw="forgets")]
+    assert site.choose() == "reservations"
+    assert parse(dumps(site.config), "cluster.toml").fence.reservations.reset
+    assert "naa.1 forgets its keys" in site.notes
+
+
+@pytest.mark.parametrize("wanted", [METHODS, ("manual",), ()])
+def test_a_layer_with_state_on_a_host_is_refused_with_any_fencing(site, wanted):
+    """DISK-10"""
+    site.looks = {2: {"unshared": "/dev/md0 is a software RAID"}}
+    with pytest.raises(ClusterError, match="/dev/lun cannot be shared: on n2: /dev/md0 is a software RAID"):
+        site.choose(wanted=wanted)
+    assert site.luns[0].changes == 0
+    site.looks = {1: site.looks[2]}
+    assert site.choose(nodes=1) == "manual"
+
+
+def test_the_look_of_a_node_reports_its_layers(tmp_path, monkeypatch):
+    machine = Host(tmp_path / "sys")
+    machine.add_device("vda", parent="pci0/virtio2/block")
+    number = machine.add_device("md0", {"md/level": "raid1"}, ["vda"])
+    monkeypatch.setattr(host, "SYSFS", machine.sysfs)
+    monkeypatch.setattr(host, "RealUnits", machine.units)
+    monkeypatch.setattr(host, "device_number", lambda _path: number)
+    monkeypatch.setattr(host.watchdog, "why_unusable", str)
+    report = host.act("/dev/lun", [host.Action("look")])
+    assert "/dev/md0 is a software RAID" in report.unshared
+    assert "a write to /dev/vda that waits in the hypervisor" in report.no_watchdog
 
 
 def test_every_unit_is_tried_and_one_decides(site):

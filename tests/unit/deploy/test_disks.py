@@ -99,6 +99,14 @@ def seen(paths=("/dev/sda",), keeps=False):
     return DiskOfNode(list(paths), keeps, TAG)
 
 
+def test_a_mirror_and_separate_keys_are_errors(site):
+    site.number = site.host.add_device("md0", {"md/level": "raid1"}, ["dm-9002"])
+    assert site.complaints() == {"LAYERS": "error"}
+    other = site.host.paths["/dev/sdzzzb"].lun = Lun()
+    other.keys["node"] = OTHER
+    assert site.complaints() == {"LAYERS": "error", "SAME_KEYS": "error"}
+
+
 def test_a_good_device_has_no_complaints_and_is_not_changed(site):
     assert site.complaints() == {}
     assert re.search(r"^2 unknown, \d+ ok$", site.run("gfs", "check-device").stdout, re.MULTILINE)

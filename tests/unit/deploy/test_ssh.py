@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from corral.base.errors import ClusterError
 from corral.cli.init import destination_of
 from corral.cli.main import main
-from corral.deploy.ssh import checks, disk, rollout, steps
+from corral.deploy.ssh import checks, disk, rollout, steps, wheels
 from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.probe import Meeting
@@ -259,6 +259,18 @@ def test_compiled_packages_go_to_machines_that_can_run_them() -> None:
     assert not Platform((3, 11), "x86_64", "2.9").takes_from(here)
     assert not Platform((3, 13), "x86_64", "2.41").takes_from(here)
     assert not Platform((3, 11), "aarch64", "2.36").takes_from(here)
+
+
+def test_a_corral_without_pip_uses_that_of_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wheels, "find_spec", lambda _name: None)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    other = Platform((3, 99), "x86_64", "2.41")
+    with pytest.raises(ClusterError, match="apt install python3-pip"):
+        wheels.pack(other, tmp_path / "wheels.tar")
+    (tmp_path / "pip3").write_text('#!/bin/sh\necho "no index for $1" >&2; exit 1\n')
+    (tmp_path / "pip3").chmod(0o755)
+    with pytest.raises(ClusterError, match="cannot be downloaded: no index for download"):
+        wheels.pack(other, tmp_path / "wheels.tar")
 
 
 def test_the_running_corral_becomes_a_wheel(tmp_path: Path) -> None:

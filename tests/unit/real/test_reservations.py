@@ -5,13 +5,15 @@ import asyncio
 import errno
 import os
 import threading
+from unittest.mock import AsyncMock
 
 import pytest
 
-from corral.base.reservations import Conflict, KeyList, Reservation, Unsupported
+from corral.base.reservations import Conflict, KeyList, Reservation, Unsupported, split_keys
 from corral.real.reservations import device, inventory, trial
 from corral.real.reservations.units import WAITING_MAX
 from corral.real.reservations.users import used_devices
+from tests.support.plants.beside import caught_by
 from tests.support.real import arrays
 from tests.support.real.arrays import Host, Lun, processes  # noqa: F401
 
@@ -321,6 +323,58 @@ def test_the_trial_writes_through_no_path_to_a_passive_controller(tmp_path):
             await trial.expect_writes(a)
 
     asyncio.run(body())
+
+
+def test_the_trial_fails_on_controllers_with_separate_keys_and_cleans_both(tmp_path):
+    """FENCE-30. The second controller is passive, so no write of the trial reaches it."""
+    controllers, host = (Lun(), Lun()), Host(tmp_path)
+    paths = [host.connect(each) for each in controllers]
+    host.set({f"block/{os.path.basename(paths[1])}/device/access_state": "standby"})
+
+    async def body():
+        (unit,) = await host.units().below(host.paths[paths[0]].number)
+        await trial.join(unit, trial.key(1))
+        with pytest.raises(Unsupported, match="controllers do not share them"):
+            await trial.reserve(unit, trial.key(1))
+        await trial.clean_up(unit)
+
+    asyncio.run(body())
+    assert [(each.keys, each.kind) for each in controllers] == [({}, 0)] * 2
+
+
+@caught_by("FENCE-30", test_the_trial_fails_on_controllers_with_separate_keys_and_cleans_both)
+def test_only_the_first_path_is_read(patch):
+    patch.setattr(trial, "split_keys", AsyncMock(return_value=""))
+
+
+def test_a_key_that_appears_between_the_reads_of_two_paths_is_no_difference(tmp_path):
+    lun = Lun()
+
+    async def body(unit, _path, _disk):
+        read = unit.read
+
+        async def read_and_register(path):
+            found = await read(path)
+            lun.keys["other"] = 77
+            return found
+
+        unit.read = read_and_register
+        return await split_keys(unit, await unit.paths())
+
+    assert on_unit(tmp_path, lun, body) == ""
+
+
+@pytest.mark.parametrize("count", [61, 62, 64, 124, 300])
+def test_all_keys_are_read_from_a_target_that_counts_only_those_that_fit(tmp_path, count):
+    lun = Lun(lacks=["whole length"])
+    lun.keys = {login: login + 1 for login in range(count)}
+    assert len(on_unit(tmp_path, lun, lambda unit, path, _disk: unit.read(path)).keys) == count
+
+
+@pytest.mark.parametrize("lack", ["aptpl", "abort"])
+def test_a_refusal_without_the_advice_not_to_retry_is_no_broken_path(tmp_path, lack):
+    with pytest.raises(Unsupported):
+        asyncio.run(whole_trial(tmp_path, Lun(nvme=True, lacks=[lack, "do not retry"])))
 
 
 def test_the_trial_leaves_a_unit_with_keys_alone(tmp_path):

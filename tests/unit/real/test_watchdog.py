@@ -1,12 +1,15 @@
 """The look at a watchdog without opening it, in a tree of plain files, and the note of corrald."""
 
 import asyncio
+import errno
+import fcntl
+import struct
 
 import pytest
 
 from corral.base.machine import WatchdogNote, WriterNote
 from corral.base.world import ProcessId
-from corral.real.watchdog import SOFTDOG, RealMachine, identity, why_unusable
+from corral.real.watchdog import SOFTDOG, RealMachine, RealWatchdog, identity, why_unusable
 
 
 @pytest.fixture
@@ -52,6 +55,30 @@ def test_other_reasons_name_the_next_step(root):
     assert "is not a watchdog" in why_unusable("/dev/sda", root)
     (root / "sys/class/watchdog/watchdog0/nowayout").write_text("1\n")
     assert "nowayout=0" in why_unusable("/dev/watchdog", root)
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_a_pretimeout_is_turned_off_or_the_device_is_refused(root, monkeypatch, is_fixed):
+    """The driver acts as hpwdt. The numbers are those of linux/watchdog.h on x86 and ARM."""
+    values = {0x80045707: 30, 0x80045709: 9}
+
+    def ioctl(_descriptor, number, argument):
+        if number == 0x80285700:
+            return struct.pack("=II32s", 0x8380, 0, b"HPE iLO2+ HW Watchdog Timer")
+        if number == 0xC0045708 and is_fixed:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        if getter := {0xC0045706: 0x80045707, 0xC0045708: 0x80045709}.get(number):
+            (values[getter],) = struct.unpack("=i", argument)
+        return struct.pack("=i", values[getter or number])
+
+    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    device = RealWatchdog(str(root / "dev/watchdog"))
+    if is_fixed:
+        with pytest.raises(OSError, match="acts 9 s before its timeout"):
+            device.set_timeout(20)
+    else:
+        assert (device.set_timeout(20), values[0x80045709]) == (20, 0)
+    device.abandon()
 
 
 def test_the_note_of_the_writers_is_beside_the_socket_while_there_are_any(tmp_path):

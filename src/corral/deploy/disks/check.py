@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from corral.base.errors import ClusterError
-from corral.base.reservations import Reservation, Unsupported
+from corral.base.reservations import Reservation, Unsupported, split_keys
 from corral.base.text import shell_word
 from corral.base.time import to_seconds
 from corral.deploy.disks import pairing
@@ -23,6 +23,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.ipc.answers import DiskOfNode
 from corral.node.config import DISK_TIMEOUT_NS
 from corral.real.blockdevices import SYSFS, device_at, device_number
+from corral.real.layers import PLAIN_LAYERS, host_state
 from corral.real.reservations import RealUnit, RealUnits, trial
 from corral.real.workers import Workers
 
@@ -76,8 +77,18 @@ async def check(request: Request, finder: RealUnits, sysfs: Path = SYSFS) -> Rep
         timeout_s = timeout_s or (view.disk_timeout_s if view else None)
         findings += [*same, *await _unit_findings(request, unit, settings, view)]
     timeout_s = timeout_s or to_seconds(DISK_TIMEOUT_NS)
-    findings = [access, *findings, *judge(settings, timeout_s)]
+    findings = [access, await asyncio.to_thread(_layers, sysfs, number), *findings, *judge(settings, timeout_s)]
     return Report(request.device, settings.size, [unit.name for unit in units], timeout_s, worst(findings), findings)
+
+
+def _layers(sysfs: Path, number: int) -> Finding:
+    try:
+        reason = host_state(sysfs, device_at(sysfs, number))
+    except OSError as error:
+        return Finding("LAYERS", Level.UNKNOWN, str(error), "look for a mirror or a cache with `lsblk --inverse`")
+    if reason:
+        return Finding("LAYERS", Level.ERROR, reason, PLAIN_LAYERS)
+    return Finding("LAYERS", Level.OK, "no mirror, cache or thin volume of this host lies above the disk")
 
 
 async def _access(device: str, settings: DeviceSettings) -> Finding:
@@ -135,6 +146,8 @@ async def _unit_findings(
     try:
         if not working:
             raise OSError("no path to the disk works")
+        if split := await asyncio.wait_for(split_keys(unit, working), PATH_LIMIT_S):
+            findings.append(Finding("SAME_KEYS", Level.ERROR, split, OTHER_FENCING))
         findings += await _reservations(request, unit, working[0], view)
     except Unsupported as error:
         findings.append(Finding("RESERVATIONS", Level.WARNING, str(error), OTHER_FENCING))

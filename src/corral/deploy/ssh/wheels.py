@@ -9,6 +9,7 @@ import base64
 import hashlib
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -16,6 +17,7 @@ import tempfile
 import zipfile
 from collections.abc import Iterable
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
@@ -89,13 +91,25 @@ def _required(distribution: metadata.Distribution) -> list[str]:
     return [name[0] for text in required if (name := re.match(r"[\w.-]+", text))]
 
 
+def _pip() -> list[str]:
+    """Returns the command of pip. The Debian package of corral has none, and neither has an installation by uv."""
+    if find_spec("pip") is not None:
+        return [sys.executable, "-m", "pip"]
+    if program := shutil.which("pip3") or shutil.which("pip"):
+        return [program]
+    raise ClusterError(
+        "the nodes need libraries for their own system, and this machine has no pip to download them. Install it (apt "
+        "install python3-pip), or install corral on the nodes first (docs/guide/packages.md)"
+    )
+
+
 def _download(target: Platform, directory: Path) -> None:
     major, minor = _numbers(target.libc)[:2] if target.libc else (2, 17)
     platforms = [f"manylinux_{major}_{older}_{target.machine}" for older in range(minor, 4, -1)]
     wanted = [text for text in metadata.requires("corral") or () if "extra" not in text]
     python = ".".join(map(str, target.python))
     command = [
-        sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--dest", str(directory),
+        *_pip(), "download", "--quiet", "--disable-pip-version-check", "--dest", str(directory),
         "--only-binary=:all:", "--python-version", python,
         *(f"--platform={name}" for name in (*platforms, f"manylinux2014_{target.machine}")), *wanted, *OPTIONAL,
     ]  # fmt: skip

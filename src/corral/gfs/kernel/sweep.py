@@ -13,6 +13,7 @@ back: it was there at the beginning, or another request has filled it.
 Invariant GFS-30: programs that keep using a file do not keep another node from getting it.
 """
 
+from mmap import PAGESIZE
 from typing import Any, Final, NamedTuple, final
 
 from corral.api.gfs import Notifier
@@ -20,6 +21,7 @@ from corral.base.time import MILLISECOND
 from corral.base.world import Timer, World
 from corral.gfs.disk.format import BLOCK
 
+PAGE: Final[int] = max(BLOCK, PAGESIZE)  # A request locks whole pages, which have 64 KiB on some processors.
 STEPS: Final = 64  # the number of ranges of a large file
 GROWTH: Final = 4  # each range is this factor larger until a request comes, so an idle file takes few notifications
 STEP_MIN: Final = 16 * BLOCK
@@ -58,7 +60,7 @@ class Sweep:
     async def admit(self, offset: int, size: int) -> None:
         self._busy = True
         admitted = self._world.future()
-        self._held.append((Range(offset // BLOCK * BLOCK, _rounded_up(offset + max(1, size))), admitted))
+        self._held.append((Range(offset // PAGE * PAGE, _rounded_up(offset + max(1, size))), admitted))
         await admitted
 
     async def run(self, size: int) -> bool:
@@ -111,7 +113,7 @@ class Sweep:
 
 
 def _rounded_up(size: int) -> int:
-    return (size + BLOCK - 1) // BLOCK * BLOCK
+    return (size + PAGE - 1) // PAGE * PAGE
 
 
 def _merged(ranges: list[Range]) -> list[Range]:

@@ -341,6 +341,8 @@ class KeyService:
             delays_fence = watch.error is not None and self.standing().view is not None
             if watch.is_unusable or (watch.is_troubled and (self._node.active() or delays_fence)):
                 found.append(watch.trouble())
+            elif watch.split:
+                found.append(f"{watch.split}: connect the hosts to one controller only, or fence by power")
             elif watch.keeper.foreign:
                 found.append(
                     f"disk {name} has the foreign key {watch.keeper.foreign[0]:#x}, whose host can write and can "

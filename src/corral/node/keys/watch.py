@@ -7,7 +7,7 @@ from typing import Final, final
 
 from corral.base.errors import FenceError
 from corral.base.ids import NodeIncarnation, ViewId
-from corral.base.reservations import Unit, Unsupported
+from corral.base.reservations import Unit, Unsupported, split_keys
 from corral.base.time import SECOND, Instant, to_seconds
 from corral.base.world import World
 from corral.cman.timing import Timing
@@ -26,7 +26,8 @@ Step = Callable[[Keeper], Awaitable[bool]]
 @final
 class UnitWatch:
     """Runs the keeper of a unit. If `step` is set, it is called instead of the regular look until it returns True, and
-    is then stored in `done`. `looked()` is called after each look, and `error` is the failure of the last one."""
+    is then stored in `done`. `looked()` is called after each look, and `error` is the failure of the last one.
+    `split` is a sentence while the paths show different keys."""
 
     def __init__(
         self,
@@ -49,6 +50,9 @@ class UnitWatch:
         self.done: Step | None = None
         self.error: FenceError | OSError | None = None
         self.looking_since: Instant | None = None
+        self.split = ""
+        self._unit = unit
+        self._comparing: asyncio.Task[None] | None = None
         self._well_at = self._doubted_at = world.now()
         self._conflicts = 0
         self._woken = asyncio.Event()
@@ -56,6 +60,8 @@ class UnitWatch:
 
     async def close(self) -> None:
         self._task.cancel()
+        if self._comparing is not None:
+            self._comparing.cancel()
         await asyncio.wait((self._task,))
         await self._commands.close()
 
@@ -119,6 +125,11 @@ class UnitWatch:
                 async with asyncio.timeout(to_seconds(LOOK_NS)):
                     await self._woken.wait()
 
+    async def _compare(self, paths: list[str]) -> None:
+        """Compares the keys that these paths show. This is a task of its own, because a path may hang."""
+        with suppress(OSError):
+            self.split = await split_keys(self._unit, paths)
+
     async def _look(self) -> bool:
         """Returns whether the next look should follow at once."""
         now = self.looking_since = self._world.now()
@@ -126,6 +137,8 @@ class UnitWatch:
         keeper.retry_ns = self._timing.recover_ns
         if now - self._doubted_at > DOUBT_NS:
             self._doubted_at = now
+            if self._comparing is None or self._comparing.done():
+                self._comparing = self._world.spawn(self._compare(keeper.tested_paths), "keys: compare the paths")
             keeper.doubt()
         try:
             if step is None:

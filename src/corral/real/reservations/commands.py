@@ -90,11 +90,11 @@ class Commands(ABC):
             found = self._list(room)
             if found is None:
                 continue
-            if found.registered <= room:
+            if found.registered < room:  # Old versions of LIO count only the keys that fit, so a full list may be cut.
                 return KeyList(tuple(sorted(found.keys)), found.reservation)
             if found.registered > KEYS_MAX:
                 raise OSError(EOVERFLOW, f"{self._path} reports {found.registered} keys, more than {KEYS_MAX}")
-            room = found.registered
+            room = min(max(found.registered + 1, 2 * room), KEYS_MAX + 1)
         raise OSError(EAGAIN, f"the keys of {self._path} changed during each of {READ_ATTEMPTS} attempts to read them")
 
     def register(self, key: int) -> None:

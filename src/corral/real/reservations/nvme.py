@@ -34,7 +34,6 @@ _IGNORE_KEY: Final = 1 << 3
 _PERSIST: Final = 3 << 30  # The namespace keeps its keys over a power loss.
 
 _CODE: Final = 0x7FF  # the type and the code of a status, without the advice about repetitions
-_DO_NOT_RETRY: Final = 0x4000
 _INVALID_OPCODE: Final = 0x01
 _INVALID_FIELD: Final = 0x02
 _HOST_IDENTIFIER_INCONSISTENT: Final = 0x18
@@ -70,7 +69,7 @@ class NvmeCommands(Commands):
         status = self._pass(NVME_IOCTL_IO_CMD, opcode, Buffer(len(keys), keys), dword10, 0)
         if status & _CODE == _RESERVATION_CONFLICT:
             raise self._conflict(name)
-        if status & _CODE == _INVALID_OPCODE or status & (_CODE | _DO_NOT_RETRY) == _INVALID_FIELD | _DO_NOT_RETRY:
+        if status & _CODE in (_INVALID_OPCODE, _INVALID_FIELD):  # SPDK does not add the bit Do Not Retry.
             raise self._lacking(name)
         if status:
             raise self._failure(name, status)

@@ -44,6 +44,7 @@ _ILLEGAL_REQUEST: Final = 5
 _UNIT_ATTENTION: Final = 6
 _UNKNOWN_COMMAND: Final = (0x20, 0x24)  # the additional sense codes for an operation code and for a service action
 _ATTENTIONS_MAX: Final = 16  # A unit queues its unit attentions, and reports one for each command.
+_NO_DIRECTORY: Final = ". LIO logs it on the target, and needs the directory `pr` below its dbroot, such as /etc/target"
 _TYPES: Final = {5: Reservation.REGISTRANTS_ONLY, 7: Reservation.ALL_REGISTRANTS}
 
 
@@ -94,7 +95,8 @@ class ScsiCommands(Commands):
         if status & 0xFF == _RESERVATION_CONFLICT:
             raise self._conflict(name)
         if status & 0xFF == _CHECK_CONDITION:
-            raise Rejected(EIO, f"{name} failed on {self._path}; the kernel's log (dmesg) has the reason")
+            hint = _NO_DIRECTORY if number == IOC_PR_REGISTER else ""
+            raise Rejected(EIO, f"{name} failed on {self._path}; the kernel's log (dmesg) has the reason{hint}")
         if status:
             raise self._failure(name, status)
 

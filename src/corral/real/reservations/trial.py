@@ -17,14 +17,16 @@ The write of the trial puts back the bytes that it has just read from the first 
 accepts it. A write of no sectors or beyond the end would prove nothing: LIO answers these without regard to keys.
 """
 
+import asyncio
 from contextlib import suppress
 from typing import Final
 
-from corral.base.reservations import Conflict, KeyList, Unsupported
+from corral.base.reservations import Conflict, KeyList, Unsupported, split_keys
 from corral.real.reservations.units import RealUnit
 from corral.real.reservations.users import used_devices
 
 NUMBER_BITS: Final = 32
+FURTHER_PATH_S: Final = 5.0  # The clean-up waits so long for a path when another one is clean already.
 _MARK: Final = 0xC07  # the bits above it are 0, which is the tag of no cluster
 
 
@@ -58,6 +60,7 @@ async def join(unit: RealUnit, own: int) -> None:
         await unit.register(path, own)
     if own not in (await read(unit)).keys:
         raise Unsupported(f"the disk {unit.name} accepts a key, but does not list it")
+    await _require_shared_keys(unit)
 
 
 async def reserve(unit: RealUnit, own: int) -> None:
@@ -65,6 +68,7 @@ async def reserve(unit: RealUnit, own: int) -> None:
     await unit.reserve((await _paths(unit))[0], own)
     if not (await read(unit)).reservation.needs_key:
         raise Unsupported(f"the disk {unit.name} accepts a reservation, but does not report it")
+    await _require_shared_keys(unit)
 
 
 async def remove(unit: RealUnit, own: int, victim: int) -> None:
@@ -76,11 +80,13 @@ async def remove(unit: RealUnit, own: int, victim: int) -> None:
     after = await read(unit)
     if victim in after.keys or own not in after.keys or not after.reservation.needs_key:
         raise Unsupported(f"the disk {unit.name} accepts PREEMPT AND ABORT, but does not remove exactly the named key")
+    await _require_shared_keys(unit)
 
 
 async def expect_refusal(unit: RealUnit) -> None:
     """Checks that this host, which has no key, can write through none of its paths."""
     await require_idle(unit)
+    await _require_shared_keys(unit)
     if not (await read(unit)).reservation.needs_key:
         raise Unsupported(f"the disk {unit.name} does not show this host the reservation of the other host")
     for path in await _writable_paths(unit):
@@ -98,25 +104,35 @@ async def expect_writes(unit: RealUnit) -> None:
 
 async def clean_up(unit: RealUnit) -> None:
     """Removes the keys of trials and their reservation. If the unit has other keys too, this removes only the trial
-    keys of this host. One working path is enough."""
+    keys of this host. One working path is enough, but all are tried, because each controller may have its own keys."""
     failure: OSError | None = None
+    is_clean = False
     for path in await _paths(unit):
         try:
-            keys = set((await unit.read(path)).keys)
-            if keys and all(map(is_key, keys)):
-                await unit.register(path, key(0))
-                with suppress(Conflict):  # the other host has cleared first
-                    await unit.clear(path, key(0))
-                keys.clear()
-            if not any(map(is_key, keys)):
-                return
-            for each in sorted(filter(is_key, keys)):
-                with suppress(Conflict):
-                    await unit.replace(path, each, 0)
+            is_clean |= await asyncio.wait_for(_clean_path(unit, path), FURTHER_PATH_S if is_clean else None)
         except OSError as error:
             failure = error
-    if failure is not None:
+    if failure is not None and not is_clean:
         raise failure
+
+
+async def _clean_path(unit: RealUnit, path: str) -> bool:
+    """Returns whether this path certainly shows no trial key any more."""
+    keys = set((await unit.read(path)).keys)
+    if keys and all(map(is_key, keys)):
+        await unit.register(path, key(0))
+        with suppress(Conflict):  # the other host has cleared first
+            await unit.clear(path, key(0))
+        return True
+    for each in sorted(filter(is_key, keys)):
+        with suppress(Conflict):
+            await unit.replace(path, each, 0)
+    return not any(map(is_key, keys))
+
+
+async def _require_shared_keys(unit: RealUnit) -> None:
+    if reason := await split_keys(unit, await _paths(unit)):
+        raise Unsupported(reason)
 
 
 async def _require_no_other_keys(unit: RealUnit) -> None:
