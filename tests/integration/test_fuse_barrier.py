@@ -12,6 +12,7 @@ from corral.fuse import barrier, probe
 from corral.fuse.mount import Mount
 from corral.fuse.mounttable import mounts
 from corral.fuse.probe import Barriers
+from corral.mount.guardian import waits_for_mount
 from tests.integration.fuse_support import (
     mountpoint_in,
     needs_fuse,
@@ -82,6 +83,27 @@ def test_a_file_out_of_reach_gets_another_barrier(
         assert ("detached, moved or covered" if handles else "not permitted") in notifier.barrier.failure
         assert "REMOVEXATTR" not in mounted.session.statistics().requests
         assert not notifier.failed
+
+    serve(mountpoint, story)
+
+
+def test_the_guardian_sees_a_barrier_that_waits_for_a_lock(mountpoint: Path) -> None:
+    """Otherwise a killed process would never end, because the guardian holds the request that has the lock."""
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        await asyncio.to_thread((mountpoint / "file").write_bytes, b"content")
+        filesystem.gate("setattr")
+        changing = asyncio.ensure_future(asyncio.to_thread(os.chmod, mountpoint / "file", 0o600))
+        await filesystem.arrived["setattr"].wait()
+        passing = mounted.session.notifier._pass_lock(filesystem.at("file").ino)
+        try:
+            async with asyncio.timeout(30):
+                while not waits_for_mount(os.getpid(), mounted.session.device.fd):  # noqa: ASYNC110 - it has no event
+                    await asyncio.sleep(0.001)
+            assert not passing.done()
+        finally:
+            filesystem.open_gate("setattr")
+            await asyncio.gather(changing, passing)
 
     serve(mountpoint, story)
 

@@ -32,6 +32,7 @@ from corral.api.gfs import Attributes
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
 from corral.fuse import replies, sizes
+from corral.fuse.servername import named_as_barrier
 
 _NO_SUCH_ATTRIBUTE: Final = "system.corral-barrier"  # The VFS checks no permission for names of this class.
 _ERRORS: Final = {p.GETXATTR: errno.EAGAIN, p.REMOVEXATTR: errno.ENODATA}
@@ -59,7 +60,8 @@ class FileBarrier:
         try:
             file = self._open(thread, place, node, generation)
             try:
-                pass_lock(file)
+                with named_as_barrier():  # If this process dies meanwhile, its guardian must free the thread.
+                    pass_lock(file)
             finally:
                 os.close(file)
             self.failure = ""

@@ -4,7 +4,8 @@ The kernel shows it in /proc/PID/comm, also when the main thread has died and ot
 """
 
 import ctypes
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from corral.real.procstat import fields_of, has_died
@@ -12,8 +13,10 @@ from corral.real.procstat import fields_of, has_died
 NAME: Final = "corral:"  # the kernel keeps 15 characters
 GUARDIAN: Final = "corral-guard"  # A guardian has this name while another process serves.
 SUCCESSOR: Final = "corral-start"  # A successor has this name until it serves.
+BARRIER: Final = "corral-barrier"  # A thread has this name while it may wait for the lock of a file (barrier.py).
 NO_CONNECTION: Final = 0  # the kernel gives this number to no mount
 _PR_SET_NAME: Final = 15
+_PR_GET_NAME: Final = 16
 _START_TIME: Final = 19  # This is its index in `fields_of`.
 
 
@@ -29,6 +32,23 @@ def take_guardian_name() -> None:
 
 def take_successor_name() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_NAME, SUCCESSOR.encode(), 0, 0, 0)
+
+
+@contextmanager
+def named_as_barrier() -> Iterator[None]:
+    """Gives the calling thread the name BARRIER for the time of the block."""
+    libc, before = ctypes.CDLL(None), ctypes.create_string_buffer(16)
+    libc.prctl(_PR_GET_NAME, before, 0, 0, 0)
+    libc.prctl(_PR_SET_NAME, BARRIER.encode(), 0, 0, 0)
+    try:
+        yield
+    finally:
+        libc.prctl(_PR_SET_NAME, before, 0, 0, 0)
+
+
+def is_barrier(thread: str) -> bool:
+    """Returns whether a thread has the name BARRIER. `thread`: its directory in /proc."""
+    return _name_of(thread) == BARRIER
 
 
 def connection_of(process: str) -> int | None:

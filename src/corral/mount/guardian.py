@@ -34,7 +34,7 @@ from corral.fuse.backlog import read_backlog, write_backlog
 from corral.fuse.ledger import FINAL, OVERFLOWED, SERVER, Ledger
 from corral.fuse.mounting import abort_and_detach, abort_connection
 from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
-from corral.fuse.servername import NO_CONNECTION, take_guardian_name, take_name
+from corral.fuse.servername import NO_CONNECTION, is_barrier, take_guardian_name, take_name
 from corral.fuse.standin import StandIn
 from corral.fuse.waiting import ShownWait
 from corral.ipc.restart import WaitingMount, WaitKind
@@ -61,14 +61,14 @@ def now() -> int:
 
 
 def waits_for_mount(pid: int, fd: int) -> bool:
-    """Returns whether a further thread of a process may be in a system call on this descriptor."""
+    """Returns whether a further thread of a process may be in a system call on this descriptor, or in a barrier."""
     with suppress(FileNotFoundError):
         for thread in os.listdir(f"/proc/{pid}/task"):
             try:
                 call = Path(f"/proc/{pid}/task/{thread}/syscall").read_text().split()
             except OSError:
                 call = ["", hex(fd)]  # Some kernels and security modules hide it.
-            if int(thread) != pid and call[1:2] == [hex(fd)]:
+            if int(thread) != pid and (call[1:2] == [hex(fd)] or is_barrier(f"/proc/{pid}/task/{thread}")):
                 return True
     return False
 
