@@ -113,6 +113,7 @@ COMPILED = (
     "corral/gfs/kernel/keptnames.py",
     "corral/gfs/kernel/lingering.py",
     "corral/gfs/kernel/lockedreads.py",
+    "corral/gfs/kernel/outdated.py",
     "corral/gfs/kernel/retries.py",
     "corral/gfs/kernel/sizedreads.py",
     "corral/gfs/kernel/sweep.py",

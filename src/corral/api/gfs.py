@@ -34,6 +34,10 @@ O_SYNC: Final = os.O_SYNC  # includes O_DSYNC
 O_DIRECT: Final = getattr(os, "O_DIRECT", 0)  # some platforms do not have it
 O_NOATIME: Final = getattr(os, "O_NOATIME", 0)
 
+# Flags of pwritev2(2).
+RWF_APPEND: Final = 0x10
+RWF_NOAPPEND: Final = 0x20
+
 XATTR_CREATE: Final = 1
 XATTR_REPLACE: Final = 2
 
@@ -51,6 +55,14 @@ class Caller(msgspec.Struct, frozen=True, gc=False):
     gid: int
     pid: int
     umask: int = 0
+
+
+class Privileges(msgspec.Struct, frozen=True, gc=False):
+    """The rights that a caller has for one file by its capabilities and supplementary groups."""
+
+    acts_as_owner: bool = False  # CAP_FOWNER
+    changes_owner: bool = False  # CAP_CHOWN
+    keeps_setgid: bool = False  # CAP_FSETID, or the file's group is one of the caller's
 
 
 class Attributes(msgspec.Struct, gc=False):
@@ -354,6 +366,18 @@ class Notifier(Protocol):
         kernel has no such notification, and forgets inodes only when it needs memory."""
 
 
+@runtime_checkable
+class Callers(Protocol):
+    """A notifier that can examine the thread behind a request that has no reply yet. That costs more than the request,
+    so a filesystem asks only in doubt. It may hold its locks meanwhile."""
+
+    async def write_flags(self, thread: int, ino: int) -> int:
+        """Returns the flags of the thread's pwritev2 on this file. Returns 0 for other calls, and if not known."""
+
+    async def privileges(self, caller: Caller, owner: int, group: int) -> Privileges:
+        """Returns the caller's rights for a file of this owner and group. It has none if they are not known."""
+
+
 class Filesystem(Protocol):
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry: ...
     def forget(self, ino: int, lookups: int) -> None: ...
@@ -381,11 +405,12 @@ class Filesystem(Protocol):
         """Reads bytes of a file. `paged`: the kernel fills pages, although the file was opened for direct reads."""
 
     async def write(
-        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
-    ) -> int:
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool,
+        thread: int = 0,
+    ) -> int:  # fmt: skip
         """Writes bytes to a file. `append`: the file was opened with O_APPEND, so `offset` is ignored: position, data
         and size change in one step. `from_cache`: written back from the page cache (a mapping); EX is already held.
-        Returns bytes written."""
+        `thread`: the caller, or 0. Returns bytes written."""
 
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
         """A descriptor was closed: drops the POSIX locks of `lock_owner` on this file."""

@@ -54,10 +54,10 @@ from functools import partial
 from mmap import mmap
 from typing import Final, TypeAlias, final
 
-from corral.api.gfs import REPLY_HELD
+from corral.api.gfs import INO_MASK, REPLY_HELD, Caller, Privileges
 from corral.base.time import MILLISECOND
 from corral.base.world import Buffer
-from corral.fuse import device, replies, sizes
+from corral.fuse import callers, device, replies, sizes
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.barrier import FileBarrier
 from corral.fuse.threads import time_if_runnable
@@ -93,6 +93,7 @@ class KernelNotifier:
         self._syncing = _Writers(loop)
         self._learning = _Writers(loop)
         self._looking = _Writers(loop)
+        self._examining = _Writers(loop)
         self._nudging = _Writers(loop)
         self._learned: list[sizes.Learning] = []  # calls of `learn_size` under way
         self._device_writers = (
@@ -104,7 +105,7 @@ class KernelNotifier:
             self._barriers,
             self._syncing,
         )
-        self._all_writers = (*self._device_writers, self._learning, self._looking, self._nudging)
+        self._all_writers = (*self._device_writers, self._learning, self._looking, self._examining, self._nudging)
         self.setattrs = SetattrReplies(self._pass_lock)
         self.barrier: Final = FileBarrier()
         self.entry_waits = False  # A probe has shown that INVAL_ENTRY waits for the lock of a file.
@@ -240,6 +241,18 @@ class KernelNotifier:
         if self._attached:
             await self._looking.write(look)
         return dict(found)
+
+    async def write_flags(self, thread: int, ino: int) -> int:
+        found: list[int] = []
+        if self._attached:
+            await self._examining.write(lambda: found.append(callers.write_flags(thread, ino & INO_MASK)))
+        return found[0] if found else 0
+
+    async def privileges(self, caller: Caller, owner: int, group: int) -> Privileges:
+        found: list[Privileges] = []
+        if self._attached:
+            await self._examining.write(lambda: found.append(callers.privileges(caller.pid, caller.uid, owner, group)))
+        return found[0] if found else Privileges()
 
     async def forget_unused(self, inos: Sequence[int]) -> bool:
         """Sends PRUNE if the kernel has it. This takes no lock of an inode, so it may be awaited anywhere."""

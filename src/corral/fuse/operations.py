@@ -305,6 +305,7 @@ class FuseOperations:
             append=bool(flags & os.O_APPEND) and not from_cache,
             from_cache=from_cache,
             kill_suidgid=bool(write_flags & p.WRITE_KILL_SUIDGID),
+            thread=head[6],
         )
         synchronous = flags & O_SYNC
         if synchronous and synchronous & ~self._direct.get(handle, O_SYNC):

@@ -9,8 +9,10 @@ caller with the owner that it has cached, even after an invalidation.
 
 from errno import EPERM
 
+from corral.api.gfs import Caller, Changes, Privileges
 from corral.gfs.disk.format import APPEND_ONLY, IMMUTABLE, PROTECTED
 from corral.gfs.disk.inode import Inode
+from corral.gfs.kernel.caches import KernelCaches
 
 
 def refuse_immutable(inode: Inode) -> None:
@@ -40,8 +42,17 @@ def owner_in_doubt(inode: Inode, uid: int) -> bool:
     return bool(uid) and (inode.view.owner_changed or inode.view.owner_unknown)
 
 
-def refuse_former_owner(inode: Inode, uid: int) -> None:
-    """Raises EPERM for a change that only the owner may make. Requests do not show capabilities, so in doubt only root
-    may replace the owner."""
-    if uid != inode.uid and owner_in_doubt(inode, uid):
+async def check_owner(inode: Inode, caller: Caller, changes: Changes, kernel: KernelCaches) -> bool:
+    """Repeats the kernel's checks of a change with the present owner and group, if these are in doubt. Raises EPERM.
+    Returns whether the caller may give the file a setgid bit."""
+    if not owner_in_doubt(inode, caller.uid):
+        return True
+    rights, callers = Privileges(), kernel.callers
+    if caller.pid and callers is not None:  # Requests do not show capabilities.
+        rights = await callers.privileges(caller, inode.uid, inode.gid)
+    is_chown = changes.uid is not None or changes.gid is not None
+    is_for_owner = changes.mode is not None or changes.atime_ns is not None or changes.mtime_ns is not None
+    is_privileged = (rights.changes_owner or not is_chown) and (rights.acts_as_owner or not is_for_owner)
+    if caller.uid != inode.uid and not is_privileged:
         raise OSError(EPERM, "another node has changed the owner of the file")
+    return caller.gid == inode.gid or rights.keeps_setgid

@@ -60,7 +60,7 @@ class VolumeOptions:
     `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
     the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause of the changes
-    begins a commit (commits.py)."""
+    begins a commit (commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be stored."""
 
     def __init__(
         self,
@@ -77,6 +77,7 @@ class VolumeOptions:
         dirsync: bool = False,
         sync: bool = False,
         idle_commit: bool = True,
+        pages_lost: Callable[[str, str], None] | None = None,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -90,6 +91,7 @@ class VolumeOptions:
         self.dirsync = dirsync or sync
         self.sync = sync
         self.idle_commit = idle_commit
+        self.pages_lost = pages_lost
 
 
 @final

@@ -88,6 +88,14 @@ class DeadLoop(msgspec.Struct, frozen=True):
     file: str
 
 
+class PageLoss(msgspec.Struct, frozen=True):
+    """The changes of shared mappings that a mount could not store lately."""
+
+    files: int  # It counts up to 1000.
+    file: str  # This names the last one for people, by its path below the mountpoint and its inode.
+    reason: str
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -121,6 +129,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     sync: str = ""  # This is a SyncKind. It is empty if the mount has not reported one.
     nfsd_barred: bool = False  # The NFS server of the kernel gets errors until it is restarted.
     dead_loops: tuple[DeadLoop, ...] = ()
+    lost_pages: PageLoss | None = None
 
     @property
     def shown_state(self) -> str:
@@ -154,6 +163,7 @@ class MountReport(msgspec.Struct, frozen=True):
     sync: str = ""
     nfsd_barred: bool = False
     dead_loops: tuple[DeadLoop, ...] = ()
+    lost_pages: PageLoss | None = None
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -525,6 +525,21 @@ class KernelLack(HealthFinding, frozen=True):
         return site.step(node, text, "uname -r")
 
 
+class MappedWritesLost(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        loss = self.mount.lost_pages
+        assert loss is not None
+        return (
+            f"the mount {self.mount.mountpoint} on {site.node(node)} could not store what programs wrote to "
+            f"{count(loss.files, 'file')} through mappings; the last one is {loss.file}: {loss.reason}"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return NextStep("free space or raise the quota if one is full, and write the files again that the log names")
+
+
 class DiscardFailure(HealthFinding, frozen=True):
     mount: MountCondition
 

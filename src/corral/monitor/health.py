@@ -440,6 +440,8 @@ def _mount(node: NodeId, mount: MountCondition) -> Failed:
         yield CheckCode.LOOP_DEVICE_DEAD, node, findings.DeadLoopDevices(mount)
     if mount.kernel_lack:
         yield CheckCode.KERNEL_LACKS_LOCK, node, findings.KernelLack(mount)
+    if mount.lost_pages is not None:
+        yield CheckCode.MAPPED_WRITES_LOST, node, findings.MappedWritesLost(mount)
     if mount.direct_off:
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
     if mount.discard_error:

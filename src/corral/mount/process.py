@@ -19,7 +19,7 @@ from corral.api.gfs import Filesystem, Notifier
 from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
-from corral.base.text import encodable, excerpt
+from corral.base.text import encodable, excerpt, printable
 from corral.fuse.direct import DirectLoop
 from corral.fuse.kernelusers import dead_loops, kernel_users
 from corral.fuse.ledger import SERVER
@@ -170,7 +170,11 @@ def _volume_options(
     def discard_failed(reason: str) -> None:
         log.warning("the option `discard` leaves freed blocks on the device: %s", reason)
 
+    def pages_lost(file: str, reason: str) -> None:
+        log.error("changes that a program made to %s through a mapping are lost: %s", printable(file), reason)
+
     return VolumeOptions(
+        pages_lost=pages_lost,
         withdrawn=withdraw,
         damaged=damaged,
         read_only=options.read_only,
@@ -351,6 +355,7 @@ def _report(
     reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
+    reporter.lost_pages = native.filesystem.content.lost_pages
     reporter.kept_for = native.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

@@ -16,7 +16,8 @@ from corral.fuse.kernelusers import LoopDevice
 from corral.fuse.ledger import SYNCFS
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
-from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, SyncKind
+from corral.gfs.kernel.lostpages import LostPages
+from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, PageLoss, SyncKind
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
@@ -54,6 +55,7 @@ class MountReporter:
         self.kept_for: Callable[[], Iterable[int]] = tuple
         self.is_successor, self.losses = False, ""
         self.sync = ""
+        self.lost_pages: LostPages | None = None
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -79,10 +81,14 @@ class MountReporter:
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
             barred=() if barred is None else tuple(barred.programs()[:BARRED_MAX]),
             nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
-            kept_for=tuple(sorted(set(self.kept_for()))),
+            kept_for=tuple(sorted(set(self.kept_for()))), lost_pages=self._page_loss(),
             is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
         )  # fmt: skip
         return msgspec.to_builtins(report)
+
+    def _page_loss(self) -> PageLoss | None:
+        lost = self.lost_pages
+        return PageLoss(files, lost.file, lost.reason) if lost is not None and (files := lost.count_files()) else None
 
     async def _read(self) -> None:
         with suppress(OSError, ClusterError, BlockDamaged):

@@ -343,8 +343,9 @@ class MemoryFilesystem:
         return [bytes(memoryview(self._node(ino).data)[offset : offset + size])]
 
     async def write(
-        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
-    ) -> int:
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool,
+        thread: int = 0,
+    ) -> int:  # fmt: skip
         await self._pass("write_from_cache" if from_cache else "write")
         node = self._node(ino)
         if append:

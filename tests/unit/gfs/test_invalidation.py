@@ -545,7 +545,7 @@ def test_a_write_that_fails_drops_its_pages(pair: Pair) -> None:
 def test_a_direct_write_drops_cached_pages_where_the_kernel_does_not(pair: Pair, drops: bool) -> None:
     ino = pair.file(b"old")
     pair.kernel.drops_overwritten = drops
-    direct = pair.run(pair.one.open(ino, O_RDWR | O_DIRECT, ME)).handle
+    direct = pair.run(pair.one.open(ino, O_WRONLY | O_DIRECT, ME)).handle  # It cannot be mapped.
     pair.run(write(pair, ino, direct))
     sent = pair.kernel.inodes.count(ino)
     pair.read(pair.one, ino)

@@ -18,6 +18,7 @@ from corral.gfs.disk.meta import Read
 from corral.gfs.disk.xattrs import XattrChain
 from corral.gfs.grants import Grant
 from corral.gfs.kernel.filled import FilledPages
+from corral.gfs.kernel.outdated import OutdatedBytes
 from corral.gfs.kernel.view import KernelView
 from corral.gfs.locking.glock import Glock
 
@@ -60,6 +61,7 @@ class Inode(ExtentOwner):
         "never_shared",
         "nlink",
         "opens",
+        "outdated",
         "paged_opens",
         "pages_dropped",
         "pages_used",
@@ -107,6 +109,7 @@ class Inode(ExtentOwner):
         self.mappable = 0  # opens through which a program may change the file by a mapping
         self.direct_opens = 0  # direct opens for reading and writing that do not count as `mappable` yet
         self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this if the file `may_be_mapped`.
+        self.outdated: OutdatedBytes | None = None  # This is set while pages that lack a write are dropped.
         self.grant: Grant | None = None  # the newest grant, which may have been withdrawn
         self.paged_opens = 0  # opens without O_DIRECT
         self.pages_used = 0  # rises whenever the kernel may begin to cache pages

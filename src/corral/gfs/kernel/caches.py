@@ -17,7 +17,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, final
 
-from corral.api.gfs import INO_MASK, ROOT, Notifier
+from corral.api.gfs import INO_MASK, ROOT, Callers, Notifier
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.disk.format import BLOCK
@@ -64,6 +64,12 @@ class KernelCaches:
         """Returns whether too many notifications are under way. A write can cause a notification for which it must not
         wait, so a program could otherwise queue any number of them."""
         return self._notifying >= NOTIFYING_MAX
+
+    @property
+    def callers(self) -> Callers | None:
+        """The notifier, if it can examine the threads behind requests."""
+        notifier: object = self.notifier
+        return notifier if isinstance(notifier, Callers) else None
 
     # --- node ids ----------------------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ not see that moment. So a reply only widens the range in which the kernel's size
 Invariants:
   GFS-25  The kernel's size of a file lies between `size_min` and `size_max`, however late it applies a reply.
   GFS-26  A read returns what the file contained at some moment of the call, within the limits in docs/design/fuse.md.
+  GFS-96  A pwritev2 with RWF_APPEND writes at the end of the file, also if the kernel knows another size.
 """
 
 from typing import Final, TypeAlias, final
@@ -50,6 +51,7 @@ class KernelView:
         "exposed_from",
         "first_write",
         "glimpsed",
+        "grown_from",
         "has_pages",
         "hidden_from",
         "last_name",
@@ -82,6 +84,7 @@ class KernelView:
         self.size_max = self.size_max_next = 0
         self.size_due = 0  # a reply to WRITE or FALLOCATE may still raise the kernel's size to this
         self.truncating = False  # the reply to a truncation may not be applied
+        self.grown_from = NO_SIZE  # Another node has extended the file, and a write may still take this for its size.
         self.hidden_from = NO_SIZE  # replies report no larger size, while pages are dropped after a direct write
         # Attributes and pages.
         self.caches = False  # the kernel may use its pages or attributes without a request
@@ -137,6 +140,13 @@ class KernelView:
         """Returns whether a process that gets a lock on the file may use the kernel's size."""
         return not self.earlier_replies and self.size_max <= size <= self.size_enough
 
+    def may_hide_flag(self, offset: int, size: int, *, append: bool) -> bool:
+        """Returns whether a write belongs elsewhere if its call has RWF_APPEND or RWF_NOAPPEND. A request shows only
+        the flags of the open file, and the offset of an append is the kernel's size (GFS-96)."""
+        if append:
+            return offset != size and not min(self.size_next, self.grown_from) <= offset <= max(size, self.size_max)
+        return self.grown_from <= offset < size or size < offset <= self.size_max
+
     def raise_needs_voiding(self, size: int) -> bool:
         """Returns whether earlier replies must be made void before the size is raised. A notification voids earlier
         replies only if it does raise the size. Otherwise they can lower the size again."""
@@ -147,6 +157,8 @@ class KernelView:
     def glock_arrived(self, size: int) -> None:
         """Another node may have truncated the file, and any reply can now lower the kernel's size."""
         self._may_fall(size)
+        if self.size_next < size:
+            self.grown_from = min(self.grown_from, self.size_next)
 
     def given_away(self) -> None:
         """Notes that another node has changed the owner or the group of the file."""
@@ -166,6 +178,7 @@ class KernelView:
         """A reply names the file. `attributes_sent` follows."""
         if not self.lookups:
             self.size_min = self.size_enough = self.size_next = size
+            self.grown_from = NO_SIZE
             self.owner_changed = False
         self.owner_unknown = False
         self.lookups += 1
@@ -272,6 +285,11 @@ class KernelView:
         if direct:
             return offset if late or not drops else -1
         return offset if late or (first and self.reader != handle) else -1
+
+    def write_stayed(self, size: int) -> None:
+        """A write was applied at its own offset. It has held the file's lock in the kernel, so the next append has not
+        chosen its offset yet. A notification alone does not show that."""
+        self.grown_from = self.size_next if self.size_next < size else NO_SIZE
 
     def extension_sent(self, before: int, size: int, end: int) -> None:
         """The reply to a WRITE or FALLOCATE will raise the kernel's size to `end`. `before`: the size of the file

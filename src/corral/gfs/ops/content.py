@@ -10,7 +10,7 @@ invalidation never has to wait for a page whose write waits for this node to get
 from errno import EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
 from typing import Final, final
 
-from corral.api.gfs import O_SYNC
+from corral.api.gfs import O_SYNC, RWF_APPEND, RWF_NOAPPEND, Notifier
 from corral.base.world import Buffer
 from corral.gfs.allocation import NO_ROOM, Allocation
 from corral.gfs.data import FileData
@@ -18,6 +18,9 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.inode import Inode
+from corral.gfs.kernel.lostpages import LostPages
+from corral.gfs.kernel.outdated import OutdatedBytes, Span
+from corral.gfs.kernel.view import NO_SIZE
 from corral.gfs.locking.glock import EX, INVALIDATING, IO, SH
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.glimpses import Glimpses
@@ -40,6 +43,32 @@ S_IXGRP: Final = 0o010
 
 
 @final
+class Write:
+    """One write request on its way through the steps of `Content.write`."""
+
+    __slots__ = (
+        "append", "data", "direct", "failure", "from_cache", "inode", "length", "offset", "outdated", "outdated_end",
+        "raises", "size", "spans", "version",
+    )  # fmt: skip
+
+    def __init__(self, inode: Inode, offset: int, data: Buffer, append: bool, from_cache: bool, direct: bool) -> None:
+        self.inode: Final = inode
+        self.offset: Final = offset  # where the kernel believes that it writes
+        self.data: Final = data
+        self.length: Final = len(data)
+        self.append = append
+        self.from_cache: Final = from_cache
+        self.direct: Final = direct
+        self.version: Final = inode.content_version  # when the request came
+        self.size = 0  # of the file before the write
+        self.failure: OSError | None = None
+        self.raises = False  # The kernel must know the size before the reply.
+        self.outdated = -1  # The kernel's pages are outdated from this byte on,
+        self.outdated_end = 0  # and up to this one. 0 is the end of the file.
+        self.spans: list[Span] | None = None  # A mapping could write these outdated bytes back.
+
+
+@final
 class Content:
     """Moves bytes between requests, the data cache and the blocks of files."""
 
@@ -57,6 +86,7 @@ class Content:
         self.sharing: Final = Sharing(allocation)
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
+        self.lost_pages: Final = LostPages(volume)
         self._shortage = ENOSPC  # This is the reason why the last short write has ended.
         # Bound once, because every write uses them.
         self._written: Final = glimpses.written
@@ -67,83 +97,29 @@ class Content:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     async def write(
-        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
-    ) -> int:
-        volume = self.volume
-        found = self._handle(handle)
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool,
+        thread: int = 0,
+    ) -> int:  # fmt: skip
+        volume, found = self.volume, self._handle(handle)
         inode = found.inode if found is not None else volume.inodes.known(ino)
-        glock, view, version = inode.glock, inode.view, inode.content_version
-        direct = found is not None and found.direct and not from_cache
-        if not from_cache:
-            if self._kernel.is_crowded:
-                raise OSError(ENOBUFS, "too many notifications wait for the kernel")
-            if inode.filled is not None and not direct:
-                inode.filled.add(offset, len(data))  # a mapping can change its pages while this request waits
-        elif inode.filled is not None and not inode.filled.covers(offset, len(data)):
-            # Another node may have written there since. No msync or fsync has returned for this page, and the next one
-            # reports the error.
-            raise OSError(EIO, "a mapped page was written back after another node had got the file (GFS-12)")
-        # Appends of one program come in their order, and a changed page comes while this node still has the file. So
-        # these writes wait with the glock held, and nothing can overtake them.
-        in_order = append or from_cache
-        changes = self._changes
-        if changes.is_busy:
-            await self._enter(inode, paged=not direct, from_cache=from_cache)
-        else:
-            changes.under_way += 1
+        write = Write(inode, offset, data, append, from_cache, found is not None and found.direct and not from_cache)
         try:
-            if not in_order:
-                if not self._room.admits(inode.number):
-                    await self._room.wait(inode.number, len(data))
-                if volume.must_throttle:
-                    await volume.throttle()
-            if view.sweeping and not direct and not from_cache:
-                await self._kernel.sweeps[inode.number].admit(offset, len(data))
-            if direct:
-                await volume.hold(inode, EX)  # A direct write locks no page, so a hand-over need not serve it.
-            elif not self._try_hold_io(glock, EX):
-                await volume.hold(inode, EX, IO)
-            elif not inode.loaded:
-                await volume.load_held(inode, EX)
-        except BaseException:
-            changes.leave()
-            raise
-        size = 0
-        failure = None
-        raises = False  # whether the kernel must know the size before the reply
-        outdated = -1  # the kernel's pages are outdated from this byte on
-        try:
-            if in_order and volume.must_throttle:
-                await volume.throttle()
-            size = inode.size
-            if inode.flags & fmt.PROTECTED:
-                refuse_change(inode, adds=append)
-            start = size if append else offset
-            if start + min(1, len(data)) > SIZE_MAX or start < 0:
-                raise OSError(EFBIG, "file too large")
+            await self._admit(write)
+        except OSError as error:
             if from_cache:
-                view.page_written_back()
-                written = await self._write_back(inode, start, data)
-            else:
-                if inode.filled is not None and not direct:
-                    # The pages are added again, because the file may have been given up meanwhile.
-                    inode.filled.add(offset, len(data))
-                late, notifier = inode.content_version != version, self._kernel.notifier
-                drops = not direct or notifier is None or notifier.drops_overwritten
-                outdated = view.write_begun(
-                    handle, offset, start, size, append=append, direct=direct, late=late, drops=drops
-                )
-                fitting = data if start + len(data) <= SIZE_MAX else memoryview(data)[: SIZE_MAX - start]
-                written = await self.write_held(inode, start, fitting) if len(data) else 0
-                if written < len(data) and direct:
-                    # The kernel makes EIO of a short write by io_uring or libaio, and cuts the file as below.
-                    raises = True
-                    if not append and written < len(fitting):
-                        failure = OSError(self._shortage, "no space left for the rest")
-                elif written < len(data):
-                    outdated = offset + written if outdated < 0 else min(outdated, offset + written)
-                if failure is None and written:
-                    view.extension_sent(size, inode.size, offset + written)
+                self.lost_pages.add(inode, error)
+            raise
+        written = 0
+        try:
+            if (append or from_cache) and volume.must_throttle:
+                await volume.throttle()
+            view, size = inode.view, inode.size
+            write.size = size
+            if thread and offset != size and (append or view.grown_from <= offset or size < offset <= view.size_max):
+                await self._learn_flags(write, ino, thread)
+            if inode.flags & fmt.PROTECTED:
+                refuse_change(inode, adds=write.append)
+            written = await (self._apply_pages(write) if from_cache else self._apply(write, handle))
             inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
             if kill_suidgid:
                 clear_suidgid(inode)
@@ -151,39 +127,162 @@ class Content:
             if inode.busy_from <= inode.mtime_ns:
                 self._written(inode)
         except OSError as error:
-            failure = error
-            if not direct:
-                outdated = offset
-            # After a failed write of io_uring or libaio, the kernel cuts the file to the size that it knows. This
-            # request may be one of several of which the write consists, and the size rises only after the last.
-            raises = direct
+            self._note_failure(write, error)
         finally:
-            self._drop(glock, EX)
+            # The pages are marked before another request can have the glock.
+            key = _mark_outdated(inode, write.spans) if write.spans is not None else 0
+            self._drop(inode.glock, EX)
             # This precedes the notifications, which may wait for the page of a write that waits for a thaw.
-            changes.leave()
-        drop = raising = None
-        if outdated >= 0 and self._kernel.notifier is not None:
-            # The kernel keeps mapped pages whose write has failed as clean ones, with bytes that no other node sees.
-            first, length = outdated // BLOCK * BLOCK, len(data) if from_cache else 0
-            drop = self._kernel.notify(inode, self._kernel.notifier.invalidate_inode(ino, first, length))
-        if raises and inode.size and self._kernel.notifier is not None:
-            raising = self._kernel.raise_size(inode, drop)
-        if drop is not None and direct:  # otherwise a page with written bytes may be locked until the reply
-            # A read after this write returns the new bytes, also through pages and a size cached before.
-            view.size_hidden(size)
-            try:
-                await drop
-            finally:
-                view.size_shown(inode.size)
-        if raising is not None:
-            await raising
-        if failure is not None:
-            raise failure
+            self._changes.leave()
+        if write.outdated >= 0 or write.raises:
+            await self._notify(write, ino, key)
+        if write.failure is not None:
+            raise write.failure
         if self._cache.should_write:
             self._cache.start_pass()
         if found is not None and found.sync:
             await volume.sync_inode(inode, data_only=found.flags & O_SYNC != O_SYNC)
         return written
+
+    async def _admit(self, write: Write) -> None:
+        """Waits until a write may change the file. On return it counts as a change under way, and holds the glock."""
+        volume, changes, inode, direct = self.volume, self._changes, write.inode, write.direct
+        if not write.from_cache:
+            if self._kernel.is_crowded:
+                raise OSError(ENOBUFS, "too many notifications wait for the kernel")
+            if inode.filled is not None and not direct:
+                inode.filled.add(write.offset, write.length)  # a mapping can change its pages while this request waits
+        elif inode.filled is not None and not inode.filled.covers(write.offset, write.length):
+            # Another node may have written there since. No msync or fsync has returned for this page, and the next one
+            # reports the error.
+            raise OSError(EIO, "a mapped page was written back after another node had got the file (GFS-12)")
+        if changes.is_busy:
+            await self._enter(inode, paged=not direct, from_cache=write.from_cache)
+        else:
+            changes.under_way += 1
+        try:
+            # Appends of one program come in their order, and a changed page comes while this node still has the file.
+            # So these writes wait later, with the glock held, and nothing can overtake them.
+            if not (write.append or write.from_cache):
+                if not self._room.admits(inode.number):
+                    await self._room.wait(inode.number, write.length)
+                if volume.must_throttle:
+                    await volume.throttle()
+            if inode.view.sweeping and not direct and not write.from_cache:
+                await self._kernel.sweeps[inode.number].admit(write.offset, write.length)
+            if direct:
+                await volume.hold(inode, EX)  # A direct write locks no page, so a hand-over need not serve it.
+            elif not self._try_hold_io(inode.glock, EX):
+                await volume.hold(inode, EX, IO)
+            elif not inode.loaded:
+                await volume.load_held(inode, EX)
+        except BaseException:
+            changes.leave()
+            raise
+
+    async def _learn_flags(self, write: Write, ino: int, thread: int) -> None:
+        """Examines the caller's system call if its flags could change the place of the write (GFS-96)."""
+        in_doubt = write.inode.view.may_hide_flag(write.offset, write.size, append=write.append)
+        callers = self._kernel.callers if in_doubt and not write.from_cache else None
+        if callers is not None:
+            flags = await callers.write_flags(thread, ino)
+            write.append = not flags & RWF_NOAPPEND if write.append else bool(flags & RWF_APPEND)
+
+    async def _apply(self, write: Write, handle: int) -> int:
+        """Writes the bytes of a program's call, and notes what that outdates in the kernel. Returns their number."""
+        inode, offset, length, size, direct = write.inode, write.offset, write.length, write.size, write.direct
+        view, notifier = inode.view, self._kernel.notifier
+        start = size if write.append else offset
+        fitting = write.data if 0 <= start <= SIZE_MAX - length else _cut_at_limit(write.data, start)
+        if inode.filled is not None and not direct:
+            inode.filled.add(offset, length)  # The file may have been given up since the request came.
+        late = inode.content_version != write.version
+        drops = not direct or notifier is None or notifier.drops_overwritten
+        write.outdated = view.write_begun(
+            handle, offset, start, size, append=write.append, direct=direct, late=late, drops=drops
+        )
+        written = await self.write_held(inode, start, fitting) if length else 0
+        if written < length and direct:
+            write.raises = True  # The kernel makes EIO of a short write by io_uring or libaio; see `_note_failure`.
+            if not write.append and written < len(fitting):
+                write.failure = OSError(self._shortage, "no space left for the rest")
+        elif written < length:
+            write.outdated = offset + written if write.outdated < 0 else min(write.outdated, offset + written)
+        if write.failure is None and written:
+            view.extension_sent(size, inode.size, offset + written)
+        if view.grown_from != NO_SIZE and start == offset:
+            view.write_stayed(inode.size)
+            if direct and not write.append and view.grown_from != NO_SIZE:
+                write.raises = True  # Otherwise no later write would get a grant.
+        if (direct or start != offset) and written and notifier is not None and inode.may_be_mapped():
+            _expect_mapping(write, start, written, drops=drops)
+        return written
+
+    async def _apply_pages(self, write: Write) -> int:
+        """Writes pages that were changed through a mapping. The kernel takes them for written unless there is an error.
+        A mapping never extends a file, so what lies behind the end was cut off on another node."""
+        inode, start = write.inode, write.offset
+        end = start + len(_cut_at_limit(write.data, start))
+        inode.view.page_written_back()
+        if end > inode.size and inode.view.too_large(inode.size):
+            end = inode.size
+        for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
+            part = memoryview(write.data)[first - start : upto - start]
+            if first < upto and await self.write_held(inode, first, part) < upto - first:
+                where = "on the device" if self._shortage == ENOSPC else "within the quota"
+                raise OSError(self._shortage, f"no space left {where}")
+        return write.length
+
+    def _note_failure(self, write: Write, error: OSError) -> None:
+        write.failure = error
+        # After a failed write of io_uring or libaio, the kernel cuts the file to the size that it knows. This request
+        # may be one of several of which the write consists, and the size rises only after the last.
+        write.raises = write.direct
+        if not write.direct:
+            write.outdated = write.offset
+        if write.from_cache:
+            # The kernel keeps mapped pages whose write has failed as clean ones, with bytes that no other node sees.
+            write.outdated_end = write.offset + write.length
+            self.lost_pages.add(write.inode, error)
+
+    async def _notify(self, write: Write, ino: int, key: int) -> None:
+        """Drops the pages that a write has outdated, and raises the kernel's size. `key` is from `_mark_outdated`."""
+        kernel, notifier, inode = self._kernel, self._kernel.notifier, write.inode
+        if notifier is None:
+            return
+        drop = raising = None
+        if write.outdated >= 0:
+            first = write.outdated // BLOCK * BLOCK
+            length = write.outdated_end - first if write.outdated_end else 0
+            if key:
+                drop = kernel.notify(inode, self._drop_marked(inode, notifier, first, length, key))
+            else:
+                drop = kernel.notify(inode, notifier.invalidate_inode(ino, first, length))
+        if write.raises and inode.size:
+            raising = kernel.raise_size(inode, drop)
+        if drop is not None and write.direct:  # otherwise a page with written bytes may be locked until the reply
+            # A read after this write returns the new bytes, also through pages and a size cached before.
+            inode.view.size_hidden(write.size)
+            try:
+                await drop
+            finally:
+                inode.view.size_shown(inode.size)
+        if raising is not None:
+            await raising
+
+    async def _drop_marked(self, inode: Inode, notifier: Notifier, first: int, length: int, key: int) -> None:
+        """Drops pages, and removes the mark of their outdated bytes when none can be written back any more (GFS-94)."""
+        try:
+            await notifier.invalidate_inode(self._kernel.ino_of(inode.number), first, length)
+            if not notifier.waits_for_writes:
+                await notifier.requests_received()
+                await self.volume.hold(inode, EX, IO)  # The copies of pages that have come are applied first.
+                self.volume.drop(inode, EX)
+        finally:
+            assert inode.outdated is not None
+            inode.outdated.remove(key)
+            if inode.outdated.is_empty:
+                inode.outdated = None
 
     async def _enter(self, inode: Inode, *, paged: bool, from_cache: bool) -> None:
         """Waits until a freeze lets this write begin. An older kernel's invalidation does not wait for the write of a
@@ -197,16 +296,6 @@ class Content:
         finally:
             if keeps:
                 self._drop(inode.glock, EX)
-
-    async def _write_back(self, inode: Inode, start: int, data: Buffer) -> int:
-        """Writes pages that were changed through a mapping. The kernel takes them for written unless there is an error.
-        A mapping never extends a file, so what lies behind the end was cut off on another node."""
-        length = len(data)
-        if start + length > inode.size and inode.view.too_large(inode.size):
-            data = memoryview(data)[: max(0, inode.size - start)]
-        if len(data) and await self.write_held(inode, start, data) < len(data):
-            raise OSError(self._shortage, "no space left for the holes behind a mapping")
-        return length
 
     async def write_held(self, inode: Inode, start: int, data: Buffer) -> int:
         """Writes the bytes in as many steps as there are runs of blocks. Returns how many were written: fewer than
@@ -490,6 +579,31 @@ class Content:
                 return first
             first = end
         return None
+
+
+def _cut_at_limit(data: Buffer, start: int) -> Buffer:
+    """Returns the part of a write that lies within the largest file. Raises EFBIG if that is nothing."""
+    if start + min(1, len(data)) > SIZE_MAX or start < 0:
+        raise OSError(EFBIG, "file too large")
+    return memoryview(data)[: SIZE_MAX - start]
+
+
+def _expect_mapping(write: Write, start: int, written: int, *, drops: bool) -> None:
+    """Notes the bytes that a mapping could undo after a write that the kernel's pages lack. Where the kernel drops
+    these pages itself, it does so after the reply, and first writes the changed ones back."""
+    inode = write.inode
+    if write.outdated < 0 and not write.append and (inode.view.reader or (inode.mappable and not drops)):
+        write.outdated, write.outdated_end = start, start + written
+    if write.outdated >= 0:
+        write.spans = [(start, start + written)]
+        if not write.direct:  # The kernel has copied the bytes of this append to the wrong place.
+            write.spans.append((write.offset, write.offset + written))
+
+
+def _mark_outdated(inode: Inode, spans: list[Span]) -> int:
+    if inode.outdated is None:
+        inode.outdated = OutdatedBytes()
+    return inode.outdated.add(spans)
 
 
 def _zero_edges(cache: FileData, at: int, upto: int) -> None:

@@ -58,14 +58,16 @@ class Direct:
         return self._read(ino, handle, found.inode, offset, size)
 
     def write(
-        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool
-    ) -> Coroutine[Any, Any, int]:
+        self, ino: int, handle: int, offset: int, data: Buffer, *, append: bool, from_cache: bool, kill_suidgid: bool,
+        thread: int = 0,
+    ) -> Coroutine[Any, Any, int]:  # fmt: skip
         found = self._handles.get(handle)
         if found is None or not found.flags & O_DIRECT or from_cache:
             return self._content.write(
-                ino, handle, offset, data, append=append, from_cache=from_cache, kill_suidgid=kill_suidgid
-            )
-        return self._write(ino, handle, found, offset, data, append, kill_suidgid)
+                ino, handle, offset, data, append=append, from_cache=from_cache, kill_suidgid=kill_suidgid,
+                thread=thread,
+            )  # fmt: skip
+        return self._write(ino, handle, found, offset, data, append, kill_suidgid, thread)
 
     async def release(self, handle: int) -> None:
         """Withdraws the grant that an open file has used, before the file is closed."""
@@ -159,8 +161,9 @@ class Direct:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     async def _write(
-        self, ino: int, handle: int, found: OpenHandle, offset: int, data: Buffer, append: bool, kill_suidgid: bool
-    ) -> int:
+        self, ino: int, handle: int, found: OpenHandle, offset: int, data: Buffer, append: bool, kill_suidgid: bool,
+        thread: int,
+    ) -> int:  # fmt: skip
         volume, inode = self._volume, found.inode
         tries = TRIES if not append and _is_aligned(offset, len(data)) and offset + len(data) <= SIZE_MAX else 0
         while tries and not inode.paged_opens and not inode.mappable:
@@ -175,7 +178,7 @@ class Direct:
             # A write through the cache withdraws the grant of others, which would then follow it there.
             tries = tries - 1 if outcome is Outcome.WITHDRAWN else 0
         written = await self._content.write(
-            ino, handle, offset, data, append=append, from_cache=False, kill_suidgid=kill_suidgid
+            ino, handle, offset, data, append=append, from_cache=False, kill_suidgid=kill_suidgid, thread=thread
         )
         await self._write_back(inode)
         return written
@@ -207,6 +210,9 @@ class Direct:
             await volume.throttle()
         await volume.hold(inode, EX)
         try:
+            # The direct loop would not notice an append at an old size, so no write gets a grant before that is over.
+            if inode.view.grown_from < inode.size or inode.size < offset <= inode.view.size_max:
+                return Outcome.NOT_COVERED
             extends = end * BLOCK > inode.size
             if not _may_write(inode, end) or (extends and not await self._may_extend(inode, first)):
                 return Outcome.NOT_COVERED

@@ -32,7 +32,7 @@ from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import reserve
-from corral.gfs.protection import owner_in_doubt, refuse_change, refuse_former_owner, refuse_protected
+from corral.gfs.protection import check_owner, refuse_change, refuse_protected
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
@@ -224,13 +224,11 @@ class FileOperations:
         try:
             if changes.size is None:  # `set_size` has checked the flags.
                 refuse_change(inode, adds=_is_touch(changes))
-            if not _is_touch(changes):
-                refuse_former_owner(inode, caller.uid)
+            keeps_setgid = _is_touch(changes) or await check_owner(inode, caller, changes, kernel)
             if volume.has_quotas:
                 await self.names.allocation.quotas.change_owner(inode, changes.uid, changes.gid, caller)
             _apply(inode, changes, volume.world.wall_ns())
-            is_outsider = caller.gid != inode.gid and owner_in_doubt(inode, caller.uid)
-            if changes.mode is not None and is_outsider and not inode.is_directory:
+            if changes.mode is not None and not keeps_setgid and not inode.is_directory:
                 inode.mode &= ~S_ISGID
             volume.touch(inode)
             if volume.options.dirsync:

@@ -62,6 +62,8 @@ class Reading:
             view.pages_sent(handle, end, inode.size)
             if inode.filled is not None:
                 inode.filled.add(offset, size)
+            if inode.outdated is not None:
+                inode.outdated.filled(offset, size)
         try:
             end = min(offset + size, inode.size)
             if size >= STREAM_MIN and glock.state == SH and end < inode.size:

@@ -6,7 +6,7 @@ GFS-59  The kernel keeps no ACL of a file whose glock another node has got for a
 from errno import E2BIG, EACCES, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERANGE
 from typing import Final, final
 
-from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller
+from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller, Changes
 from corral.gfs.allocation import Allocation
 from corral.gfs.changes import OPEN
 from corral.gfs.creation import S_ISGID
@@ -17,7 +17,7 @@ from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
 from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.superblocks import FeatureSwitch
-from corral.gfs.protection import refuse_former_owner, refuse_protected
+from corral.gfs.protection import check_owner, refuse_protected
 from corral.gfs.xattrstore import load_xattrs, store_xattrs
 
 VALUE_MAX: Final = 65536  # This is the limit of Linux.
@@ -129,8 +129,8 @@ class Xattrs:
             await volume.hold(inode, EX)
             try:
                 refuse_protected(inode)
-                if name in ACLS:
-                    refuse_former_owner(inode, caller.uid)
+                if name in ACLS:  # An ACL needs the same rights as a mode.
+                    await check_owner(inode, caller, Changes(mode=inode.mode), volume.kernel)
                 values = await load_xattrs(volume, inode)
                 _refuse_impossible(inode, name, value, flags, exists=name in values)
                 if value is not None:

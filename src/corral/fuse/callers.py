@@ -1,0 +1,81 @@
+"""Finds out from /proc what a request does not show of its caller: the flags of its write, and its privileges.
+
+The caller sleeps in its system call until the reply, so both stay as they were when the kernel sent the request. Never
+call this on the thread that serves requests (threads.py).
+"""
+
+import os
+import time
+from pathlib import Path
+from typing import Final
+
+from corral.api.gfs import Privileges
+from corral.fuse.threads import time_if_runnable
+
+# The numbers of pwritev2 for the programs that a machine runs, of 64 and of 32 bits. Newer machines share one number.
+PWRITEV2: Final = {
+    "x86_64": (328, 379), "i686": (379,), "aarch64": (287, 393), "armv7l": (393,), "ppc64le": (381,), "s390x": (377,),
+}.get(os.uname().machine, (287,))  # fmt: skip
+PAUSE_S: Final = 0.0002
+PATIENCE_S: Final = 10.0  # for a caller that gets no processor between its request and its sleep
+BUSY_NS: Final = 2_000_000  # A thread that has used so much processor time does not wait for the reply.
+
+_CAP_CHOWN: Final = 1 << 0
+_CAP_FOWNER: Final = 1 << 3
+_CAP_FSETID: Final = 1 << 4
+
+
+def write_flags(thread: int, inode: int) -> int:
+    """Returns the flags of the pwritev2 in which a thread waits for this inode. Returns 0 for any other call, and if
+    /proc does not show it."""
+    try:
+        call = _system_call(thread)
+        if len(call) < 7 or int(call[0]) not in PWRITEV2:
+            return 0
+        # The request may belong to asynchronous I/O, whose thread has gone on to write another file.
+        described = Path(f"/proc/{thread}/fdinfo/{int(call[1], 16) & 0xFFFFFFFF}").read_text()
+        return int(call[6], 16) & 0xFFFFFFFF if f"\nino:\t{inode}\n" in described else 0
+    except (OSError, ValueError):
+        return 0
+
+
+def _system_call(thread: int) -> list[str]:
+    """Returns the number and the arguments of the call in which a thread sleeps, or nothing if it keeps running."""
+    end, first = time.monotonic() + PATIENCE_S, None
+    while (call := Path(f"/proc/{thread}/syscall").read_text().split()) == ["running"]:
+        used = time_if_runnable(thread)
+        first = used if first is None else first
+        if time.monotonic() > end or (used or 0) - (first or 0) > BUSY_NS:
+            return []
+        time.sleep(PAUSE_S)
+    return call
+
+
+def privileges(thread: int, uid: int, owner: int, group: int) -> Privileges:
+    """Returns what a thread may do to a file of this owner and group. It has no privileges if /proc does not show it,
+    or shows another user than `uid`: a thread of the NFS server acts for its client, but appears as root."""
+    try:
+        lines = Path(f"/proc/{thread}/status").read_bytes().split(b"\n")
+        status = {name: values.split() for name, _, values in (line.partition(b":") for line in lines)}
+        if int(status[b"Uid"][3]) != uid:
+            return Privileges()
+        capabilities = int(status[b"CapEff"][0], 16) if _is_mapped(thread, "uid_map", owner) else 0
+        if not _is_mapped(thread, "gid_map", group):
+            capabilities &= _CAP_FOWNER
+        is_member = group in map(int, status[b"Groups"])
+    except (OSError, ValueError, LookupError):
+        return Privileges()
+    return Privileges(
+        acts_as_owner=bool(capabilities & _CAP_FOWNER),
+        changes_owner=bool(capabilities & _CAP_CHOWN),
+        keeps_setgid=is_member or bool(capabilities & _CAP_FSETID),
+    )
+
+
+def _is_mapped(thread: int, table: str, number: int) -> bool:
+    """Returns whether the user namespace of a thread contains an id. Its capabilities count only for such ids."""
+    ranges = Path(f"/proc/{thread}/{table}").read_text()
+    if ranges == Path(f"/proc/self/{table}").read_text():
+        return True
+    rows = [[int(each) for each in line.split()] for line in ranges.splitlines()]
+    return any(first <= number < first + count for _, first, count in rows)

@@ -1,0 +1,116 @@
+"""Calls of which FUSE shows the mount only a part give the results of a local filesystem, on real mounts."""
+
+import errno
+import json
+import mmap
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from corral.api.gfs import RWF_APPEND
+from tests.integration.commands import command
+from tests.integration.fuse_support import needs_fuse
+from tests.support.real.stories import calm_cluster, until
+
+pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+
+PAGE = mmap.PAGESIZE
+CONTAINER = 100000  # This user is root in the container.
+STORES = """import mmap, sys
+with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+    print(flush=True)
+    while not pages[-1]:
+        pages[0] = 1 + pages[0] % 200
+"""
+
+
+@pytest.fixture(scope="module")
+def mounted(tmp_path_factory):
+    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
+
+
+@contextmanager
+def opened(path, flags):
+    file = os.open(path, flags)
+    try:
+        yield file
+    finally:
+        os.close(file)
+
+
+@contextmanager
+def running(*argv):
+    """Runs a program that prints a line when it is ready."""
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline()
+            yield process
+        finally:
+            process.kill()
+
+
+def test_a_busy_mapping_undoes_no_direct_write_to_its_page(mounted):
+    path = mounted.mount(1) / "mixed"
+    path.write_bytes(bytes(PAGE))
+    with running(sys.executable, "-c", STORES, path), opened(path, os.O_RDWR | os.O_DIRECT) as file:
+        for turn in range(100):
+            os.pwrite(file, bytes([turn]) * 512, 512)
+            os.fsync(file)
+            assert os.pread(file, 512, 512) == bytes([turn]) * 512, "GFS-94"
+
+
+@pytest.mark.parametrize(("flag", "length"), [(0, 100), (0, 3000), (os.O_DIRECT, PAGE)])
+def test_rwf_append_loses_no_record_of_another_node(mounted, flag, length):
+    paths = [mounted.mount(node) / f"appended{length}" for node in (1, 2)]
+    paths[0].touch()
+    records = [bytes([turn]) * length for turn in range(1, 21)]
+    with ExitStack() as stack:
+        files = [stack.enter_context(opened(path, os.O_WRONLY | flag)) for path in paths]
+        for turn, record in enumerate(records):
+            assert os.pwritev(files[turn // 2 % 2], [record], 0, RWF_APPEND) == length
+        assert os.pwrite(files[0], records[0], 18 * length) == length  # This is the size that the first node knows.
+        records[18] = records[0]
+    assert [path.read_bytes() for path in paths] == [b"".join(records)] * 2, "GFS-96"
+
+
+def test_pages_that_exceed_a_quota_are_reported_to_the_program_and_in_health(mounted):
+    directory = mounted.mount(1) / "limited"
+    directory.mkdir()
+    command("gfs", "quota", "on", str(mounted.mount(1)))
+    command("gfs", "quota", "set", str(directory), "--directory", "--size=1M")
+    with opened(directory / "array", os.O_RDWR | os.O_CREAT) as file:
+        os.ftruncate(file, 2 << 20)
+        with mmap.mmap(file, 0) as pages:
+            pages[:] = b"x" * len(pages)
+        with pytest.raises(OSError, match="quota"):
+            os.fsync(file)
+
+    def check():
+        answer = command("--socket", str(mounted.layout.node(2).socket), "health", "--json", check=False)
+        return [each for each in json.loads(answer.stdout)["checks"] if each["code"] == "MAPPED_WRITES_LOST"]
+
+    assert "/limited/array" in until(check, "health reports the loss (GFS-95)")[0]["cause"]
+
+
+def test_the_root_of_a_container_keeps_its_rights_after_a_chown_of_another_node(mounted):
+    here, there = (mounted.mount(node) / "volume" for node in (1, 2))
+    here.mkdir(0o777)
+    for name in ("inside", "outside"):
+        (here / name).touch()
+        os.chown(here / name, CONTAINER, CONTAINER)
+    with running("unshare", "--user", "sh", "-c", "echo; read line") as container, opened(here / "outside", 0) as kept:
+        for table in ("uid_map", "gid_map"):
+            with open(f"/proc/{container.pid}/{table}", "w") as file:
+                file.write(f"0 {CONTAINER} 65536")
+        os.chown(there / "inside", CONTAINER + 33, CONTAINER + 33)
+        os.chown(there / "outside", 33, 33)
+        enter = ["nsenter", f"--target={container.pid}", "--user"]
+        script = "chown 34 inside; chmod 2755 inside; touch -d @1 inside"
+        subprocess.run([*enter, "sh", "-ec", script], cwd=here, check=True)
+        by_descriptor = [*enter, "perl", "-e", "chmod(0777, \\*STDIN) or print $! + 0"]
+        assert subprocess.check_output(by_descriptor, stdin=kept, cwd=here) == b"%d" % errno.EPERM, "GFS-85"
+    found = (there / "inside").stat()
+    assert (found.st_uid, found.st_mode & 0o7777, found.st_mtime) == (CONTAINER + 34, 0o2755, 1)
