@@ -1,10 +1,11 @@
 """Programs written for a release work in every later version, and files that it wrote open.
 
-Each release has a folder with the name of its commit; 3bc3758 is version 0.1.0:
+Each release has a folder with the name of its commit; 3bc3758 is version 0.1.0, and a85930e is 0.2.0:
 
 surface.json     importable names, commands with their options, mount options, and what the configurations mean
 *.toml           configurations with every key that the release accepts; short.toml has only those that it needs
 answers.json     the fields that each command prints with --json
+mounted.json     the same for the commands that need a mount, from 0.2.0 on
 metrics.json     the metrics with their types and labels
 programs/        programs written for the features that the release has added
 cluster.tar.xz   a cluster that lost power: configuration, certificates, state, filesystem with its journals

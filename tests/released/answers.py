@@ -158,6 +158,7 @@ def answers(corral: Version, home: Path) -> dict[str, Any]:
         until(lambda: ask("fence status")["victims"], "node 3 to wait for an operator")
         ask("cman groups")
     ask("status", "--dir", home, accept=(0, 1))
+    ask("health", accept=(1, 2))
     corral.corral("fence", "ack", 3, "--reason", "it is off", CORRAL_SOCKET=socket)
     until(lambda: ask("fence status")["history"], "node 3 to count as fenced")
     with questions.following("watch", "--all") as note:
@@ -165,22 +166,62 @@ def answers(corral: Version, home: Path) -> dict[str, Any]:
     return questions.found
 
 
+def of_the_settings(corral: Version, home: Path) -> dict[str, Any]:
+    """Asks the commands that version 0.2.0 has added, and that need no mount. It changes the configuration."""
+    questions = Questions(corral, home / "node1" / "corrald.sock")
+    corral.corral("config", "set", "fence.retry_delay=2", "--dir", home)
+    for command in ("config show", "config history", "cert show"):
+        questions.ask(command, "--dir", home)
+    questions.ask("config diff", 0, 1, "--dir", home)
+    questions.ask("cman what-if", "kill 3, cut 1-2", "--dir", home)
+    questions.ask("node token", "delta", "--dir", home)
+    questions.ask("cman links")
+    questions.ask("providers")
+    return questions.found
+
+
+@contextmanager
+def _mounted(corral: Version, home: Path) -> Iterator[Path]:
+    mount = home / "measured"
+    mount.mkdir(exist_ok=True)
+    corral.corral("gfs", "mount", home / "disk.img", mount, CORRAL_SOCKET=home / "node1" / "corrald.sock")
+    try:
+        yield mount
+    finally:
+        corral.corral("gfs", "umount", mount)
+
+
+def of_a_mount(corral: Version, home: Path) -> dict[str, Any]:
+    """Asks the commands for a mount of the filesystem of `stored.fill_images`. It needs root and FUSE."""
+    questions = Questions(corral, home / "node1" / "corrald.sock")
+    ask = questions.ask
+    with _mounted(corral, home) as mount:
+        ask("gfs clone", mount / "large", mount / "cloned")
+        with (mount / "cloned").open("r+b"):
+            until(lambda: "pid" in str(ask("gfs openers", mount / "cloned", accept=(0, 1))), "the open file")
+        ask("gfs grow", mount, "--dry-run")
+        ask("gfs trim", mount)
+        ask("gfs freeze", mount)
+        ask("gfs thaw", mount)
+        ask("gfs quota set", mount, "--user", 4242, "--size", "1T", "--files", 10**6)
+        ask("gfs quota show", mount, "--user", 4242)
+        ask("gfs quota list", mount)
+        ask("gfs quota clear", mount, "--user", 4242)
+        ask("gfs quota on", mount)
+    return questions.found
+
+
 def metrics(corral: Version, home: Path) -> dict[str, Any]:
     """The type and the labels of each metric of a node with a lock and a mount. It needs root and FUSE."""
-    socket, mount, file = home / "node1" / "corrald.sock", home / "measured", home / "corral.prom"
-    mount.mkdir()
-    corral.corral("gfs", "mount", home / "disk.img", mount, CORRAL_SOCKET=socket)
+    socket, file = home / "node1" / "corrald.sock", home / "corral.prom"
 
     def scraped() -> str:
         corral.corral("metrics", "--textfile", file, CORRAL_SOCKET=socket)
         text = file.read_text()
         return text if "\ncorral_participants_silent 0.0\n" in text else ""  # a busy machine answers late
 
-    try:
-        with holding(corral, socket):
-            text = until(scraped, "the figures of all participants")
-    finally:
-        corral.corral("gfs", "umount", mount)
+    with _mounted(corral, home), holding(corral, socket):
+        text = until(scraped, "the figures of all participants")
     return {
         family.name: {"type": family.type} | {label: "label" for sample in family.samples for label in sample.labels}
         for family in text_string_to_metric_families(text)

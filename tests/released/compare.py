@@ -161,6 +161,8 @@ def values(where: str, old: Any, new: Any) -> Iterator[str]:
 
 def fields(where: str, old: Any, new: Any) -> Iterator[str]:
     """Compares two descriptions of answers.py: every field is there, and its values are of the types they were of."""
+    if old == "any":  # Only the presence of this field counts.
+        return
     if isinstance(old, dict) and isinstance(new, dict):
         for key, known in old.items():
             if key in new:

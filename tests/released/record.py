@@ -19,6 +19,14 @@ sys.path.append(sys.argv[1])
 from tests.released.surface import surface
 print(json.dumps(surface(pathlib.Path(sys.argv[2]))))
 """
+# The form of these values depends on the moment of the question, so only their presence is recorded.
+VOLATILE: Final = frozenset({"cause", "fields", "loss", "round_trip", "round_trips"})
+
+
+def steady(shape: Any) -> Any:
+    if isinstance(shape, dict):
+        return {key: "any" if key in VOLATILE else steady(each) for key, each in shape.items()}
+    return [steady(each) for each in shape] if isinstance(shape, list) else shape
 
 
 def record(release: Release, directory: Path) -> None:
@@ -40,7 +48,9 @@ def record(release: Release, directory: Path) -> None:
     try:
         version.corral("up", "--dir", home)
         write("metrics.json", answers.metrics(version, home))
-        write("answers.json", listed | answers.answers(version, home))
+        write("mounted.json", answers.of_a_mount(version, home))
+        listed |= answers.of_the_settings(version, home)
+        write("answers.json", steady(listed | answers.answers(version, home)))
     finally:
         version.corral("down", "--dir", home)
 

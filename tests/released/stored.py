@@ -5,12 +5,16 @@ node, and the image of the filesystem that all three had mounted and were writin
 """
 
 import contextlib
+import errno
 import hashlib
 import os
 import re
+import subprocess
 import tarfile
 from pathlib import Path
 from typing import Final
+
+import pytest
 
 import corral
 from corral.localcluster.layout import free_port
@@ -24,6 +28,9 @@ NO_MACHINE: Final = "0" * 32
 LONG: Final = "name-" * 48
 SPARSE_SIZE: Final = 1 << 40
 LARGE: Final = b"".join(number.to_bytes(4, "big") * 16 for number in range(20_000))
+HOLE: Final = 1 << 16  # This is the start of a hole, and its length.
+RESERVED: Final = 1 << 20
+QUOTA_FILES: Final = 3  # The directory counts too.
 TAKE: Final = """
 import corral
 with corral.sync.connect() as cluster:
@@ -94,6 +101,42 @@ def check(files: corral.sync.Files) -> None:
     assert (files.readlink("short"), files.readlink("long")) == ("deep/0", "x" * 3000)
 
 
+def fill_images(mounts: list[Path], version: Version) -> None:
+    """Switches on the disk formats that version 0.2.0 has added, and syncs what uses them."""
+    first, second, third = (mount / "images" for mount in mounts)
+    first.mkdir()
+    version.corral("gfs", "quota", "on", first)
+    version.corral("gfs", "quota", "set", first, "--directory", "--files", QUOTA_FILES)
+    (first / "golden").write_bytes(LARGE)
+    version.corral("gfs", "clone", second / "golden", second / "guest")
+    with (third / "guest").open("r+b") as guest:
+        guest.write(b"changed")
+        os.posix_fallocate(guest.fileno(), len(LARGE), RESERVED)
+    subprocess.run(["fallocate", "--punch-hole", "-o", str(HOLE), "-l", str(HOLE), first / "guest"], check=True)
+    os.setxattr(second / "guest", "user.short", b"Ada")
+    os.setxattr(second / "guest", "user.long", LARGE[:20_000])
+    subprocess.run(["chattr", "+i", third / "golden"], check=True)
+    device = mounts[0].parents[1] / "disk.img"
+    os.truncate(device, device.stat().st_size + (32 << 20))
+    version.corral("gfs", "grow", mounts[1])
+    for directory in (first, second, third):
+        for path in (directory, *directory.iterdir()):
+            _sync(str(path))
+
+
+def check_images(files: corral.sync.Files) -> None:
+    """Everything that `fill_images` has synced is there, and its limits hold."""
+    guest = b"changed" + LARGE[7:HOLE] + bytes(HOLE) + LARGE[2 * HOLE :] + bytes(RESERVED)
+    for name, content in (("golden", LARGE), ("guest", guest)):
+        assert hashlib.sha256(files.read(f"images/{name}")).digest() == hashlib.sha256(content).digest(), name
+    attributes = {name: files.getxattr("images/guest", name) for name in files.listxattr("images/guest")}
+    assert attributes == {"user.short": b"Ada", "user.long": LARGE[:20_000]}
+    with pytest.raises(PermissionError):
+        files.unlink("images/golden")
+    with pytest.raises(OSError, match=f"Errno {errno.EDQUOT}"):
+        files.mkdir("images/third")
+
+
 # --- the cluster -----------------------------------------------------------------------------------------------------
 
 
@@ -111,6 +154,7 @@ def make(directory: Path, version: Version) -> None:
     (directory / "token").write_text(version.python("-c", TAKE, CORRAL_SOCKET=socket))
     mounts = [directory / f"node{node}" / "mnt" for node in (1, 2, 3)]
     fill(mounts)
+    fill_images(mounts, version)
     removed = os.open(mounts[0] / "removed", os.O_WRONLY | os.O_CREAT)
     os.write(removed, b"open when the power went")
     os.fsync(removed)

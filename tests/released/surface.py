@@ -38,12 +38,19 @@ MODULES: Final = (
     "corral.api.fence",
     "corral.api.gfs",
     "corral.api.group",
+    "corral.api.lockproto",
+    "corral.api.members",
+    "corral.api.port",
+    "corral.api.quotas",
+    "corral.api.service",
+    "corral.api.transport",
+    "corral.locks.backend",
     "corral.doors",
     "corral.testing",
 )
 # Modules of which only these names are public.
 NAMES: Final = {
-    "corral.base.ids": ("NodeIncarnation",),
+    "corral.base.ids": ("MemberId", "NodeIncarnation"),
     "corral.integrations.corosync": ("main",),
     "corral.integrations.fsspec": ("CorralFileSystem",),
     "corral.integrations.heartbeat": ("main",),
@@ -54,27 +61,31 @@ NAMES: Final = {
     "corral.providers.locks": ("Backend", "FastBackend", "LockSpace"),
     "corral.testing.cman": ("CHECKS", "CRASH", "FAILURES"),
     "corral.testing.comm": ("CHECKS", "CRASH", "RECONNECT", "TICKETS"),
-    "corral.testing.dlm": ("CHECKS", "CRASH", "QUERIES", "RANGES"),
+    "corral.testing.dlm": ("CHECKS", "CRASH", "QUERIES", "RANGES", "TOKENS", "UNWRITTEN", "VALUE_SIZES"),
     "corral.testing.event": ("CHECKS",),
     "corral.testing.fence": (
         *("CHECKS", "SERVICE_CHECKS", "DEFECTS", "ON", "RESTARTS", "STATUS"),
-        *("Fencer", "FencingNode", "program"),
+        *("Fencer", "FencingNode", "package", "program"),
     ),
     "corral.testing.group": ("CHECKS", "STATE"),
+    "corral.testing.port": ("CHECKS",),
     "corral.testing.presence": ("CHECKS", "FAILURES", "Source"),
+    "corral.testing.service": ("CHECKS",),
+    "corral.testing.transport": ("CHECKS", "CUTS", "REFUSAL", "Machine", "installed"),
 }
 # These classes also have members for corral itself. Programs get those of the contract, and the names after it.
 OFFERED: Final = {
-    "corral.providers.events.Channel": ("corral.api.event.Channel",),
-    "corral.providers.events.Subscription": ("corral.api.event.Subscription",),
-    "corral.providers.groups.Group": ("corral.api.group.Group", "quorate"),
-    "corral.providers.locks.LockSpace": ("corral.api.dlm.Lockspace",),
+    "corral.client.events.Channel": ("corral.api.event.Channel", "last_id"),
+    "corral.client.events.Subscription": ("corral.api.event.Subscription",),
+    "corral.client.groups.group.Group": ("corral.api.group.Group", "quorate", "flush"),
+    "corral.locks.space.LockSpace": ("corral.api.dlm.Lockspace",),
 }
 # corral alone makes objects of these; a program is handed them.
 HANDED_OUT: Final = {
     *("Cluster", "Connecting", "LocalCluster", "Opening", "Space", "Held"),
     *("File", "Files", "Leadership", "Permit", "Element"),
     *("Group", "Channel", "Subscription", "CorralLock"),
+    *("Port", "Service", "ServiceRound", "SharedDict", "Jobs", "Job", "LockSpace"),
 }
 OPERATORS: Final = (
     "__enter__",
@@ -95,7 +106,9 @@ SAMPLES: Final = {
 MOUNT_OPTIONS: Final = (
     "ro rw suid nosuid dev nodev exec noexec remount socket=/run/other.sock defaults auto noauto nofail _netdev user "
     "nouser users owner group loud silent async allow_other default_permissions atime noatime relatime norelatime "
-    "strictatime nostrictatime diratime nodiratime lazytime nolazytime x-systemd.automount X-mount.mkdir comment=text"
+    "strictatime nostrictatime diratime nodiratime lazytime nolazytime x-systemd.automount X-mount.mkdir comment=text "
+    "acl user_xattr norecovery keepnames nokeepnames discard nodiscard dirsync autoremount noautoremount lost=error "
+    "lost=kill grace=1 grace=3600 lockproto=lock_nolock"
 )
 
 Described = dict[str, Any]
@@ -276,11 +289,7 @@ def argparse_command(module: str, arguments: list[str]) -> Described:
 
 def mount_options() -> dict[str, str]:
     from corral.base.errors import ClusterError
-
-    try:
-        from corral.mount.options import parse
-    except ModuleNotFoundError:  # the release 0.1.0 is recorded
-        from corral.cli.mountoptions import parse
+    from corral.mount.options import parse
 
     found = dict.fromkeys(MOUNT_OPTIONS.split(), "accepted")
     for option in found:
@@ -302,7 +311,7 @@ def configuration(path: Path) -> Any:
 
 
 def surface(folder: Path) -> Described:
-    """The whole surface. `folder` has the configuration files."""
+    """The whole surface of the newest release. `folder` has the configuration files."""
     names = {module: public_names(importlib.import_module(module)) for module in MODULES}
     return surface_of(names | NAMES, folder)
 

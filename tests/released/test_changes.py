@@ -1,4 +1,4 @@
-"""A change of the configuration waits for the upgrade of the last member of a release."""
+"""A change of the configuration waits for the upgrade of the last member of a release before 0.2.0."""
 
 from pathlib import Path
 
@@ -10,13 +10,13 @@ from corral.base.errors import ClusterError
 from corral.deploy import changing, edits
 from corral.ipc.answers import MEMBERSHIP
 from tests.released.mixed import cluster_of
-from tests.released.version import PRESENT, RELEASES, Release
+from tests.released.version import BEFORE_0_2, PRESENT, Release
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", BEFORE_0_2, ids=str)
 def test_a_change_is_refused_until_all_members_are_upgraded(release: Release, tmp_path: Path) -> None:
     def change(node: int, delay: str = "2") -> int:
         socket = str(cluster.socket(node))

@@ -1,4 +1,4 @@
-"""A mount of the newest release joins while the mounts of this version have record locks in the lock manager."""
+"""A mount of version 0.1.0 joins while the mounts of this version have record locks in the lock manager."""
 
 import fcntl
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.mixed import Cluster
-from tests.released.version import NEWEST, PRESENT
+from tests.released.version import PRESENT, V0_1
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
@@ -26,7 +26,7 @@ def lock(file: int, at: int, kind: int = fcntl.F_WRLCK) -> bool:
 
 
 def test_a_released_mount_joins_beside_ranges_and_gets_no_locked_byte(tmp_path: Path) -> None:
-    cluster = Cluster(NEWEST, tmp_path)
+    cluster = Cluster(V0_1, tmp_path)
     with ExitStack() as stack:
 
         def open_on(node: int, name: str, closing: ExitStack = stack) -> int:

@@ -5,13 +5,13 @@ Programs and scripts written for the release run on it.
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
 import corral
 from tests.released import answers, compare, stored
-from tests.released.version import NEWEST, PRESENT, RELEASES, Release
+from tests.released.version import BEFORE_0_2, NEWEST, PRESENT, RELEASES, Release
 
 
 class Started(NamedTuple):
@@ -52,6 +52,8 @@ def test_every_file_that_was_synced_is_there(started: Started) -> None:
     image = started.home / "disk.img"
     with corral.sync.open_filesystem(image, started.home / "node1" / "corrald.sock") as files:
         stored.check(files)
+        if started.release not in BEFORE_0_2:
+            stored.check_images(files)
     assert PRESENT.json("gfs", "fsck", image, accept=(0, 1))["findings"] == []
 
 
@@ -73,14 +75,27 @@ def test_every_released_metric_is_there(started: Started) -> None:
 
 
 @pytest.mark.slow
-def test_every_json_output_has_the_released_fields(started: Started, tmp_path: Path) -> None:
-    """Last, because it kills a node."""
-    stored.unpack(started.release, tmp_path)
-    known = started.release.recorded("answers.json")
-    present = answers.fsck_answer(PRESENT, tmp_path / "disk.img") | answers.answers(PRESENT, started.home)
+@pytest.mark.root
+@pytest.mark.fuse
+@pytest.mark.parametrize("started", [NEWEST], indirect=True, ids=str)
+def test_the_commands_of_a_mount_have_the_released_fields(started: Started) -> None:
+    require_fields(started.release.recorded("mounted.json"), answers.of_a_mount(PRESENT, started.home))
+
+
+def require_fields(known: dict[str, Any], present: dict[str, Any]) -> None:
     missing = [
         sentence
         for command in known
         for sentence in compare.fields(f"`corral {command}`", known[command], present[command])
     ]
     assert not missing, "\n".join(missing)
+
+
+@pytest.mark.slow
+def test_every_json_output_has_the_released_fields(started: Started, tmp_path: Path) -> None:
+    """Last, because it kills a node."""
+    stored.unpack(started.release, tmp_path)
+    present = answers.fsck_answer(PRESENT, tmp_path / "disk.img")
+    if started.release == NEWEST:
+        present |= answers.of_the_settings(PRESENT, started.home)
+    require_fields(started.release.recorded("answers.json"), present | answers.answers(PRESENT, started.home))

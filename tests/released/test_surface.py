@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from tests.released import compare, surface
-from tests.released.version import NEWEST, RELEASES, Release
+from tests.released.version import RELEASES, V0_1, Release
 
-RELEASED: dict[str, Any] = NEWEST.recorded("surface.json")
+RELEASED: dict[str, Any] = V0_1.recorded("surface.json")
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)

@@ -1,4 +1,5 @@
-"""A rolling upgrade from each release: a cluster with nodes of both versions, until the last old one is replaced."""
+"""A rolling upgrade from each release that cannot keep a mount: a cluster with nodes of both versions, until the last
+old one is replaced. test_upgrade_in_place.py has the later releases."""
 
 import fcntl
 import hashlib
@@ -15,7 +16,7 @@ from corral.base.errors import ClusterError
 from corral.fuse import growing
 from tests.released import stored
 from tests.released.mixed import NODES, Cluster, cluster_of
-from tests.released.version import PRESENT, RELEASES, Release
+from tests.released.version import BEFORE_0_2, PRESENT, Release
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
@@ -43,7 +44,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=str)
+@pytest.fixture(scope="module", params=BEFORE_0_2, ids=str)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_of(request.param, tmp_path_factory.mktemp("upgrade")) as cluster:
         for node in NODES:

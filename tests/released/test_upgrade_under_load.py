@@ -60,7 +60,7 @@ def check_order(loads: list[Load], acknowledged_as: str, received_as: str) -> Nu
     return order
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", RELEASES[1:], ids=str)  # test_upgrade.py has all that the first one can do
 def test_no_acknowledged_result_is_lost(release: Release, tmp_path: Path) -> None:
     with cluster_of(release, tmp_path) as cluster:
         loads = upgrade(cluster)

@@ -1,0 +1,113 @@
+"""A rolling upgrade from the newest release, as the guide describes it: this version is installed over the release, and
+one node after the other restarts. The mounts stay, so a new process takes each over from an old one and its guardian.
+"""
+
+import fcntl
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import corral
+from corral.asking import answer_to
+from corral.base.version import VERSION
+from corral.ipc.answers import NODE_STATE
+from tests.released import stored
+from tests.released.mixed import DETECT, NODES, Cluster
+from tests.released.version import NEWEST, PRESENT, Version
+from tests.support.real.stories import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
+
+RESTARTED, FAILED, OLD = NODES
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Yields three nodes that run the release, while this version is installed."""
+    cluster = Cluster(NEWEST, tmp_path_factory.mktemp("in-place"))
+    assert cluster.old.sources is not None
+    installed = cluster.home.with_name("installed")
+    installed.symlink_to(cluster.old.sources)
+    try:
+        options = ("--nodes", len(NODES), "--size", "64M", "--detect", DETECT, "--mount")
+        cluster.corral("up", *options, version=Version("the installed version", installed))
+        cluster.corral("config", "set", "fence.retry_delay=2", version=cluster.old)
+        installed.unlink()
+        installed.symlink_to(Path(corral.__file__).parents[1])
+        yield cluster
+    finally:
+        cluster.corral("down")
+
+
+def is_locked(path: Path) -> bool:
+    return subprocess.run(["flock", "--nonblock", path, "true"], check=False).returncode == 1
+
+
+def restart_under_a_program(cluster: Cluster, node: int, watcher: int) -> None:
+    name = f"held-on-{node}"
+    with (cluster.mount(node) / name).open("wb", buffering=0) as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        held.write(b"before ")
+        cluster.corral("node", "restart", node)
+        assert answer_to(NODE_STATE, str(cluster.socket(node))).version == VERSION
+        held.write(b"after")
+        os.fsync(held.fileno())
+        assert is_locked(cluster.mount(watcher) / name)
+    assert (cluster.mount(watcher) / name).read_bytes() == b"before after"
+
+
+def test_a_new_process_takes_a_mount_over_with_its_files_and_locks(cluster: Cluster) -> None:
+    restart_under_a_program(cluster, RESTARTED, OLD)
+
+
+def test_an_old_guardian_starts_a_new_process_after_a_failure(cluster: Cluster) -> None:
+    def server() -> int:
+        status = PRESENT.json("status", accept=(0, 1), CORRAL_SOCKET=cluster.socket(FAILED))
+        mounts = next(each["mounts"] for each in status["nodes"] if each["id"] == FAILED) or ()
+        return next((int(each["pid"]) for each in mounts if each["state"] == "mounted"), 0)
+
+    def run(script: str) -> int:
+        return subprocess.run(["sh", "-ec", script], cwd=cluster.mount(FAILED), check=False).returncode
+
+    assert run("echo synced > failed; sync failed .") == 0
+    with ExitStack() as stack:
+        script = 'exec 3>> "$0"; echo open; read go; echo lost >&3'
+        command = ["sh", "-ec", script, cluster.mount(FAILED) / "failed"]
+        writer = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert writer.stdout is not None
+        assert writer.stdout.readline() == b"open\n"
+        old = until(server, "the process of the mount")
+        os.kill(old, signal.SIGKILL)
+        until(lambda: server() not in (0, old), "the next process of the mount")
+        writer.communicate(b"\n")
+    assert writer.returncode != 0, "FUSE-15"
+    assert run("grep -qx synced failed; echo again >> failed") == 0
+    assert (cluster.mount(OLD) / "failed").read_text() == "synced\nagain\n"
+
+
+def test_programs_run_on_a_corrald_of_the_other_version(cluster: Cluster) -> None:
+    for program in NEWEST.programs():
+        cluster.old.python(program, cluster.home / "disk.img", CORRAL_SOCKET=cluster.socket(RESTARTED))
+        PRESENT.python(program, cluster.home / "disk.img", CORRAL_SOCKET=cluster.socket(OLD))
+
+
+def test_both_versions_share_images_quotas_a_grow_and_a_freeze(cluster: Cluster) -> None:
+    stored.fill_images([cluster.mount(node) for node in (RESTARTED, OLD, FAILED)], PRESENT)
+    for node in (RESTARTED, OLD):
+        cluster.corral("config", "set", f"fence.retry_delay={node}")
+        PRESENT.corral("gfs", "freeze", cluster.mount(node), "--", "true")
+
+
+def test_the_old_node_follows_beside_a_new_one(cluster: Cluster) -> None:
+    """Last, because it ends the cluster."""
+    restart_under_a_program(cluster, OLD, RESTARTED)
+    with corral.sync.open_filesystem(cluster.home / "disk.img", cluster.socket(OLD)) as files:
+        stored.check_images(files)
+    assert PRESENT.json("fence", "status", CORRAL_SOCKET=cluster.socket(OLD))["history"] == []
+    cluster.corral("down")
+    assert PRESENT.json("gfs", "fsck", cluster.home / "disk.img")["findings"] == []
