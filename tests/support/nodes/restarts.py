@@ -50,12 +50,12 @@ SWAPPED = 2
 Work = list[Callable[[], Coroutine[Any, Any, None]]]
 
 
-class NewCalls(Calls):
-    """The calls of a program that repeats a sync if that reports a loss from before its start."""
+class RetryingCalls(Calls):
+    """Repeats a sync that may have reported the loss of another program. A barred program fails again."""
 
-    def __init__(self, program: "Program", process: Process) -> None:
-        super().__init__(program.kernel, process)
-        self._program = program
+    def __init__(self, point: MountPoint, process: Process) -> None:
+        super().__init__(point.kernel, process)
+        self._point = point
 
     async def fsync(self, file: OpenFile, *, data_only: bool = False) -> None:
         await self._sync(file.inode.ino, partial(super().fsync, file, data_only=data_only))
@@ -64,17 +64,18 @@ class NewCalls(Calls):
         await self._sync(path, partial(super().fsync_directory, path))
 
     async def _sync(self, file: object, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        point = self._program.point
+        point, failures = self._point, self._point.failures
         try:
             await call()
         except OSError as error:
-            if error.errno != errno.EIO or not 0 < self._program.failures == point.failures:
+            if error.errno != errno.EIO or not point.failures:
                 raise
-            if (report := (point.failures, file)) in point.reported:
-                raise Violation(f"FUSE-17 a second sync of {file!r} reports the same loss") from error
-            point.reported.add(report)
-            point.count("losses reported")
             await call()
+            if point.failures == failures and not failures % 2:  # Otherwise the failure itself can be the cause.
+                if (failures, file) in point.reported:
+                    raise Violation(f"FUSE-17 a second sync of {file!r} reports the same loss") from error
+                point.reported.add((failures, file))
+                point.count("losses reported")
 
 
 class Program(mounts.Application):
@@ -92,7 +93,7 @@ class Program(mounts.Application):
         self.worked_at = cluster.sim.now
 
     async def main(self, world: World) -> int:
-        self.calls, self.world = NewCalls(self, self.point.machine.processes[world.process.me.pid]), world
+        self.calls, self.world = RetryingCalls(self.point, self.point.machine.processes[world.process.me.pid]), world
         try:
             while not self.cluster.is_over:
                 await world.rng.choice(self.work())()
