@@ -18,6 +18,7 @@ from corral.api.gfs import INO_MASK, REPLY_HELD, Entry
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.barred import Barred
+from corral.fuse.barrier import FileBarrier
 from corral.fuse.device import FuseDevice
 from corral.fuse.ledger import STAMP, Ledger
 from corral.fuse.negotiation import FuseLimits
@@ -260,6 +261,7 @@ class Notifications:
 
     def __init__(self, kernel: LastingKernel, process: Process) -> None:
         self.setattrs: Any = Ignoring()
+        self.barrier = FileBarrier()  # No thread enters it.
         self.held_threads: Callable[[], set[int]] = set
         self.waits_for_writes = self.drops_overwritten = False
         self.under_way: dict[asyncio.Future[Any], Any] = {}  # Each has its result after `detach`.
