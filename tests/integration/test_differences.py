@@ -4,9 +4,10 @@ import errno
 import json
 import mmap
 import os
+import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
@@ -114,3 +115,21 @@ def test_the_root_of_a_container_keeps_its_rights_after_a_chown_of_another_node(
         assert subprocess.check_output(by_descriptor, stdin=kept, cwd=here) == b"%d" % errno.EPERM, "GFS-85"
     found = (there / "inside").stat()
     assert (found.st_uid, found.st_mode & 0o7777, found.st_mtime) == (CONTAINER + 34, 0o2755, 1)
+
+
+def test_a_program_is_not_written_on_one_node_while_it_runs_on_another(mounted):
+    here, there = (mounted.mount(node) / "service" for node in (1, 2))
+    shutil.copy(shutil.which("sh"), here)
+    with running(there, "-c", "echo; read line"):
+        for change in (lambda: here.write_bytes(b""), lambda: os.truncate(here, 0)):
+            with pytest.raises(OSError, match="Text file busy"):
+                change()
+    writable = until(lambda: try_to_open(here), "the ended program can be written (GFS-97)")
+    with writable, pytest.raises(OSError, match="Text file busy"):
+        subprocess.run([there, "-c", ""], check=False)
+
+
+def try_to_open(path):
+    """The kernel reports the end of a program in the background, which can take long on a busy machine."""
+    with suppress(OSError):
+        return path.open("r+b")

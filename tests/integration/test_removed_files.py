@@ -3,6 +3,9 @@
 import ctypes
 import errno
 import os
+import select
+import shutil
+import struct
 import time
 
 import pytest
@@ -15,6 +18,7 @@ pytestmark = [*needs_fuse, pytest.mark.root]
 CONTENT = b"x" * 100_000
 HANDLE_MAX = 128
 AT_FDCWD = -100
+IN_DELETE_SELF = 0x400
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -87,6 +91,21 @@ def test_a_held_directory_that_another_node_removes_is_empty(mounted):
     finally:
         os.close(held)
     wait_forgotten(mounted, handle)
+
+
+@pytest.mark.parametrize("watched", ["logs/file", "logs"])
+def test_a_watch_ends_when_another_node_removes_its_file(mounted, watched):
+    here, there = (mounted.mount(node) / "watched" for node in (1, 2))
+    (here / "logs").mkdir(parents=True)
+    (here / "logs" / "file").write_bytes(CONTENT)
+    handle = handle_of(here / watched)
+    with open(libc.inotify_init(), "rb", buffering=0) as events:
+        watch = libc.inotify_add_watch(events.fileno(), bytes(here / watched), IN_DELETE_SELF)
+        shutil.rmtree(there)
+        assert not here.exists()
+        assert select.select([events], [], [], 60)[0], "GFS-98"
+        assert struct.unpack_from("iI", events.read(4096)) == (watch, IN_DELETE_SELF)
+        wait_forgotten(mounted, handle)
 
 
 def test_a_handle_names_the_same_file_on_every_node_until_it_is_removed(mounted):

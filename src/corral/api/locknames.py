@@ -20,9 +20,11 @@ KINDS: Final = {
     9: "a journal",
     10: "the shared blocks of clones",
     12: "a file's locked ranges",
+    13: "a running program",
+    14: "a program that is being written",
 }
 # The number of these kinds is the number of an inode.
-OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks", 12: "ranges"}
+OF_FILES: Final = {2: "contents", 5: "open", 6: "flock", 7: "record locks", 12: "ranges", 13: "running", 14: "writing"}
 
 _GLOCK: Final = re.compile(rb"(?=.{24}\Z) {7}([1-9a-f]) *([0-9a-f]+)")
 _STATES: Final = {
@@ -40,6 +42,8 @@ _NAMES: Final = {
     9: "journal {}",
     10: "the shared blocks of family {} of clones",
     12: "the locked ranges of {}",
+    13: "the running state of {}",
+    14: "the writing state of {}",
 }
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
 from corral.gfs.disk.inode import Inode
+from corral.gfs.executables import Executables
 from corral.gfs.journal.sector import sector_change
 from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
 from corral.gfs.locking.posix.recordlocks import RecordLocks
@@ -24,8 +25,13 @@ class Demotion:
     in use."""
 
     def __init__(
-        self, volume: Volume, records: RecordLocks, reclaim: Callable[[int, int], Coroutine[Any, Any, None]]
+        self,
+        volume: Volume,
+        records: RecordLocks,
+        executables: Executables,
+        reclaim: Callable[[int, int], Coroutine[Any, Any, None]],
     ) -> None:
+        self.executables: Final = executables
         self.volume: Final = volume
         self.records: Final = records
         self._reclaim: Final = reclaim
@@ -43,13 +49,17 @@ class Demotion:
                 if target == UN:
                     await volume.kernel.forget_leaving(cached)
                     await volume.show_use(cached)
+                    if cached.runs or cached.write_opens:
+                        await self.executables.show(cached)
                     volume.changes.invalidating(cached.number)
                     await volume.kernel.invalidate(cached)
             if glock.kind != IOPEN:
                 await locks.wait_drained(glock)  # reads are served until here, also on the way to SH
             locks.table.begin_sync(glock)
-            if glock.kind == INODE and cached is not None and target == UN:
-                await volume.kernel.void_last_replies(cached)
+            if glock.kind == INODE and cached is not None:
+                cached.uses_excluded = 0
+                if target == UN:
+                    await volume.kernel.void_last_replies(cached)
             if glock.kind in (PLOCK, FLOCK):
                 self.records.leaving(glock, target)
             elif glock.state == EX:

@@ -19,6 +19,7 @@ Which part does what:
     clones       makes files share blocks
     direct       reads and writes with O_DIRECT, under the grants of `volume`
     files        open, close, attributes, fsync
+    executables  keeps a program from being written while it runs on another node
     xattrs       extended attributes and ACLs
     file_flags   immutable and append-only files
     glimpses     the attributes of a file that another node is writing, without its glock
@@ -57,6 +58,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.durability import Durability
+from corral.gfs.executables import Executables
 from corral.gfs.freezing import Freezing, gated
 from corral.gfs.locking.features import PROTECTION, XATTRS
 from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
@@ -122,7 +124,8 @@ class GfsFilesystem:
         self.file_flags = FileFlags(volume, FeatureSwitch(self.superblocks, fmt.PROTECTED_FILES, PROTECTION))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)
-        self.files = FileOperations(self.names, self.content)
+        self.executables = Executables(volume)
+        self.files = FileOperations(self.names, self.content, self.executables)
         self.records = RecordLocks(world, volume.locks, slot, volume.graces, lockspace)
         self.durability = Durability(volume, self.handles, self.records)
         self.flocks = Flocks(world, lockspace, volume.graces)
@@ -134,9 +137,9 @@ class GfsFilesystem:
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)
-        self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery)
+        self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery, self.executables)
         volume.graces.changed = self._grace_ended
-        volume.locks.demote = Demotion(volume, self.records, self.references.reclaim_quietly).demote
+        volume.locks.demote = Demotion(volume, self.records, self.executables, self.references.reclaim_quietly).demote
         volume.locks.withdraw = volume.withdraw
         self._lockspace: Final = lockspace
         self.ending_since: Instant = FOREVER  # the time of `destroy`

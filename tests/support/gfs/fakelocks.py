@@ -8,7 +8,19 @@ It grants, converts and waits like the dlm, as far as glocks use it. Replies com
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from corral.api.dlm import EUNLOCK, EX, NL, NOORDER, NOQUEUE, NOQUEUEBAST, Completion, Request
+from corral.api.dlm import (
+    EUNLOCK,
+    EX,
+    NL,
+    NOORDER,
+    NOQUEUE,
+    NOQUEUEBAST,
+    QUEUE_GRANT,
+    Completion,
+    LockInfo,
+    Request,
+    ResourceInfo,
+)
 from corral.base.ids import MemberId
 from tests.support.gfs.world import World
 
@@ -159,6 +171,10 @@ class Client:
         if not self.alive:
             return [0 for _ in requests]
         for request in requests:
+            if request.op == "query":
+                self._query(request.resource, completed)
+                handles.append(0)
+                continue
             if request.op == "lock":
                 lock = Lock(manager.next, self, request.resource, blocking)
                 manager.next += 1
@@ -172,6 +188,15 @@ class Client:
             elif request.op in ("lock", "convert"):
                 manager.ask(lock, request.mode, request.flags, completed)
         return handles
+
+    def _query(self, resource: bytes, completed: Callable[[int, Completion], None]) -> None:
+        """The report has the modes of the granted locks, but not their members."""
+        nobody = MemberId(0, 0, 0)
+        locks = [LockInfo(nobody, 0, 0, 0, QUEUE_GRANT, mode, -1, 0) for _, mode in self.manager.holders(resource)]
+        answer = Completion(
+            0, 0, NL, b"", False, 0, ResourceInfo(resource, None, len(locks), 0, 0, b"", False, 0, locks)
+        )
+        self.soon(lambda: completed(0, answer) if self.alive else None)
 
     def lock(self, *arguments: Any, **named: Any) -> Any:
         raise NotImplementedError

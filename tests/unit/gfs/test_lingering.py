@@ -2,10 +2,12 @@
 
 import pytest
 from tests.support.engines.gfs_nodes import ME
+from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
+from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.kernel.lingering import PAUSE_MIN
 from corral.gfs.locking.glock import INODE, IOPEN
 from corral.gfs.ops.references import FREEING_MAX, PAUSE_MAX
@@ -59,6 +61,28 @@ def test_the_kernel_is_asked_to_forget_a_file_that_another_node_has_removed():
     asked = len(site.pruned)
     site.sleep(10 * SECOND)
     assert asked < len(site.pruned) < asked + 8, "again, after pauses that grow"
+
+
+def test_a_file_that_only_a_watch_holds_is_freed():
+    site = Site()
+    ino = site.file(b"x")
+
+    async def open_by_handle(node, _generation, _path):
+        if not (await site.one.getattr(node, None))[0].nlink:
+            site.one.forget(node, 1)
+
+    site.kernel.learn_size = open_by_handle
+    site.run(site.two.unlink(ROOT, b"file", ME))
+    site.sleep(SECOND)
+    assert (site.pruned[0], site.freed) == (ino, 1), "GFS-98"
+
+
+@caught_by("GFS-98", test_a_file_that_only_a_watch_holds_is_freed)
+def test_plant_only_the_names_of_a_removed_file_are_dropped(patch: pytest.MonkeyPatch) -> None:
+    async def show_removal(_self, _inode):
+        return
+
+    patch.setattr(KernelCaches, "show_removal", show_removal)
 
 
 @pytest.mark.parametrize("is_used", [False, True])

@@ -74,10 +74,13 @@ class Inode(ExtentOwner):
         "rdev",
         "recent",
         "reported_in",
+        "runs",
         "size",
         "transaction",
         "truncated_in",
         "uid",
+        "uses_excluded",
+        "uses_shown",
         "version_at_grant",
         "view",
         "write_opens",
@@ -117,6 +120,8 @@ class Inode(ExtentOwner):
         self.recent = False  # looked up since the table last examined it
         self.opens = 0
         self.write_opens = 0
+        self.runs = 0  # opens by which the kernel runs the file as a program
+        self.uses_shown = self.uses_excluded = 0  # executables.py keeps a bit for each kind of use.
         self.never_shared = False  # this node has kept the glock in EX since it made the file, so no other has it open
         self.iopen: Glock | None = None  # held in SH to show other nodes that the file is in use here
         self.transaction = 0  # the newest transaction that has changed the inode

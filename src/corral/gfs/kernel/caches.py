@@ -342,6 +342,12 @@ class KernelCaches:
             with suppress(OSError):
                 await self.notifier.invalidate_entry(*place)
 
+    async def show_removal(self, inode: Inode) -> None:
+        """Makes the kernel open a removed file by its handle, and ask for its attributes (GFS-98)."""
+        if self.notifier is not None:
+            with suppress(OSError):
+                await self.notifier.learn_size(self.ino_of(inode.number), inode.formal, b"")
+
     async def _runnable(self, threads: Sequence[int]) -> dict[int, int]:
         assert self.notifier is not None, "only then the kernel keeps names"
         return await self.notifier.runnable(threads)

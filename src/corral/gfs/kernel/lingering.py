@@ -9,6 +9,13 @@ notifications end that, and neither disturbs a process that uses the file:
     INVAL_ENTRY     drops one name, also of a directory with cached names below it, and also if it is in use. It would
                     do the same to a new file of this name, and unmount what is mounted there. So it is sent after a
                     pause, and only for a name that the kernel has not looked up since it found the removed file there.
+
+A watch of inotify or fanotify holds a file without any name. The kernel ends the watch, and reports IN_DELETE_SELF,
+when it drops a name of a file whose link count it knows to be 0. The notification DELETE would do that, but only while
+the kernel still has the name. So the mount opens a file that still lingers by its handle, which gives it a name for a
+moment, and asks for its attributes.
+
+  GFS-98  A watch does not keep a file that another node has removed.
 """
 
 from typing import Final, final
@@ -31,10 +38,11 @@ class Lingering:
         self._volume: Final = volume
         self._inodes: Final[dict[int, Inode]] = {}
         self._unpruned: list[int] = []  # files that other nodes have just removed
+        self._unshown: list[Inode] = []  # The kernel may not know that these have no name.
         self._young: list[int] = []  # files that were added since the last pause began
         self._old: set[int] = set()  # files that were still in use after PAUSE_MIN
         self._missed: Final[dict[Place, None]] = {}  # names that were looked up in removed directories
-        self._pruning = self._dropping = self._repeating = self._clearing = False
+        self._pruning = self._dropping = self._repeating = self._clearing = self._showing = False
         self._pause = PAUSE_MIN
 
     def add(self, inode: Inode, *, here: bool) -> None:
@@ -54,6 +62,10 @@ class Lingering:
             if not self._pruning:
                 self._pruning = True
                 world.spawn(self._prune(), "gfs: ask the kernel to forget removed files")
+            self._unshown.append(inode)
+            if not self._showing:
+                self._showing = True
+                world.spawn(self._show_removals(), "gfs: end the watches of removed files")
 
     def discard(self, inode: Inode) -> bool:
         """The last reference has ended. Returns whether the file was lingering."""
@@ -83,6 +95,16 @@ class Lingering:
             numbers, self._unpruned = self._unpruned, []
             await self._volume.kernel.forget_unused(numbers)
         self._pruning = False
+
+    async def _show_removals(self) -> None:
+        volume, world = self._volume, self._volume.world
+        while self._unshown and not volume.refuses():
+            unshown, self._unshown = self._unshown, []
+            await world.sleep_until(world.now() + 2 * PAUSE_MIN)  # Most files are forgotten by then.
+            for inode in unshown:
+                if self._inodes.get(inode.number) is inode and not (volume.refuses() or volume.is_leaving):
+                    await volume.kernel.show_removal(inode)
+        self._showing = False
 
     async def _drop_names(self) -> None:
         volume, world = self._volume, self._volume.world

@@ -50,6 +50,8 @@ QUOTA: Final = 8
 JOURNAL: Final = 9
 FAMILY: Final = 10
 RANGES: Final = 12
+RUNNING: Final = 13
+WRITING: Final = 14
 
 # The numbers of NONDISK glocks.
 NONDISK_RENAME: Final = 3

@@ -4,7 +4,17 @@ from collections.abc import Callable, Coroutine, Sequence
 from errno import EIO
 from typing import Any, Final, final
 
-from corral.api.dlm import EUNLOCK, QUERY_ALL, QUEUE_CONVERT, QUEUE_GRANT, Completion, Lockspace, Request
+from corral.api.dlm import (
+    EUNLOCK,
+    NL,
+    QUERY_ALL,
+    QUEUE_CONVERT,
+    QUEUE_GRANT,
+    Completion,
+    Lockspace,
+    Request,
+    ResourceInfo,
+)
 from corral.api.locknames import name_glock
 from corral.base.errors import LockLost
 from corral.base.ids import MemberId
@@ -24,6 +34,7 @@ from corral.gfs.locking.glock import (
     Glock,
     GlockHolder,
     GlockTable,
+    lock_name,
 )
 
 # demote(glock, target): writes back and drops what the glock protects, then calls `Glocks.synced` (demotion.py).
@@ -186,6 +197,18 @@ class Glocks:
 
     async def keepers(self, glock: Glock) -> frozenset[MemberId] | None:
         """The members that have kept a lock of this name since its value block was last valid. None: not known."""
+        found = await self._query(glock.name)
+        return None if found is None else frozenset(lock.member for lock in found.locks if lock.informed)
+
+    async def is_held(self, kind: int, number: int) -> bool:
+        """Returns whether any mount has this glock in a mode above UN. It is False if that is not known."""
+        try:
+            found = await self._query(lock_name(kind, number))
+        except LockLost:
+            raise OSError(EIO, "the mount has lost its locks") from None
+        return found is not None and any(lock.granted > NL for lock in found.locks)
+
+    async def _query(self, name: bytes) -> ResourceInfo | None:
         assert self._lockspace is not None
         answer = self.world.future()
 
@@ -193,12 +216,9 @@ class Glocks:
             if not answer.done():  # it is cancelled if the calling process was killed
                 answer.set_result(completion)
 
-        bits = QUERY_ALL | QUEUE_GRANT | QUEUE_CONVERT
-        self._lockspace.submit([Request("query", glock.name, flags=bits)], completed, None)
+        self._lockspace.submit([Request("query", name, flags=QUERY_ALL | QUEUE_GRANT | QUEUE_CONVERT)], completed, None)
         found: Completion = await answer
-        if found.status or found.report is None:
-            return None
-        return frozenset(lock.member for lock in found.report.locks if lock.informed)
+        return None if found.status else found.report
 
     def awaited_by_recovery(self) -> Glock | None:
         """A glock that recovery has requested and the lock manager has not granted yet, or None."""

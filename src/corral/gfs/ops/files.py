@@ -10,6 +10,7 @@ from corral.api.gfs import (
     O_ACCMODE,
     O_APPEND,
     O_EXCL,
+    O_EXEC,
     O_NOATIME,
     O_RDONLY,
     O_TRUNC,
@@ -25,8 +26,9 @@ from corral.gfs.changes import OPEN
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.format import CAPABLE, LINKABLE
 from corral.gfs.disk.inode import S_IFREG, Inode
+from corral.gfs.executables import EXECUTABLE, Executables
 from corral.gfs.freezing import give_up_written
-from corral.gfs.locking.glock import EX, IO, SH
+from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
 from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is_awaited
 from corral.gfs.ops.holes import clear
@@ -43,7 +45,8 @@ TIME_MAX: Final = (1 << 63) - 1  # April 2262
 
 @final
 class FileOperations:
-    def __init__(self, names: Names, content: Content) -> None:
+    def __init__(self, names: Names, content: Content, executables: Executables) -> None:
+        self.executables: Final = executables
         self.names: Final = names
         self.content: Final = content
         self.volume: Final = names.volume
@@ -91,6 +94,8 @@ class FileOperations:
         writable = flags & O_ACCMODE != O_RDONLY
         state = EX if writable else SH
         await volume.hold(inode, state)
+        if inode.mode & EXECUTABLE and (writable or flags & O_EXEC):
+            await self.executables.exclude(inode, RUNNING if writable else WRITING, state)
         try:
             if inode.is_directory and writable:
                 raise OSError(EISDIR, "is a directory")
@@ -143,6 +148,8 @@ class FileOperations:
             self.glimpses.closed(found)
         inode = self.handles.remove(handle)
         if inode is not None:
+            if inode.uses_shown:
+                self.executables.closed(inode)
             await self.references.close_one(inode)
 
     async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened:
@@ -208,6 +215,11 @@ class FileOperations:
     async def _setattr(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
         volume, kernel = self.volume, self._kernel
         if changes.size is not None:
+            if not inode.write_opens:  # truncate(2) sends no OPEN.
+                await volume.hold(inode, EX, IO)
+                if inode.mode & EXECUTABLE:
+                    await self.executables.exclude(inode, RUNNING, EX, IO)
+                volume.drop(inode, EX)
             await self.content.set_size(inode, changes.size)
         await volume.throttle()
         # The flag IO is needed, because the kernel writes back no page of a file before it has the reply to a

@@ -3,7 +3,7 @@
 from errno import EBADF
 from typing import Final, final
 
-from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
+from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_EXEC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
 from corral.gfs.disk.inode import Inode
 from corral.gfs.inodetable import InodeTable
 
@@ -51,6 +51,8 @@ class Handles:
         writable = flags & O_ACCMODE != O_RDONLY
         if writable:
             inode.write_opens += 1
+        elif flags & O_EXEC:
+            inode.runs += 1
         direct = is_direct(flags)
         handle = OpenHandle(inode, flags, writable, direct)
         inode.mappable += handle.mappable
@@ -88,6 +90,8 @@ class Handles:
                 handle.inode.filled = None  # the kernel releases a handle after the pages written back through it
             if not handle.inode.write_opens:
                 handle.inode.view.writers_closed()
+        elif handle.flags & O_EXEC and not handle.is_directory:
+            handle.inode.runs -= 1
         return handle.inode
 
     def get(self, number: int) -> OpenHandle:

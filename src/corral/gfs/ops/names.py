@@ -212,7 +212,9 @@ class Names:
         ".." of such a directory."""
         inode = await self._hold_by_handle(ino)
         try:
-            parent, formal = inode.parent, inode.parent_formal
+            # The former parent of a removed directory may be gone. With any other one, the kernel asks for the
+            # directory's attributes before it finds the handle stale (GFS-98).
+            parent, formal = (inode.parent, inode.parent_formal) if inode.nlink else (self.volume.root, 0)
             if name == b".":
                 return self.entry(inode)
         finally:

@@ -4,6 +4,7 @@ from collections.abc import Coroutine, Iterator
 from typing import Any, Final, final
 
 from corral.api.gfs import ROOT
+from corral.gfs.executables import Executables
 from corral.gfs.kernel.filled import FilledPages
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
@@ -14,7 +15,10 @@ from corral.gfs.volume import Volume
 
 @final
 class Resuming:
-    def __init__(self, volume: Volume, handles: Handles, glimpses: Glimpses, recovery: JournalRecovery) -> None:
+    def __init__(
+        self, volume: Volume, handles: Handles, glimpses: Glimpses, recovery: JournalRecovery, executables: Executables
+    ) -> None:
+        self._executables: Final = executables
         self._volume: Final = volume
         self._handles: Final = handles
         self._glimpses: Final = glimpses
@@ -51,9 +55,11 @@ class Resuming:
         volume.graces.kernel_known()
 
     def uses(self) -> Iterator[Coroutine[Any, Any, None]]:
-        """Yields the steps that show the other mounts which files are in use here (GFS-27). Any number of them may run
-        at a time, beside the requests."""
+        """Yields the steps that show the other mounts which files are in use here (GFS-27, GFS-97). Any number of them
+        may run at a time, beside the requests."""
         volume = self._volume
+        for inode in [handle.inode for handle in self._handles.by_number.values() if handle.inode.runs]:
+            yield self._executables.show(inode)
         for number in [*volume.inodes.by_number, *volume.inodes.inherited]:
             if number in volume.inodes.by_number or number in volume.inodes.inherited:
                 yield volume.show_use(volume.inodes.inode(number, 0))
