@@ -1,11 +1,13 @@
 """`corral node kill`, `start`, `stop` and `corral down` with mounts that outlive their processes."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
 from corral.fuse.mounttable import mounted_at
 from corral.mount import processes
+from corral.mount.control import log_of
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
@@ -65,6 +67,15 @@ def test_a_power_failure_after_a_restart_ends_every_process_of_the_mount(cluster
     assert idle("os.mkdir('lost')") == "ENOTCONN"
     run(cluster, "node", "start", "2")
     assert cluster.puppet(2)("os.mkdir('lost')") is None
+
+
+def test_a_command_waits_while_corrald_mounts_again(cluster):
+    files = cluster.layout.node(2)
+    with ThreadPoolExecutor() as pool:
+        with processes.alone(log_of(files.participants, files.mount)):  # An attempt of corrald holds this lock.
+            mounting = pool.submit(cluster.cluster.mounts.mount, 2)
+            assert not wait((mounting,), 0.3).done
+        mounting.result()
 
 
 @pytest.mark.parametrize("words", [("node", "kill", "3"), ("node", "stop", "3"), ("down",)], ids=" ".join)

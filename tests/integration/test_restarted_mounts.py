@@ -163,8 +163,12 @@ def test_a_mount_that_joins_during_a_restart_keeps_the_locks_too(cluster):
         cluster.mount_again(3)
         cluster.cluster.mounts.unmount(2)
         assert cluster.puppet(3)(OPEN.format("joined") + f"; {FLOCK}") == "EAGAIN"
-        with pytest.raises(ClusterError, match="node 1 is restarting"):
-            cluster.ask(3, "restart")
+        queued, log = cluster.server(3), cluster.layout.node(3).log
+        argv = [sys.executable, "-m", "corral.cli.main", "node", "restart", "3", f"--dir={cluster.layout.root}"]
+        command = subprocess.Popen(argv, stdout=subprocess.DEVNULL)
+        until(lambda: "node 1 is restarting" in log.read_text(), "node 3 to wait for its turn")
+        assert cluster.server(3) == queued
+    assert command.wait(120) == 0
     assert holder("os.write(f, b'1')") == 1
 
 

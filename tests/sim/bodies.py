@@ -209,6 +209,8 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.polls": Body("mounts:polls", 60, 2, True),
     "mounts.records": Body("mounts:records", 60, 2, True),
     "mounts.restarts": Body("restarts:faults", 300, 2, True),
+    "mounts.restarts_called_off": Body("restarts:called_off", 60, 2, True),
+    "mounts.restarts_together": Body("restarts:together", 20, 1, True),
     "mounts.shared": Body("mounts:shared", 500, 2, True),
     "mounts.stripes": Body("mount_views:stripes", 60, 2, True),
     "mounts.holes": Body("mount_views:holes", 60, 2, True),

@@ -10,7 +10,7 @@ from corral.base.time import SECOND
 from corral.deploy.changing import change_in
 from corral.deploy.nodelist import with_standby
 from corral.ipc import answers
-from corral.ipc.condition import MOUNT_REPORT, Removal
+from corral.ipc.condition import MOUNT_REPORT, MountState, Removal
 from corral.ipc.control import DAMAGED, WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import WaitingMount, WaitKind
 from corral.node.causes import cause_of_node
@@ -452,6 +452,19 @@ def test_a_mount_comes_back_by_corrald_only_when_its_guardian_has_ended():
         cluster.kernel.waiting = None
         await cluster.passes(5)
         assert (await cluster.states(), len(cluster.attempts)) == (["mounted"], 1)
+
+    play(body)
+
+
+def test_a_mount_whose_first_report_is_late_is_still_starting():
+    """An empty report would deny that it is a successor, and `corral node restart` would report a lost mount."""
+
+    async def body(cluster):
+        await cluster.mount("never mounts")
+        cluster.participant.answers[MOUNT_REPORT] = lambda *_: asyncio.Event().wait()
+        cluster.kernel.servers[PLACE] = cluster.process.identity
+        assert await cluster.states() == ["starting"]
+        assert await cluster.states() == [MountState.NOT_ANSWERING]
 
     play(body)
 

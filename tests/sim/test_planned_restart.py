@@ -3,14 +3,16 @@
 import asyncio
 from functools import partial
 
+import msgspec
 import pytest
 
+from corral import cluster as clusters
 from corral.api.cman import LEVEL_GFS
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.ipc.control import MountRequest, ParticipantKind
-from corral.ipc.restart import BEGIN, CHECK, RESTART
-from corral.node import restart as restart_module
+from corral.ipc.restart import BEGIN, CHECK, RESTART, Delay
+from corral.node.ports.node import NodePorts
 from corral.node.restart import NoSuccessor, Restart
 from corral.participant.endpoint import native_endpoint
 from corral.participant.participant import Participant
@@ -32,7 +34,8 @@ class Mounts:
     restarts = True
 
     def __init__(self, *arguments, **options):
-        self.objections = {}  # by question
+        self.objections, self.delays = {}, {}  # by question
+        self.begun = lambda _number: None
         self.paused_at, self.served_at, self.handed_over, self.asked_to_end = {}, {}, {}, []
         self.ends = {}
         super().__init__(*arguments, **options)
@@ -59,10 +62,14 @@ class Mounts:
         end = self.ends[world.process.me] = world.future()
 
         async def answer(what, _arguments):
+            if what in self.delays:
+                return msgspec.to_builtins(self.delays[what])
             if what in self.objections:
                 raise ClusterError(self.objections[what])
             if what == BEGIN:
+                self.begun(number)
                 end.set_result(None)
+            return None
 
         participant.answers[RESTART] = answer
         await participant.register(GROUP, LEVEL_GFS, NothingToRecover())
@@ -77,13 +84,13 @@ class Mounts:
         self.asked_to_end.append(process)
         self.ends[process].set_result(None)
 
-    async def restart(self, number, *arguments, force=False):
+    async def restart(self, number, *arguments, force=False, patient=False):
         """Returns the answer or the refusal."""
         node = self.oracle.nodes[number]
 
         async def ask():
             try:
-                return await Restart(node, self.ask_to_end, *arguments).begin(force=force)
+                return await Restart(node, self.ask_to_end, *arguments).begin(force=force, patient=patient)
             except ClusterError as error:
                 return str(error)
 
@@ -159,7 +166,24 @@ def test_a_mount_has_its_lease_for_a_long_hand_over():
 
 @caught_by("RESTART-21", test_a_mount_has_its_lease_for_a_long_hand_over)
 def test_plant_a_restart_waits_no_longer_than_a_stop(patch):
-    patch.setattr(restart_module, "HAND_OVER_NS", RECOVER)
+    right = Restart._hand_over
+
+    async def hand_over(self, local):
+        await asyncio.wait((asyncio.ensure_future(right(self, local)),), timeout=RECOVER / SECOND)
+        return ""
+
+    patch.setattr(Restart, "_hand_over", hand_over)
+
+
+def test_a_restart_is_called_off_if_a_mount_takes_too_long_and_that_mount_comes_back():
+    async def body(sim):
+        cluster = await Plain(sim, 3, None).served()
+        node, cluster.work_ns = cluster.oracle.nodes[2], 70 * SECOND
+        assert "has not handed over in 65 s. The restart is called off" in await cluster.restart(2)
+        await cluster.pause_of(2)
+        assert (cluster.handed_over[2], cluster.oracle.nodes[2]) == (True, node)
+
+    harness.run(1, body)
 
 
 @pytest.mark.parametrize("question", [CHECK, BEGIN])
@@ -178,13 +202,7 @@ def test_a_refused_restart_leaves_the_node_as_it_was(question):
 
 @caught_by("RESTART-20", partial(test_a_refused_restart_leaves_the_node_as_it_was, BEGIN))
 def test_plant_a_failed_restart_keeps_participants_out(patch):
-    async def attempt(self, force):
-        try:
-            return await self._begin(force)
-        except ClusterError as error:
-            return error
-
-    patch.setattr(Restart, "_attempt", attempt)
+    patch.setattr(Restart, "_go_on", lambda _self: None)
 
 
 @pytest.mark.parametrize("cause", [CHECK, BEGIN, "earlier mount", "earlier installation"])
@@ -214,6 +232,85 @@ def test_a_restart_waits_for_an_objection_that_passes():
         assert (await cluster.restart(1)).kept == ["/srv"]
 
     harness.run(1, body)
+
+
+@pytest.mark.parametrize(
+    ("for_turn", "force", "patient", "waits"),
+    [(True, False, False, True), (True, True, True, True), (False, True, True, True), (True, True, False, False)],
+    ids=["a command queues", "systemd queues", "systemd waits for a thaw", "--force does not wait"],
+)
+def test_a_restart_waits_longer_than_recover_for_a_delay(for_turn, force, patient, waits):
+    async def body(sim):
+        cluster = await Plain(sim, 3, None).served()
+        cluster.delays[CHECK] = Delay("it is not its turn", for_turn)
+        sim.loop.call_at_ns(sim.now + 3 * RECOVER, cluster.delays.clear)
+        assert (await cluster.restart(1, force=force, patient=patient)).kept == ["/srv"] * waits
+
+    harness.run(1, body)
+
+
+def test_the_job_of_systemd_repeats_a_restart_that_was_called_off():
+    async def body(sim):
+        cluster = await Plain(sim, 3, None).served()
+        cluster.objections[BEGIN] = "its hand-over has waited for the disk"
+        sim.loop.call_at_ns(sim.now + 3 * RECOVER, cluster.objections.clear)
+        assert (await cluster.restart(1, force=True, patient=True)).kept == ["/srv"]
+
+    harness.run(1, body)
+
+
+class WithServices(Plain):
+    paths = PATHS._replace(port_socket="/run/port.sock")
+
+    async def member(self, number):
+        """Starts a program that is a member of a service, and that joins again at once."""
+        member = Member(self.sim)
+        self.sim.machines[f"n{number}"].start("application", member.main)
+        await self.until(lambda: member.services)
+        return member
+
+
+class Member:
+    def __init__(self, sim):
+        self.sim, self.services, self.recovered_at = sim, [], []
+
+    async def main(self, world):
+        cluster = clusters.Cluster(PATHS.socket)
+        await cluster._open_in(world)
+        while True:
+            self.services.append(await cluster.service("ledger", self, filesystems=["home"]))
+            await self.services[-1].ended()
+
+    def stop(self):
+        pass
+
+    async def start(self, round):
+        self.recovered_at += [self.sim.now] * len(round.failed)
+
+    def finish(self, round):
+        pass
+
+
+@pytest.mark.parametrize("is_called_off", [False, True])
+def test_a_member_of_a_service_ends_before_the_pause_and_is_recovered_after_it(is_called_off):
+    async def body(sim):
+        cluster, valid_in_the_pause = await WithServices(sim, 3, None).served(), []
+        other, member = await cluster.member(1), await cluster.member(2)
+        cluster.begun = lambda _number: valid_in_the_pause.append(member.services[0].valid)
+        if is_called_off:
+            cluster.objections[BEGIN] = "it has waited too long"
+        await cluster.restart(2)
+        await cluster.until(lambda: other.recovered_at and len(member.services) == 2)
+        assert valid_in_the_pause == [False] * (not is_called_off), "SERVICE-6"
+        assert is_called_off or other.recovered_at[0] > cluster.paused_at[2], "SERVICE-6"
+        assert member.services[1].valid
+
+    harness.run(1, body)
+
+
+@caught_by("SERVICE-6", partial(test_a_member_of_a_service_ends_before_the_pause_and_is_recovered_after_it, False))
+def test_plant_services_end_after_the_pause(patch):
+    patch.setattr(NodePorts, "end_services", lambda _self, _limit: asyncio.sleep(0))
 
 
 def test_the_last_of_two_nodes_does_not_restart_if_it_could_not_start_alone():

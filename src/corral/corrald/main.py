@@ -39,7 +39,6 @@ from corral.corrald.remounting import Remounting
 from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, report
 from corral.corrald.room import StateRoom
 from corral.ipc.condition import Installation
-from corral.ipc.restart import HAND_OVER_SECONDS
 from corral.node.config import ClusterConfig, load
 from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
@@ -278,7 +277,7 @@ async def _run_incarnation(
     supervisor = asyncio.ensure_future(_supervise(lock_service, node)) if lock_service else None
     reporting = None
     if systemd.is_notified():
-        reporting = node.world.spawn(report(node, lock_socket if lock_service else None), "report to systemd")
+        reporting = node.world.spawn(report(node, restart, lock_socket if lock_service else None), "report to systemd")
     try:
         ended = await asyncio.shield(node.ended)
         return ended._replace(again=ended.again or node.restarts, stopped=node.is_leaving and not node.restarts)
@@ -302,7 +301,7 @@ async def _stop(node: Node, restart: Restart) -> NodeExit:
     The mounts stay if systemd will start corrald again."""
     systemd.notify("STOPPING=1")
     if await restarting.is_restart_job():
-        await _keep_mounts(node, restart)
+        await _keep_mounts(restart)
     else:
         if node.supervisor.storage_in_use:
             await restarting.wait_for_other_stops()
@@ -316,16 +315,13 @@ async def _stop(node: Node, restart: Restart) -> NodeExit:
         return NodeExit("leaving took too long, so this node counts as failed until it is fenced", again=False)
 
 
-async def _keep_mounts(node: Node, restart: Restart) -> None:
-    """A job of systemd cannot be refused. So the mounts that object are stopped, and mounted again after the start."""
-    stop_seconds = systemd.timeouts(node.config.recover_ns).stop
-    systemd.extend_timeout(restarting.CHECK_SECONDS + HAND_OVER_SECONDS + 2 * stop_seconds)
-    for _ in range(2):  # The first call may join a restart without force.
-        with contextlib.suppress(ClusterError):
-            if (await restart.begin(force=True)).stopped:
-                await restarting.start_mount_units()
-            await restart.wait_handed_over()
-            return
+async def _keep_mounts(restart: Restart) -> None:
+    """A job of systemd cannot be refused. So it waits for the objections that end by themselves. The mounts that still
+    object are stopped, and mounted again after the start."""
+    with contextlib.suppress(ClusterError):  # The node is leaving already.
+        if (await restart.begin(force=True, patient=True)).stopped:
+            await restarting.start_mount_units()
+        await restart.wait_handed_over()
 
 
 async def _supervise(argv: list[str], node: Node) -> None:

@@ -14,11 +14,13 @@ from corral.base.time import SECOND
 from corral.client.corrald import answers
 from corral.node.config import ClusterConfig
 from corral.node.node import Node
+from corral.node.restart import Restart
 from corral.real import systemd
 
 READY_NS: Final = 30 * SECOND
 PAUSE_S: Final = 0.05  # before it is ready
 REPORT_S: Final = 1.0
+HEALTHY_S: Final = 90  # `corral node restart` waits so long for the node after its start.
 PER_LIMIT: Final = 4  # signs of life in the time that the watchdog allows
 
 
@@ -43,13 +45,17 @@ def extend_watchdog(config: ClusterConfig) -> None:
         systemd.notify(f"WATCHDOG_USEC={round(seconds * 1e6)}")
 
 
-async def report(node: Node, lock_socket: str | None) -> None:
-    """Runs as long as the node does."""
+async def report(node: Node, restart: Restart, lock_socket: str | None) -> None:
+    """Runs as long as the node does. While a restart is under way, it extends the time limit of systemd's job. That is
+    a stop for `systemctl restart`, and the command of the reload for `systemctl reload`."""
     ready = False
     deadline = node.world.now() + READY_NS
     reported = ""
     while True:
-        summary = node.answers.summary()
+        summary = f"the restart waits: {restart.waits_for}" if restart.waits_for else node.answers.summary()
+        if restart.is_under_way:
+            limits = systemd.timeouts(node.config.recover_ns)
+            systemd.extend_timeout(limits.stop + limits.start + HEALTHY_S)
         if summary != reported:
             systemd.notify("STATUS=" + printable(summary))
             reported = summary

@@ -10,7 +10,7 @@ from corral.base.errors import ClusterError
 from corral.ipc.answers import RESTART_NODE, NodeState, RestartBegun
 from corral.ipc.condition import MountState
 from corral.ipc.control import LOCK_SERVICE
-from corral.ipc.restart import HAND_OVER_SECONDS
+from corral.ipc.restart import HAND_OVER_SECONDS, QUEUE_SECONDS
 from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.status import mounts_in
@@ -18,9 +18,7 @@ from corral.monitor.verdict import CheckCode, Health
 
 SERVED: Final = frozenset({MountState.MOUNTED, MountState.DETACHED})
 LOOK_SECONDS: Final = 0.2
-END_SECONDS: Final = (
-    5.0 * HAND_OVER_SECONDS
-)  # The checks, the hand-over and the leave have shorter limits of their own.
+END_SECONDS: Final = QUEUE_SECONDS + 5.0 * HAND_OVER_SECONDS  # Each step of corrald has a shorter limit of its own.
 EARLIER_VERSION: Final = (
     "its corrald has an earlier version, which cannot keep mounts: unmount them, and run `systemctl restart corrald`"
 )

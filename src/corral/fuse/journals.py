@@ -17,6 +17,8 @@ _SENTENCES: Final = {
     errno.EOPNOTSUPP: "gets more journals only when no earlier version of corral has it mounted: upgrade all nodes, "
     "and mount it again there; `corral gfs grow --dry-run` names them",
     errno.EROFS: "is mounted read-only here: repeat this on a node that may write to it",
+    errno.EBUSY: "has restarted its mount during this command, which may have added some of the journals: repeat it "
+    "if a further mount finds no journal",
     errno.EPERM: "belongs to root: only root may add journals",
 }
 

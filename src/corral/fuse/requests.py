@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import Callable
 from mmap import mmap
@@ -9,12 +10,17 @@ from typing import Final, final
 
 from corral.base.coroutines import awaited_by
 from corral.base.world import Buffer
+from corral.fuse import freezing, growing
 from corral.fuse import protocol as p
 from corral.fuse.backlog import interrupt_of
 from corral.fuse.interrupts import READ_ONLY
 
 # The next process can begin these again, however far they have got.
 _REPEATABLE: Final = READ_ONLY | {p.SETLK, p.SETLKW, p.FLUSH}
+# These commands of ioctl are the exception: their repetition would add journals again, end another freeze, or report
+# that there is nothing to grow.
+_ONLY_ONCE: Final = frozenset({p.IOCTL_ADD_JOURNALS, freezing.COMMAND, growing.COMMAND})
+_COMMAND_AT: Final = p.HEADER_SIZE + 12
 
 
 @final
@@ -42,8 +48,14 @@ class Waiting:
         self.task: asyncio.Task[None] | None = None
 
     def can_pass(self, keeps_waiting: Callable[[object], bool]) -> bool:
-        """Returns whether the next process may serve this request from its beginning."""
+        """Returns whether the next process may serve this request from its beginning, unless it `runs_once`."""
         return not self.interrupted and (self.opcode in _REPEATABLE or keeps_waiting(awaited_by(self.task)))
+
+    @property
+    def runs_once(self) -> bool:
+        """Returns whether this is a command that no process may begin a second time (RESTART-24)."""
+        command = self.head[_COMMAND_AT : _COMMAND_AT + 4]
+        return self.opcode == p.IOCTL and int.from_bytes(command, sys.byteorder) in _ONLY_ONCE
 
     @property
     def is_own(self) -> bool:

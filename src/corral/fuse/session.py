@@ -162,21 +162,31 @@ class Session:
 
     async def pass_on(self, keeps_waiting: Callable[[object], bool]) -> list[bytes]:
         """Stops serving for a restart, and returns the unanswered requests. `keeps_waiting(future)` returns whether a
-        request that awaits this future waits for the next process. Raises Withdrawn."""
+        request that awaits this future waits for the next process. Raises Withdrawn. The session goes on if this call
+        is cancelled before `has_left` is set."""
         self._stop_reading()
-        while self._serving and (  # noqa: ASYNC110 (four kinds of events can end this wait)
-            self._background
-            or self._forgetting
-            or (self._held is not None and self._held.replies)
-            or not all(each.can_pass(keeps_waiting) for each in self._waiting.values())
-        ):
-            await asyncio.sleep(PASS_POLL_S)
+        try:
+            while self._serving and (  # noqa: ASYNC110 (four kinds of events can end this wait)
+                self._background
+                or self._forgetting
+                or (self._held is not None and self._held.replies)
+                or not all(each.can_pass(keeps_waiting) for each in self._waiting.values())
+            ):
+                await asyncio.sleep(PASS_POLL_S)
+        except asyncio.CancelledError:
+            if self._serving:
+                self._paused = False
+                self.start()
+                self._pace()
+            raise
         if not self._serving:
             raise Withdrawn("the mount has ended")
         backlog: list[bytes] = []
         for waiting in self._waiting.values():
             if waiting.is_own:
                 self._refuse(waiting.unique)  # Otherwise its thread would keep this process from ending.
+            elif waiting.runs_once:
+                self._send(waiting.unique, waiting.opcode, waiting.node, errno.EBUSY, b"")
             else:
                 backlog += waiting.as_backlog()
             self._cancel(waiting)
@@ -188,6 +198,11 @@ class Session:
         self.closed.set_result(None)
         await asyncio.sleep(PASS_POLL_S)  # The cancellations reach their handlers.
         return backlog
+
+    @property
+    def runs_command(self) -> bool:
+        """Returns whether a request is under way that `pass_on` would refuse."""
+        return any(each.runs_once for each in self._waiting.values())
 
     def watch_durability(self, durability: Durability) -> None:
         """Begins to record in the ledger what a crash would lose. Call it before `resume`."""

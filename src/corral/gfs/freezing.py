@@ -128,6 +128,10 @@ class Freezing:
             if not await self._write(self._volume.journal.open, "thawed") or self.is_over:
                 return
             self._commits.start()
+        self.reopen()
+
+    def reopen(self) -> None:
+        """Lets the changes go on, and starts the background work that was deferred."""
         self._gate.open()
         self._resumed()
 

@@ -8,11 +8,22 @@ import msgspec
 
 from corral.base.words import count
 
-RESTART: Final = "restart"  # This is the group of both questions. Their error is the reason for a refusal.
-CHECK: Final = "check"  # This question changes nothing.
-BEGIN: Final = "begin"  # After the answer the mount hands over, leaves its groups, and its process ends.
+RESTART: Final = "restart"  # This is the group of the questions. Their error is the reason for a refusal.
+CHECK: Final = "check"  # With the argument QUEUE, the mount queues for its turn, and the answer is a Delay or None.
+BEGIN: Final = "begin"  # The mount hands over and ends. With the argument OUTCOME, it answers only if it goes on.
+LEAVE_QUEUE: Final = "leave queue"
+QUEUE: Final = "queue"
+OUTCOME: Final = "outcome"
 
-HAND_OVER_SECONDS: Final = 60  # A mount that has not handed over in this time ends as after a crash.
+HAND_OVER_SECONDS: Final = 60  # A hand-over that has not passed on its requests in this time is called off.
+QUEUE_SECONDS: Final = 3600  # A restart waits so long for its turn. The longest freeze ends in this time too.
+
+
+class Delay(msgspec.Struct, frozen=True):
+    """An objection of a mount that ends by itself. With `for_turn`, the mounts of other nodes restart first."""
+
+    sentence: str
+    for_turn: bool = False
 
 
 class WaitKind(StrEnum):

@@ -3,7 +3,8 @@
 import os
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
 from typing import Final, final
 
 from corral.api.lockproto import DEFAULT, gives_of
@@ -25,6 +26,7 @@ from corral.mount.control import (
     cluster_waits_for,
     end_left_behind,
     end_mounts,
+    log_of,
     refuse_waiting,
     silent,
     start_mount,
@@ -125,7 +127,7 @@ class Mounts:
         ClusterError with the last message of the mount's process."""
         files, chosen = self._layout.node(node), self._lock_manager()
         options = ",".join(filter(None, ("" if chosen == DEFAULT else f"lockproto={chosen}", self.options)))
-        with processes.alone(files.mount_log):
+        with processes.alone(files.mount_log), self._without_corrald(node):
             await_waiting(str(files.socket), self._layout.disk, files.mount, options, self._progress)
             refuse_waiting(files.mount)
             if self.is_mounted(node) and self.is_served(node):
@@ -139,6 +141,14 @@ class Mounts:
                 log=files.mount_log, pid_file=files.mount_pid, enter=self._enter(node), progress=self._progress,
                 options=options,
             )  # fmt: skip
+
+    def _without_corrald(self, node: NodeId) -> AbstractContextManager[None]:
+        """Waits for an attempt of corrald to replace the node's dead mount, and makes later attempts wait."""
+        files = self._layout.node(node)
+        mounted = mounted_at(str(files.mount))
+        if mounted is None or not files.state.is_dir():
+            return nullcontext()
+        return processes.alone(log_of(files.participants, Path(mounted.path)))
 
     def unmount(self, node: NodeId) -> None:
         """Unmounts cleanly if the process answers, and otherwise by force."""

@@ -179,6 +179,11 @@ def _end_processes(chosen: Collection[ProcessId], progress: Progress, seconds: f
     return [f"the mount of process {process.pid} ended: {why}" for process, why in missing.items() if why]
 
 
+def log_of(participants: Path, mountpoint: Path) -> Path:
+    """Returns the log of `mount_in_background`, which locks that file while it mounts."""
+    return participants.with_name(f"mount{str(mountpoint).replace('/', '-')[-LOG_NAME_MAX:]}.log")
+
+
 def mount_in_background(
     socket: str, device: Path, mountpoint: Path, participants: Path, options: str, progress: Progress,
     *, name: str = "", replaces: int = 0, attempts: int = 1,
@@ -187,7 +192,7 @@ def mount_in_background(
     one of each per mountpoint. `name` is the device's name for operators. If `replaces` is not 0, the mount is made
     only while the dead mount with that connection is at the mountpoint. A start that is killed is repeated, up to
     `attempts` in all, because the cluster also evicts healthy mounts, and a boot would leave the filesystem out."""
-    log = participants.with_name(f"mount{str(mountpoint).replace('/', '-')[-LOG_NAME_MAX:]}.log")
+    log = log_of(participants, mountpoint)
     name = name or callers.given_name(str(device))
     enter = [*_scope(progress), "env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
     with processes.alone(log):

@@ -18,6 +18,7 @@ GRACE_SECONDS: Final = 5
 
 _NOT_CORRAL: Final = "it is not on a corral filesystem, or an earlier version has mounted it: mount it again"
 _SENTENCES: Final = {
+    errno.EBUSY: "its mount has restarted during this command; repeat it",
     errno.ENOTTY: _NOT_CORRAL,
     errno.ENOTDIR: "it is not a directory: name one where the filesystem is mounted",
     errno.EPERM: "only root may do that",

@@ -5,14 +5,16 @@ import logging
 import time
 from typing import Any, Final, final
 
+import msgspec
+
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.fuse.session import Session
-from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS
+from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, LEAVE_QUEUE, OUTCOME, QUEUE, Delay
 from corral.mount.guard import Guard
 from corral.participant.restarting import Restarting
 
-RESERVE_SECONDS: Final = 3  # A mount gives up so long before corrald does, so that it can still tell the reason.
+RESERVE_SECONDS: Final = 3  # A mount calls off so long before corrald does, so that it can report the reason.
 
 log = logging.getLogger("corral.mount")
 
@@ -22,31 +24,71 @@ class HandOver:
     """Answers the questions of corrald. `begun` completes when it has asked for the hand-over."""
 
     def __init__(self, restarting: Restarting, session: Session, guard: Guard, grace_s: int) -> None:
-        self.begun: Final[asyncio.Future[None]] = asyncio.get_running_loop().create_future()
+        self.begun: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.limit_s: float = HAND_OVER_SECONDS - RESERVE_SECONDS
         self._restarting: Final = restarting
         self._session: Final = session
         self._guard: Final = guard
         self._grace_s: Final = grace_s
+        self._called_off: asyncio.Future[str] | None = None  # This is set while a hand-over is under way.
 
-    async def __call__(self, what: str, _arguments: dict[str, Any]) -> None:
+    async def __call__(self, what: str, arguments: dict[str, Any]) -> object:
         if what == CHECK:
-            await self._restarting.check()
-        elif what != BEGIN:
+            return await self._check(queues=arguments.get(QUEUE) is True)
+        if what == BEGIN:
+            if self._called_off is None:
+                self._called_off = asyncio.get_running_loop().create_future()
+                self.begun.set_result(None)
+            if arguments.get(OUTCOME) is True:
+                raise ClusterError(await asyncio.shield(self._called_off))
+        elif what != LEAVE_QUEUE:
             raise ClusterError(f"this mount does not know the question {what!r}")
-        elif not self.begun.done():
-            self.begun.set_result(None)
+        elif self._called_off is None:
+            self._restarting.turn.leave()
+        return None
 
-    async def run(self) -> str:
-        """Returns "" when the guardian has the connection. Otherwise it returns the reason, and the mount must
-        withdraw."""
-        began = time.monotonic()
+    async def _check(self, *, queues: bool) -> object:
+        if queues:
+            self._restarting.turn.queue()
+        if self._called_off is not None:
+            delay: Delay | None = Delay("its last hand-over is not over yet")
+        elif (delay := await self._restarting.check()) is None and self._session.runs_command:
+            delay = Delay("a grow, jadd or freeze is under way there; wait for its end")
+        if delay is not None and not queues:
+            raise ClusterError(delay.sentence)
+        return msgspec.to_builtins(delay)
+
+    def _ended(self, how: str) -> str | None:
+        """Calls the hand-over off if the mount still serves. Otherwise it returns the reason for the withdrawal."""
+        reason = f"its hand-over {how}"
+        if self._session.closed.done() or self._session.has_left:
+            return reason
+        log.warning("the restart is called off, and the mount goes on: %s", reason)
+        assert self._called_off is not None
+        self._called_off.set_result(reason)
+        self._called_off = None
+        return None
+
+    async def run(self) -> str | None:
+        """Returns "" when the guardian has the connection, and None if the hand-over is called off. Otherwise it
+        returns the reason, and the mount must withdraw. Once the requests are passed on, the mount cannot go on, so
+        there is no time limit from then on."""
+        loop, session, began = asyncio.get_running_loop(), self._session, time.monotonic()
+        self.begun = loop.create_future()
+        steps = asyncio.ensure_future(self._restarting.hand_over(session.pass_on, self._grace_s * SECOND))
         try:
-            async with asyncio.timeout(HAND_OVER_SECONDS - RESERVE_SECONDS):
-                state, backlog = await self._restarting.hand_over(self._session.pass_on, self._grace_s * SECOND)
-        except TimeoutError:
-            return f"its hand-over has waited {time.monotonic() - began:.0f} s for {self._restarting.step}"
+            await asyncio.wait((steps,), timeout=self.limit_s)
+            if not steps.done() and not session.has_left:
+                steps.cancel()
+            await asyncio.wait((steps,))
+        finally:
+            steps.cancel()
+        if steps.cancelled():
+            return self._ended(f"has waited {self.limit_s:g} s for {self._restarting.step}")
+        try:
+            state, backlog = steps.result()
         except (ClusterError, OSError) as error:
-            return f"its hand-over has failed: {error}"
+            return self._ended(f"has failed: {error}")
         if not self._guard.hand_over(state, backlog):
             return "it has no guardian that could keep it for its next process"
         log.info(

@@ -386,14 +386,14 @@ async def _until_over(
 ) -> str:
     """Serves the mount until it ends. Each future in `ends` resolves with a reason why this mount cannot go on."""
     assert native.filesystem is not None
-    served, session = asyncio.ensure_future(mounted.run()), mounted.session
+    served, session, filesystem = asyncio.ensure_future(mounted.run()), mounted.session, native.filesystem
     try:
         awaited: list[asyncio.Future[Any]] = [served, *ends]
-        await asyncio.wait([*awaited, hand_over.begun] if hand_over else awaited, return_when=asyncio.FIRST_COMPLETED)
-        if hand_over is not None and not any(each.done() for each in awaited):
-            if await _hand_over(hand_over, session, native.filesystem, ends):
+        while hand_over is not None and not any(each.done() for each in awaited):
+            await asyncio.wait([*awaited, hand_over.begun], return_when=asyncio.FIRST_COMPLETED)
+            if not any(each.done() for each in awaited) and await _hand_over(hand_over, session, filesystem, ends):
                 return ""
-            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         for over in ends:
             if over.done():
                 await mounted.abort(over.result())
@@ -426,9 +426,9 @@ async def _until_over(
 async def _hand_over(
     hand_over: HandOver, session: Session, filesystem: GfsFilesystem, ends: "list[asyncio.Future[str]]"
 ) -> bool:
-    """Returns whether the guardian has the connection. Otherwise the mount has been unmounted, or must end."""
+    """Returns whether the guardian has the connection. Otherwise the mount goes on, was unmounted, or must end."""
     running = asyncio.ensure_future(hand_over.run())
-    reason = "it has ended during its hand-over"
+    reason: str | None = "it has ended during its hand-over"
     try:
         awaited: list[asyncio.Future[Any]] = [running, session.unmounted, *ends]
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -439,7 +439,7 @@ async def _hand_over(
         if reason and (session.has_left or running.done()):
             filesystem.withdraw(reason)
         running.cancel()
-    return not reason
+    return reason == ""
 
 
 async def _close(native: AnyMount) -> str:

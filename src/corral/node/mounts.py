@@ -282,23 +282,24 @@ class MountWatch:
     async def conditions(self) -> tuple[tuple[MountCondition, ...], str]:
         """Returns the mounts, and the reason why the tables could not be read. It takes at most ANSWER_NS."""
         looking = self._look()
+        mounted = {member for member, (_, known) in self._living.items() if known.shown}
         asking = {
-            member: self._world.spawn(self._ask(local, mounted=known.shown), "ask a mount")
+            member: self._world.spawn(self._ask(local), "ask a mount")
             for member, (local, known) in self._living.items()
         }
         await asyncio.wait((looking,), timeout=ANSWER_NS / SECOND)
         reports = {member: await task for member, task in asking.items()}
         error = self._error if looking.done() else "reading them takes too long; a disk or a filesystem may hang"
-        return tuple(sorted(self._conditions(reports), key=lambda each: (each.mountpoint, each.pid))), error
+        return tuple(sorted(self._conditions(reports, mounted), key=lambda each: (each.mountpoint, each.pid))), error
 
-    async def _ask(self, local: Local, *, mounted: bool) -> MountReport | None:
-        """Returns None if the process is stalled."""
+    async def _ask(self, local: Local) -> MountReport | None:
+        """Returns None if the process is stalled, or has no report yet."""
         if not local.reports:
             return None if self._supervisor.is_stalled(local, self._timing.detect_ns) else MountReport()
         try:
             return msgspec.convert(await self._inquiries.ask(local, MOUNT_REPORT, "", {}, ANSWER_NS), MountReport)
         except (ClusterError, msgspec.ValidationError):
-            return None if mounted else MountReport()  # a mount that starts has no report yet
+            return None
 
     def _shown(self, known: KnownMount) -> MountCondition:
         """Adds the state that a guardian shows. Its reason replaces ENDED, with which corrald knows no cause."""
@@ -314,18 +315,24 @@ class MountWatch:
         reason = waiting.reason if dead.reason == ENDED else dead.reason
         return replace(dead, reason=reason, since=waiting.since, returns=returns)
 
-    def _conditions(self, reports: dict[MemberId, MountReport | None]) -> Iterable[MountCondition]:
+    def _conditions(
+        self, reports: dict[MemberId, MountReport | None], mounted: set[MemberId]
+    ) -> Iterable[MountCondition]:
+        """`mounted` has the mounts that were known to serve when they were asked. Any other one without a report is
+        still starting, because an empty report would state facts that are not known."""
         found = {place: self._shown(known) for place, known in self._ended.items() if known.shown}
         for path, due in self._due().items():
             if self._returns is not None and not due.guarded and (place := Place(0, path)) in found:
                 found[place] = replace(found[place], returns=self._returns.state_of(due))
         detached = []  # they have no place, so another mount may have their mountpoint
         for member, (_, known) in self._living.items():
-            report = reports.get(member, MountReport())
+            report, condition = reports.get(member), known.condition
+            if report is None and member not in mounted:
+                report, condition = MountReport(), replace(condition, state=MountState.STARTING)
             if member in self._detached:
                 detached.append(_reported(replace(known.condition, state=MountState.DETACHED), report))
             elif known.shown or known.place not in found:
-                found[known.place] = _reported(known.condition, report)
+                found[known.place] = _reported(condition, report)
         in_table = {each.place for each in self._tables.mounts}
         for each in self._tables.expected:
             place = Place(0, each.path)

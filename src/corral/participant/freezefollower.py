@@ -112,6 +112,18 @@ class FreezeFollower:
         self._changes: Final = _Stage(locks, CHANGES, self._changed)
         self._writes: Final = _Stage(locks, WRITES, self._changed)
         self._is_stopped = False  # since its last thaw, the mount has begun to freeze
+        self._is_held_off = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Returns whether no freeze has reached this mount."""
+        return not (self._is_stopped or self._changes.asked or self._writes.asked)
+
+    def hold_off(self, *, on: bool) -> None:
+        """Makes new freezes wait, or lets them go on. A restart switches this on while the follower is idle, because
+        its pause uses the gate of the changes too."""
+        self._is_held_off = on
+        self._changed.set()
 
     async def join(self) -> bool:
         """Returns whether the mount must begin frozen. Raises ClusterError."""
@@ -132,7 +144,9 @@ class FreezeFollower:
         with suppress(ClusterError):
             while not mount.is_over and not self._locks.backend.lost.done():
                 self._changed.clear()
-                if self._is_stopped and changes.held and writes.held:
+                if self._is_held_off:
+                    await self._changed.wait()
+                elif self._is_stopped and changes.held and writes.held:
                     # This comes first, so that the waiting changes get their turn between two freezes.
                     self._is_stopped, self.freeze = False, None
                     await mount.thaw()

@@ -93,6 +93,10 @@ class GraceKeeper:
     def is_alone(self) -> bool:
         return not self._others
 
+    @property
+    def is_running(self) -> bool:
+        return self._is_running
+
     def kept_for(self) -> list[NodeId]:
         """Returns the other nodes whose mounts are restarting."""
         return sorted({grace.owner.node for grace in self._graces.kept.values()} - {self._me.node})
@@ -176,6 +180,9 @@ class GraceKeeper:
                 if self._is_running and self._answered.issuperset(self._others):
                     return id
                 await self._next_change()
+        except asyncio.CancelledError:
+            self.release(id)
+            raise
         finally:
             self._asking = None
 

@@ -70,6 +70,7 @@ from corral.participant.parcels import Parcels
 from corral.participant.participant import Participant
 from corral.participant.recordwaits import RecordWaits
 from corral.participant.restarting import Restarting
+from corral.participant.restartturn import Turn
 from corral.participant.service import StartFailed
 from corral.participant.watcheddisk import WatchedDisk
 
@@ -153,7 +154,7 @@ class NativeMount:
         self._mounting: asyncio.Future[str] | None = None
         # Set once the superblock was read; `filesystem` is set once it is mounted.
         self._attached: GfsFilesystem | None = None
-        self._gives_up: Final = gives_up
+        self._gives_up = gives_up
         self._joined = False  # this member's first round has finished
         self._wrote = False  # to the disk, so the journal of this slot may need recovery
         self._lapsed: Instant = FOREVER  # when the first write was stopped because there is no lease
@@ -216,9 +217,8 @@ class NativeMount:
             raise ClusterError(sentence(error)) from None
         self._waits = RecordWaits(self._world, self.filesystem.records, send)
         self.answers.records = self._waits
-        self.restarting = Restarting(
-            self._world, self.filesystem, self._locks, self.keeper, self._participant.may_act, self.close
-        )
+        turn = Turn(self._backend, self.filesystem, self.keeper, self.freezer.follower, self._participant.may_act)
+        self.restarting = Restarting(self._world, self.filesystem, turn, self.keeper, self.close)
         return self.filesystem
 
     def _own_lockspace(self, value_size: int) -> NativeLockspace:
@@ -372,7 +372,9 @@ class NativeMount:
     async def close(self, last: Callable[[], Awaitable[None]] | None = None) -> None:
         """Unmounts: a clean leave of all groups. After a withdrawal it leaves nothing, because other nodes replay the
         journal and must not get the locks before that. This process then has to end. `last()` is called when
-        everything is written, directly before the leave."""
+        everything is written, directly before the leave. A hand-over passes it, and waits for a quorum without a limit,
+        because its programs go on afterwards."""
+        self._gives_up = self._gives_up and last is None
         if self._waits is not None:
             self.freezer.close()
             self._waits.close()

@@ -4,6 +4,8 @@
     new process   joins, takes the locks again, serves, shows the files in use, ends the grace
 
 The real server and the simulator both call these steps. Neither step has a time limit of its own.
+
+  RESTART-22  A hand-over that ends before it has passed on its requests leaves the mount as it was.
 """
 
 import asyncio
@@ -11,17 +13,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
-from corral.api.dlm import EX
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND, Nanoseconds
 from corral.base.world import World
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.locking.features import RESTART, name_nodes
+from corral.gfs.locking.features import RESTART
 from corral.gfs.restart.state import HeldLock, KernelState, OpenJournal, RestartState
+from corral.ipc.restart import Delay
 from corral.participant.gracekeeper import RANGES_MAX, GraceKeeper, GraceLost
-from corral.participant.mountlocks import MountLocks
+from corral.participant.restartturn import Turn
 
-TURN: Final = b"restart turn"
 AT_ONCE: Final = 256  # So many locks are requested at a time.
 POLL: Final = 20 * MILLISECOND
 
@@ -39,67 +40,80 @@ class Restarting:
         self,
         world: World,
         filesystem: GfsFilesystem,
-        locks: MountLocks,
+        turn: Turn,
         keeper: GraceKeeper,
-        may_act: Callable[[], bool],
         close: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
     ) -> None:
         self.step = ""  # The hand-over waits for this.
         self._world: Final = world
         self._filesystem: Final = filesystem
         self._volume: Final = filesystem.volume
-        self._locks: Final = locks
+        self.turn: Final = turn
         self._keeper: Final = keeper
-        self._may_act: Final = may_act
         self._close: Final = close
         self._grace = 0  # The other mounts keep the files of a new process under this id.
-        self._is_settling = False
 
     # --- the old process ---------------------------------------------------------------------------------------------
 
-    async def check(self) -> None:
-        """Raises ClusterError if this mount cannot hand over now."""
+    async def check(self) -> Delay | None:
+        """Returns an objection that ends by itself. Raises ClusterError with any other one."""
         if self._volume.refuses():
             raise ClusterError("it is ending")
-        if not self._may_act():
-            raise ClusterError("its node has no quorum; see `corral status`")
+        if delay := self.turn.delay():
+            return delay
         await self._volume.features.require(RESTART)
-        if self._filesystem.pausing.is_frozen:
-            raise ClusterError("its filesystem is frozen; wait for the thaw, or run `corral gfs thaw`")
-        if nodes := self._keeper.kept_for():
-            raise ClusterError(f"the mount on {name_nodes(nodes)} is restarting; wait until it is served again")
         locks = len(self._filesystem.file_locks.held())
         if locks > RANGES_MAX:
             raise ClusterError(f"programs hold more than {RANGES_MAX} locks on it; end some of them")
         if locks and self._keeper.is_alone and self._volume.options.read_only:
             raise ClusterError("it is read-only, and no other mount could keep its locks; mount it on a second node")
+        return None
 
     async def hand_over(self, stop_serving: StopServing[T], grace_ns: Nanoseconds) -> tuple[RestartState, T]:
-        """Returns when everything is durable and this process has left its groups. After ClusterError, OSError or a
-        cancellation, the caller must withdraw the mount."""
-        keeper, world = self._keeper, self._world
-        self.step = "the restart of another mount"
-        await self._locks.lock(TURN, EX)
-        while self._volume.graces.kept or self._is_settling:
-            await world.sleep_until(world.now() + POLL)
-        self.step = "the other mounts"
-        await self._volume.features.require(RESTART)
-        first = await keeper.keep((), grace_ns)
+        """Returns when everything is durable and this process has left its groups. Raises ClusterError and OSError.
+        After an error or a cancellation, the mount goes on if it still serves. Otherwise it must withdraw."""
+        first = 0
         try:
-            return await self._hand_over(stop_serving, grace_ns, first)
+            await self._take_turn()
+            self.step = "the other mounts"
+            await self._volume.features.require(RESTART)
+            first = await self._keeper.keep((), grace_ns)
+            self.step = "the disk and the kernel"
+            await self._filesystem.sync()
+            await self._filesystem.pausing.give_up_idle()
+            await self._filesystem.pausing.pause()
+            requests = await stop_serving(self._filesystem.pausing.keeps_waiting)
         except BaseException:
-            keeper.release(first)  # The mount ends without a successor that could use it.
+            self._call_off(first)
+            raise
+        try:
+            return await self._leave(grace_ns, first), requests
+        except BaseException:
+            self._keeper.release(first)  # The mount ends without a successor that could use it.
             raise
 
-    async def _hand_over(
-        self, stop_serving: StopServing[T], grace_ns: Nanoseconds, first: int
-    ) -> tuple[RestartState, T]:
+    async def _take_turn(self) -> None:
+        while True:
+            self.turn.queue()
+            if (delay := self.turn.delay()) is None:
+                return self.turn.begin()
+            self.step = f"its turn ({delay.sentence.partition(';')[0]})"
+            await self._world.sleep_until(self._world.now() + POLL)
+
+    def _call_off(self, grace: int) -> None:
+        """Decides RESTART-22. The other mounts keep the files until this one has shown again which it uses."""
+        if grace and grace not in self._volume.graces.kept:
+            self._filesystem.withdraw("an earlier version of corral has mounted the filesystem during its hand-over")
+        elif grace and self._volume.refuses():
+            self._keeper.release(grace)
+        elif grace:
+            self._filesystem.pausing.call_off()
+            self._grace = grace
+            self._show_uses()
+        self.turn.leave()
+
+    async def _leave(self, grace_ns: Nanoseconds, first: int) -> RestartState:
         filesystem, keeper, world = self._filesystem, self._keeper, self._world
-        self.step = "the disk and the kernel"
-        await filesystem.sync()
-        await filesystem.pausing.give_up_idle()
-        await filesystem.pausing.pause()
-        requests = await stop_serving(filesystem.pausing.keeps_waiting)
         locks, kernel = filesystem.file_locks.held(), filesystem.pausing.kernel_state()
         self.step = "the other mounts"
         grace = await keeper.keep((each.range for each in locks), grace_ns, replaces=first)
@@ -117,7 +131,7 @@ class Restarting:
         await self._close(last)
         if not state.deadline:
             raise ClusterError(filesystem.withdrawn or "it was unmounted")
-        return state, requests
+        return state
 
     async def _leave_journal_open(self) -> OpenJournal:
         """The first mount of any version replays an open journal. So the successor can tell whether it is the first."""
@@ -165,7 +179,10 @@ class Restarting:
     def resume(self, kernel: KernelState) -> None:
         """Takes over the references of the kernel, after a restart or a failure. Requests may be served from now on."""
         self._filesystem.resuming.inherit(kernel, has_failed=not self._grace)
-        self._is_settling = True
+        self._show_uses()
+
+    def _show_uses(self) -> None:
+        self.turn.is_settling = True
         self._world.spawn(self._settle(), "gfs: show the files in use")
 
     async def _settle(self) -> None:
@@ -173,8 +190,9 @@ class Restarting:
             await _run_all(self._filesystem.resuming.uses())
             if self._grace and not self._volume.refuses():
                 self._filesystem.resuming.look_for_unlinked()
-                self._keeper.release(self._grace)
-        self._is_settling = False
+        if self._grace and self._volume.withdrawn is None:
+            self._keeper.release(self._grace)
+        self.turn.is_settling = False
 
 
 async def _run_all(steps: Iterable[Coroutine[Any, Any, None]]) -> None:

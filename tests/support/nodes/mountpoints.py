@@ -193,6 +193,8 @@ class Server:
         async def watched_pause() -> None:
             self.point.reach("pausing")
             await pause()
+            if self.point.stalls:
+                await asyncio.Event().wait()
 
         async def watched_pass_on(keeps_waiting: Callable[[object], bool]) -> list[bytes]:
             self.point.reach("passing on")
@@ -230,6 +232,7 @@ class MountPoint:
         self.reported: set[tuple[int, object]] = set()  # A sync of each file has failed after so many `failures`.
         self.successor: Server | None = None
         self.at_step: dict[str, Callable[[], None]] = {}
+        self.stalls = False  # A hand-over does not get beyond its pause.
         self.starts_from = 0  # No successor can start before this time, as if the installed version were broken.
 
     @property

@@ -9,10 +9,13 @@ most hand-overs. The promises of `mounts` hold here too, and
   GFS-56   the kernel has no pages and no valid attributes in the pause (mountpoints.py)
   GFS-57   no request under a lock succeeds after another process has been granted that lock
   FUSE-14  a node id names no other file while the kernel knows it (lasting.py)
+  RESTART-22  in `called_off`, a hand-over ends at any moment, also beside a freeze, and no program notices that
+  RESTART-23  in `together`, all nodes restart at once and slowly, and each keeps its mount
   SIM-21   a program gets errors only if its mount point has failed since it began, and none fails without a fault
   SIM-22   when all programs have ended, no removed file is left on the disk
 """
 
+import asyncio
 import errno
 import os
 import struct
@@ -30,7 +33,8 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.mount import mount
-from corral.ipc.restart import BEGIN, CHECK
+from corral.ipc.freezes import FreezeRequest
+from corral.ipc.restart import BEGIN, CHECK, OUTCOME, QUEUE
 from corral.node.node import Node
 from corral.node.restart import Restart
 from corral.sim.faults import Fault, Kill, Partition, Pause, PowerCut, SlowDisk
@@ -42,12 +46,13 @@ from tests.support.nodes import mounts
 from tests.support.nodes.files import COUNTERS, DEVICE, SIZE, FileCluster, blackout, final_check, prepare
 from tests.support.nodes.lasting import Calls, LastingKernel
 from tests.support.nodes.mountpoints import GRACE_S, STEPS, MountPoint, Server
-from tests.support.nodes.nodes import Violation
+from tests.support.nodes.nodes import RECOVER, Violation
 
 PATIENCE = 150 * SECOND  # Everything works again within this time after a fault.
 SWAPPED = 2
 
 Work = list[Callable[[], Coroutine[Any, Any, None]]]
+Story = Callable[["RestartCluster"], Coroutine[Any, Any, None]]
 
 
 class RetryingCalls(Calls):
@@ -464,6 +469,58 @@ async def episode(cluster: RestartCluster, *, hurts: bool) -> None:
     await cluster.keep_running(sim.now + rng.choice((0, 300 * MILLISECOND, 2 * SECOND)))
 
 
+async def call_off(cluster: RestartCluster) -> None:
+    """Lets some hand-overs of one mount run into their time limit, and then one succeed. Freezes race with them."""
+    sim, rng = cluster.sim, cluster.sim.rng
+    number, second = rng.sample(cluster.numbers, 2)
+    point, server = cluster.points[number], cluster.points[number].kernel.server
+    service, limit_s = server.hand_over_service, server.hand_over_service.limit_s
+
+    def freeze() -> None:
+        other = cluster.points[second].kernel.server
+        other.process.spawn(other.native.freezer.freeze(FreezeRequest("root", "backup", 1, 1)), "freeze")
+
+    async def attempt() -> None:
+        while await service(CHECK, {QUEUE: True}):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        try:
+            await service(BEGIN, {OUTCOME: True})
+        except ClusterError:
+            cluster.count("called off")
+
+    for last in (False, False, False, False, True):
+        point.stalls = not last
+        service.limit_s = limit_s if last else rng.choice((rng.random() / 50, rng.random() / 10, rng.random()))
+        if rng.random() < 0.3:
+            point.at_step[rng.choice(("pausing", "passing on"))] = freeze
+        elif rng.random() < 0.2:
+            freeze()
+        attempting = server.process.spawn(attempt(), "restart")
+        await cluster.run_until(lambda: attempting.done() or server.passed is not None, "the end of a hand-over")  # noqa: B023
+        await cluster.run_until(cluster.is_whole, "all mounts")
+        point.at_step.clear()
+        await cluster.keep_running(sim.now + rng.choice((1, 1500)) * MILLISECOND)
+
+
+async def restart_all(cluster: RestartCluster) -> None:
+    """Runs `systemctl restart corrald` on all nodes at once. The last node waits longer than `recover` for its turn."""
+    before = {number: point.kernel.server for number, point in cluster.points.items()}
+
+    def delay(point: MountPoint) -> None:
+        point.starts_from = cluster.sim.now + RECOVER * 3 // 4
+
+    for number, (corrald, restart) in cluster.restarts.items():
+        cluster.points[number].at_step["handed over"] = partial(delay, cluster.points[number])
+        corrald.spawn(restart.begin(force=True, patient=True), "restart")
+
+    def is_over() -> bool:
+        if any(server.has_failed or server.is_unmounted for server in before.values()):
+            raise Violation("RESTART-23 a mount has ended without a hand-over, while it waited for its turn")
+        return cluster.is_whole() and all(server.passed is not None for server in before.values())
+
+    await cluster.run_until(is_over, "the restart of all nodes")
+
+
 # --- bodies ----------------------------------------------------------------------------------------------------------
 
 
@@ -493,14 +550,16 @@ async def unmount_all(cluster: RestartCluster) -> World:
     return world
 
 
-async def faults(sim: Simulation, *, hurts: bool = True, episodes: int = 6) -> dict[str, Any]:
+async def faults(
+    sim: Simulation, *, hurts: bool = True, episodes: int = 6, story: Story | None = None
+) -> dict[str, Any]:
     sim.disk(DEVICE, SIZE)
     await prepare(sim, sim.machine(99, hosts=("outside",)).attach("administrator").world)
     cluster = RestartCluster(sim, 3, busy=0 if hurts else 0.03)
     await cluster.run_until(cluster.is_whole, "the first mounts")
     await cluster.keep_running(sim.now + SECOND)
     for _ in range(episodes):
-        await episode(cluster, hurts=hurts)
+        await (episode(cluster, hurts=hurts) if story is None else story(cluster))
     since = sim.now
     await cluster.run_until(
         lambda: cluster.is_whole() and all(program.worked_at > since for program, _ in cluster.running.values()),
@@ -516,3 +575,11 @@ async def faults(sim: Simulation, *, hurts: bool = True, episodes: int = 6) -> d
 
 async def calm(sim: Simulation) -> dict[str, Any]:
     return await faults(sim, hurts=False, episodes=4)
+
+
+async def called_off(sim: Simulation) -> dict[str, Any]:
+    return await faults(sim, hurts=False, episodes=1, story=call_off)
+
+
+async def together(sim: Simulation) -> dict[str, Any]:
+    return await faults(sim, hurts=False, episodes=1, story=restart_all)

@@ -13,6 +13,7 @@ from corral.gfs.ops.references import References
 from corral.gfs.restart import pausing
 from corral.gfs.restart.graces import Graces
 from corral.gfs.restart.resuming import Resuming
+from corral.node.restart import Restart
 from corral.participant.gracekeeper import GraceKeeper
 from tests.support.nodes import restarts
 from tests.support.plants.node_plants import Plant
@@ -80,6 +81,14 @@ def kept_files_stay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Resuming, "look_for_unlinked", lambda _self: None)
 
 
+def a_call_off_leaves_the_pause(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(pausing.Pausing, "call_off", lambda _self: None)
+
+
+def the_queue_is_no_reason_to_wait(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Restart, "_is_awaited", lambda *_: False)
+
+
 PLANTS = (
     Plant(graces_keep_no_locks, ("GFS-55",), restarts.calm),
     Plant(graces_keep_no_files, ("GFS-55",), restarts.calm),
@@ -88,4 +97,6 @@ PLANTS = (
     Plant(new_files_get_known_node_ids, ("FUSE-14",), restarts.faults, 1),
     Plant(the_backlog_is_refused, ("SIM-21",), restarts.calm),
     Plant(kept_files_stay, ("SIM-22",), restarts.calm, 1),
+    Plant(a_call_off_leaves_the_pause, ("SIM-4",), restarts.called_off),
+    Plant(the_queue_is_no_reason_to_wait, ("RESTART-23",), restarts.together),
 )

@@ -1,6 +1,7 @@
 """The ledger as a guardian finds it at any moment of a session, and the requests that fail after a failure."""
 
 import asyncio
+import errno
 import os
 import random
 import struct
@@ -10,7 +11,7 @@ import pytest
 
 from corral.fuse import ledger as ledgers
 from corral.fuse import protocol as p
-from corral.fuse import replies
+from corral.fuse import replies, requests
 from corral.fuse.backlog import head_of, read_backlog, write_backlog
 from corral.fuse.barred import Barred
 from corral.fuse.errors import LedgerError
@@ -119,6 +120,47 @@ def test_a_request_that_is_passed_on_keeps_its_bytes_and_gets_no_reply():
             with pytest.raises(BlockingIOError):
                 kernel.socket.recv(100)
             kernel.session.device.close()
+
+    asyncio.run(story())
+
+
+class Adding(MemoryFilesystem):
+    """Has added the first of the requested journals, and waits for the gate of the changes."""
+
+    async def add_journals(self, _count):
+        await asyncio.Event().wait()
+
+
+def test_a_command_that_must_not_run_twice_gets_an_error_and_is_not_passed_on():
+    async def story():
+        async with Kernel(Adding()) as kernel:
+            kernel.send(p.IOCTL, struct.pack("=QIIQII", 1, 0, p.IOCTL_ADD_JOURNALS, 2, 0, 0))
+            assert await kernel.silent()
+            assert kernel.session.runs_command
+            assert await kernel.session.pass_on(lambda _future: False) == [], "RESTART-24"
+            assert struct.unpack_from("=Ii", kernel.socket.recv(100))[1] == -errno.EBUSY
+            kernel.session.device.close()
+
+    asyncio.run(story())
+
+
+@caught_by("RESTART-24", test_a_command_that_must_not_run_twice_gets_an_error_and_is_not_passed_on)
+def test_plant_every_ioctl_is_repeated(patch):
+    patch.setattr(requests, "_ONLY_ONCE", frozenset())
+
+
+def test_a_session_goes_on_if_its_hand_over_is_called_off():
+    class Making(MemoryFilesystem):
+        async def unlink(self, *_arguments):
+            await asyncio.Event().wait()
+
+    async def story():
+        async with Kernel(Making()) as kernel:
+            kernel.send(p.UNLINK, b"file\0")
+            assert await kernel.silent()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(kernel.session.pass_on(lambda _future: False), 0.01)
+            assert (await kernel.ask(p.STATFS))[0] == 0, "RESTART-22"
 
     asyncio.run(story())
 

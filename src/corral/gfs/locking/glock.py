@@ -495,6 +495,14 @@ class GlockTable:
             if glock.queue or glock.blocked:
                 self.run(now, glock)
 
+    def grant_inodes(self, now: Instant) -> None:
+        """Serves the holders that have waited for a restart that is called off."""
+        self.grants_inodes = True
+        waiting, self.withheld = self.withheld, {}
+        for glock in waiting:
+            if glock.queue:
+                self.run(now, glock)
+
     # --- the queue ---------------------------------------------------------------------------------------------------
 
     def run(self, now: Instant, glock: Glock) -> None:

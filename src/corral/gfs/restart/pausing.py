@@ -28,8 +28,8 @@ FEW: Final = 1000  # So many files may be left for the pause.
 
 @final
 class Pausing:
-    """The other mounts must keep a grace of this mount before any of these steps. Each step raises OSError if the
-    mount withdraws."""
+    """The other mounts must keep a grace of this mount before any of these steps, and no freeze may be under way or
+    begin. Each step may be cancelled, and raises OSError if the mount withdraws."""
 
     def __init__(self, volume: Volume, handles: Handles, freezing: Freezing, totals: Totals) -> None:
         self._volume: Final = volume
@@ -55,10 +55,7 @@ class Pausing:
     async def pause(self) -> None:
         """Ends the changes under way, and gives up every file that the kernel knows."""
         volume, changes = self._volume, self._volume.changes
-        while self.is_frozen:
-            await self._sleep()
         changes.close(DRAINING)
-        await self._freezing.stop()
         await changes.wait_idle()
         await volume.grants.withdraw_all()  # Writes under a grant do not pass the gate.
         if not volume.options.read_only:
@@ -69,6 +66,15 @@ class Pausing:
         while inodes := [inode for inode in volume.inodes.by_number.values() if _is_cached(inode)]:
             for first in range(0, len(inodes), AT_ONCE):
                 await self._give_up(inodes[first : first + AT_ONCE])
+
+    def call_off(self) -> None:
+        """Undoes both steps, however far they have got. The files in use must then be shown again, as after a restart,
+        before the grace ends."""
+        volume = self._volume
+        volume.is_leaving = False
+        volume.locks.table.grant_inodes(volume.world.now())
+        volume.locks.pump()
+        self._freezing.reopen()
 
     def keeps_waiting(self, future: object) -> bool:
         """Returns whether a request that awaits this future waits for the next process."""

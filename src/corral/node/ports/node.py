@@ -5,7 +5,7 @@ from typing import Final, Protocol, final
 
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.ids import NodeIncarnation
-from corral.base.time import Instant
+from corral.base.time import MILLISECOND, Instant, Nanoseconds
 from corral.base.view import View
 from corral.base.world import World
 from corral.cman.recovery import RecoveryEngine
@@ -19,6 +19,8 @@ from corral.node.ports.service import PortService
 from corral.node.supervisor import Supervisor
 from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_PORTS
+
+LOOK_NS: Final = 5 * MILLISECOND
 
 
 class PortsCore(Protocol):
@@ -73,6 +75,21 @@ class NodePorts:
         if self._line is not None:
             self._page.freeze(self._line.page_serial)
         self.service.close()
+
+    async def end_services(self, limit_ns: Nanoseconds) -> None:
+        """Ends the members of services before the mounts pause for a restart, and waits until they have noticed that.
+        The others recover them after `resume_services` or `close`, when the mounts have finished their writes.
+        That decides SERVICE-6."""
+        if self._line is not None:
+            self._page.remove(self._line.page_serial)
+            self._line = None
+        self.service.end_services("corrald of its node restarts")
+        deadline = self._world.now() + limit_ns
+        while self.service.has_members and self._world.now() < deadline:
+            await self._world.sleep_until(self._world.now() + LOOK_NS)
+
+    def resume_services(self) -> None:
+        self.service.resume_services()
 
     def _session(self, change: PeerUp | PeerDown) -> None:
         if isinstance(change, PeerDown) or self._core.comm.features_of(change.peer) & FEATURE_PORTS:

@@ -43,6 +43,8 @@ class PortService:
         self.is_closed = False
         self.members: Final[dict[int, PortCaller]] = {}
         self.callers: Final[dict[PortCaller, None]] = {}
+        # From `end_services` to `resume_services`, this has the members whose end the other nodes must not learn yet.
+        self.withheld: list[PortCaller] | None = None
         self._world: Final = world
         self._transmit: Final = transmit
 
@@ -64,6 +66,25 @@ class PortService:
         self.services.close()
         for caller in list(self.callers):
             caller.connection.close()
+
+    def end_services(self, reason: str) -> None:
+        """Ends the membership of all members of services. They are recovered only after `resume_services`, or after
+        this node has left."""
+        self.withheld = self.withheld or []
+        for caller in self.callers:
+            if caller.is_member:
+                caller.end.refuse(reason)
+
+    @property
+    def has_members(self) -> bool:
+        """Returns whether a member of a service has not closed its connection."""
+        return any(caller.is_member for caller in self.callers)
+
+    def resume_services(self) -> None:
+        withheld, self.withheld = self.withheld or [], None
+        for caller in withheld:
+            caller.depart(clean=False)
+        self.act()
 
     def session(self, change: PeerUp | PeerDown) -> None:
         """Gets only the sessions of corralds that have ports."""
@@ -119,10 +140,18 @@ class PortCaller:
     def broken(self, reason: str) -> None:
         self.end.broken(reason)
         self._service.callers.pop(self, None)
-        self._close(clean=False)
+        if self._service.withheld is not None and self.is_member:
+            self._service.withheld.append(self)
+        else:
+            self.depart(clean=False)
         self._service.act()
 
-    def _close(self, *, clean: bool) -> None:
+    @property
+    def is_member(self) -> bool:
+        """Returns whether this is a member of a service that has not left."""
+        return self._member is not None and self._number in self._service.members
+
+    def depart(self, *, clean: bool) -> None:
         service = self._service
         # If corrald ends, the program may still run. So the other nodes report NODE_DOWN for it.
         if service.members.pop(self._number, None) is not None and not service.is_closed:
@@ -141,7 +170,7 @@ class PortCaller:
         elif isinstance(message, wire.Open):
             self._open(message)
         elif isinstance(message, wire.Close):
-            self._close(clean=True)
+            self.depart(clean=True)
             self.end.refuse("it was closed")
         elif self._member is None:
             self.end.refuse("only a service has rounds")
@@ -157,6 +186,9 @@ class PortCaller:
         is_service = name.startswith(SERVICE_PREFIX)
         if not name.isprintable() or len(name.encode()) > SERVICE_GROUP_MAX:
             self.end.refuse(f"a port or service needs a printable name of at most {SERVICE_GROUP_MAX} bytes")
+            return
+        if is_service and service.withheld is not None:
+            self.end.close()  # The program tries again, and may reach the next corrald.
             return
         if refusal := service.switch.refusal(name) or (service.services.refusal(name) if is_service else ""):
             self.end.refuse(refusal)

@@ -1,0 +1,86 @@
+"""Decides when a mount may begin its hand-over (docs/design/restart.md).
+
+The mounts of a filesystem queue for one lock, which the lock manager grants in the order of the requests. A mount has
+its turn when it holds that lock and the restart before it is over.
+
+  RESTART-23  The mounts of a filesystem hand over one after the other, and the wait for that harms no program.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, final
+
+from corral.api.dlm import EX, FORCEUNLOCK, NODLCKWT, Completion, Request
+from corral.base.errors import ClusterError
+from corral.gfs.filesystem import GfsFilesystem
+from corral.gfs.locking.features import name_nodes
+from corral.ipc.restart import Delay
+from corral.locks.space import Backend
+from corral.participant.freezefollower import FreezeFollower
+from corral.participant.gracekeeper import GraceKeeper
+
+TURN: Final = b"restart turn"
+
+
+@final
+class Turn:
+    """The place of one mount in the queue of restarts."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        filesystem: GfsFilesystem,
+        keeper: GraceKeeper,
+        follower: FreezeFollower,
+        may_act: Callable[[], bool],
+    ) -> None:
+        self.is_settling = False  # The last restart of this mount has not shown all files in use yet.
+        self._backend: Final = backend
+        self._filesystem: Final = filesystem
+        self._keeper: Final = keeper
+        self._follower: Final = follower
+        self._may_act: Final = may_act
+        self._handle = 0
+        self._is_granted = False
+
+    def queue(self) -> None:
+        """Takes a place in the queue, unless this mount has one. Raises ClusterError if the lockspace is lost."""
+        if not self._handle:
+            (self._handle,) = self._backend.submit([Request("lock", TURN, EX, NODLCKWT)], self._completed)
+
+    def _completed(self, handle: int, completion: Completion) -> None:
+        if handle == self._handle:
+            self._is_granted = not completion.status
+            self._handle *= self._is_granted  # After a refusal, the next call of `queue` asks again.
+
+    def delay(self) -> Delay | None:
+        """Returns why the hand-over cannot begin now. A mount that has not queued ignores the queue."""
+        if nodes := self._keeper.kept_for():
+            return Delay(f"the mount on {name_nodes(nodes)} is restarting; wait until it is served again", True)
+        if not self._may_act():
+            return Delay("its node has no quorum, or waits for a fence; see `corral status`")
+        if not self._keeper.is_running:
+            return Delay("its filesystem waits for a recovery; see `corral status`")
+        if self._filesystem.pausing.is_frozen or not self._follower.is_idle:
+            return Delay("its filesystem is frozen; wait for the thaw, or run `corral gfs thaw`")
+        if self._handle and not self._is_granted:
+            return Delay("the mount of another node restarts first", True)
+        if self.is_settling or self._filesystem.volume.graces.kept:
+            return Delay("its last restart is not over yet", True)
+        return None
+
+    def begin(self) -> None:
+        """Makes freezes wait until this mount has left, or has called `leave`. There must be no `delay`."""
+        self._follower.hold_off(on=True)
+
+    def leave(self) -> None:
+        """Gives up the turn, or the place in the queue."""
+        handle, self._handle, self._is_granted = self._handle, 0, False
+        self._follower.hold_off(on=False)
+        if handle:
+            with suppress(ClusterError):  # The lockspace is lost, and the lock with it.
+                self._backend.submit([Request("unlock", flags=FORCEUNLOCK, lock=handle)], _ignore)
+
+
+def _ignore(_handle: int, _completion: Completion) -> None:
+    """Takes the answer to an unlock."""
