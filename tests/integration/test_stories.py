@@ -18,6 +18,11 @@ from pathlib import Path
 import pytest
 
 import corral
+from corral.base.errors import ClusterError
+from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.snapshot import snapshot_at
+from corral.monitor.verdict import Verdict
+from corral.real import reserve
 from tests.support.real.stories import TIMEOUT, Mounted, until
 
 pytestmark = [pytest.mark.root, pytest.mark.fuse]
@@ -259,48 +264,56 @@ def test_a_second_mount_that_dies_during_a_recovery_is_recovered_too(mounted: Mo
         work.check(1)
 
 
-def test_a_full_state_directory_stops_its_corrald_with_one_line(mounted: Mounted) -> None:
+def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its_reserve(mounted: Mounted) -> None:
     files = mounted.layout.node(2)
+
+    def health(node: int) -> str:
+        return "\n".join(verdict_at(str(mounted.layout.node(node).socket)).lines())
+
     mounted.cluster.stop(2)
     mounted.wait(1, [1, 3])
     with tiny(files.state) as fill:
         mounted.start(2)
         mounted.wait(2, [1, 2, 3])
+        fill()
+        until(lambda: "STATE_DISK_LOW (node 2)" in health(1), "the warning")
         mounted.cluster.stop(3)
         mounted.wait(2, [1, 2])
         fill()
-        for _ in range(20):  # each a new view, which node 2 would have to remember; the last page has room for some
-            mounted.start(3)
-            until(lambda: mounted.cluster.corrald(2) is None or _in_view(mounted, 3), "node 3 in, or node 2 down")
-            if mounted.cluster.corrald(2) is None:
-                break
-            mounted.cluster.stop(3)
-        assert mounted.cluster.corrald(2) is None
+        mounted.start(3)
+        mounted.wait(2, [1, 2, 3])
+        (mounted.mount(2) / "closed").write_text("words")
+        os.truncate(files.state / reserve.NAME, 96 << 10)
+        fill()
+        until(lambda: mounted.cluster.corrald(2) is None, "node 2 to end")
         mounted.wait(1, [1, 3])
-        said = [line for line in files.log.read_text().splitlines() if "cannot be kept" in line]
-        assert said
+        assert (mounted.mount(1) / "closed").read_text() == "words"
+        assert "this node left the cluster" in files.log.read_text()
         assert "Traceback" not in files.log.read_text()
-        mounted.cluster.kill(2)
+        for asked in (1, 2):
+            assert f"the disk of {files.state} is full" in health(asked)
 
 
-def _in_view(mounted: Mounted, node: int) -> bool:
-    status = mounted.status(1)
-    return node in status["members"] and bool(status["active"])
+def verdict_at(socket: str) -> Verdict:
+    try:
+        return verdict_of(asyncio.run(snapshot_at(socket)))
+    except ClusterError as error:
+        return unreachable(socket, error)
 
 
 @contextlib.contextmanager
 def tiny(directory: Path) -> "Iterator[object]":
-    """A disk of its own for this directory, with room for what is there and little more; yields what fills it up."""
+    """A small disk of its own for this directory; yields what fills it up."""
     content = {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k,mode=700", "tmpfs", directory], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m,mode=700", "tmpfs", directory], check=True)
     try:
         for name, data in content.items():
             (directory / name).write_bytes(data)
 
         def fill() -> None:
-            with contextlib.suppress(OSError), (directory / "filler").open("wb", buffering=0) as file:
+            with contextlib.suppress(OSError), (directory / "filler").open("ab", buffering=0) as file:
                 while True:
-                    file.write(bytes(512))
+                    file.write(bytes(4096))
 
         yield fill
     finally:

@@ -40,11 +40,12 @@ from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, 
 from corral.corrald.room import StateRoom
 from corral.ipc.condition import Installation
 from corral.node.config import ClusterConfig, load
+from corral.node.earlier import StateNotKept
 from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
 from corral.node.providertables import require_lock_manager
 from corral.node.restart import Restart
-from corral.real import systemd
+from corral.real import endnote, systemd
 from corral.real.certificate import ends_of, load_certificate
 from corral.real.hostfiles import RealHostFiles
 from corral.real.identity import NodeCertificate
@@ -132,7 +133,7 @@ def paths_of(state: Path, socket: Path | None, certificates: Path) -> Paths:
 
 
 def installation_of(
-    paths: Paths, certificate: NodeCertificate, keeper: CertificateKeeper | None = None
+    paths: Paths, certificate: NodeCertificate, keeper: CertificateKeeper | None = None, room: StateRoom | None = None
 ) -> Installation:
     local = local_node_of(paths.socket)
     certificate.refresh()
@@ -144,6 +145,7 @@ def installation_of(
         certificate_ends=certificate_ends,
         authority_ends=authority_ends,
         certificate_problem="" if keeper is None else keeper.problem,
+        state_disk=None if room is None else room.disk,
     )
 
 
@@ -184,6 +186,7 @@ async def serve(
     services = keeper, Invitations(world, certificate, Path(paths.participants).parent)
     config_file = RealConfigFile(config_path)
     room = StateRoom(Path(paths.participants).parent)
+    await room.require()
     while True:
         presence = provider_of(config, node_id, log.info)
         node = Node(
@@ -203,21 +206,23 @@ async def serve(
             records=records,
             units=units,
             machine=machine,
-            installation=partial(installation_of, paths, certificate, keeper),
+            installation=partial(installation_of, paths, certificate, keeper, room),
             config_file=config_file,
         )
         node.roster.check(room.objection)
         if presence is not None:
             node.roster.watch(partial(follow, presence))
         try:
-            ended = await _run_incarnation(node, lock_service, paths.lock_socket, remounting, services)
+            ended = await _run_incarnation(node, lock_service, paths.lock_socket, remounting, services, room)
         finally:
             await asyncio.shield(node.close())
             if presence is not None:
                 await asyncio.shield(presence.close())
-        if node.restarts or not ended.again:
+        if node.failure or node.restarts or not ended.again:
             await room.close()
             await config_file.close()
+            if node.failure:
+                raise StateNotKept(node.failure)
             return ended
         config = node.config
         await world.sleep_until(world.now() + config.detect_ns)
@@ -262,9 +267,12 @@ async def _run_incarnation(
     lock_socket: str,
     again: Remounting,
     services: Iterable[CertificateKeeper | Invitations],
+    room: StateRoom,
 ) -> NodeExit:
     extend_start(node.config)
     await node.start()
+    endnote.write(node.paths.socket, "")
+    watching = node.world.spawn(room.leave_when_full(node), "watch the free space for the state")
     for service in services:
         service.attach(node)
     restart = Restart(node, ask_to_end, restarting.try_installed)
@@ -285,6 +293,7 @@ async def _run_incarnation(
         return (await _stop(node, restart))._replace(again=False, stopped=True)
     finally:
         loop.add_signal_handler(signal.SIGHUP, log.warning, "corrald does not restart: it is ending or starting")
+        watching.cancel()
         if reporting is not None:
             reporting.cancel()
         if supervisor is not None:
@@ -411,6 +420,9 @@ def main(argv: list[str] | None = None) -> None:
             certificate=certificate,
             signals=(signal.SIGINT, signal.SIGTERM),
         )
+    except StateNotKept as error:
+        endnote.write(paths.socket, str(error))
+        fail(str(error), 1)
     except ClusterError as error:
         fail(str(error), 3 if isinstance(error, ConfigurationError) else 1)
     except StoppedByBug as error:

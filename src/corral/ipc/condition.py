@@ -13,6 +13,8 @@ from corral.ipc.freezes import Freeze
 from corral.ipc.restart import WaitingMount, WaitKind
 
 MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount for its MountReport
+MOUNT_SYNC: Final = "sync"  # A mount answers this one when its changes are durable.
+NODE_LEAVES: Final = "node.leaves"  # The arguments of this question are a Departure.
 BARRED_MAX: Final = 16  # A mount reports so many of its barred processes, and of its dead loop devices.
 
 
@@ -177,16 +179,35 @@ def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:
 
 class Absence(msgspec.Struct, frozen=True):
     """A node that was a member and is none now. `stopped`: it has left on purpose. Otherwise it has failed, or the
-    reporting node has lost contact with it."""
+    reporting node has lost contact with it. `reason` is the failure for which it has ended by itself."""
 
     node: NodeId
     incarnation: Incarnation
     stopped: bool
     since: int
+    reason: str = ""
 
-    def weight(self) -> tuple[int, bool, bool]:
+    def weight(self) -> tuple[int, bool, bool, bool]:
         """Orders the reports about one node. A clean leave outweighs a failure, which may have been a lost contact."""
-        return self.incarnation, self.stopped, self.since != 0
+        return self.incarnation, self.reason != "", self.stopped, self.since != 0
+
+
+class Departure(msgspec.Struct, frozen=True):
+    """The failure for which a node is about to end."""
+
+    node: NodeId
+    incarnation: Incarnation
+    reason: str
+
+
+class StateSpace(msgspec.Struct, frozen=True):
+    """The filesystem with the state directory of a node. `free_bytes` does not include the reserve."""
+
+    directory: str
+    size_bytes: int
+    free_bytes: int
+    reserve_bytes: int
+    free_inodes: int | None = None  # None if the filesystem has no such limit
 
 
 class Installation(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +219,7 @@ class Installation(msgspec.Struct, frozen=True, kw_only=True):
     certificate_ends: int = 0  # the one that corrald has loaded
     authority_ends: int = 0
     certificate_problem: str = ""  # why the files, or the trust of the configuration, are not in use
+    state_disk: StateSpace | None = None
 
 
 class FileState(StrEnum):

@@ -15,7 +15,7 @@ from corral.base.text import shell_word, shell_words
 from corral.base.time import SECOND
 from corral.base.words import count
 from corral.ipc.answers import PackedCause, ServiceWait
-from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCondition, MountState
+from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCondition, MountState, StateSpace
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze
 from corral.ipc.ports import Delay
@@ -46,14 +46,18 @@ class CorraldUnreachable(HealthFinding, frozen=True):
     error: str
     denied: bool = False  # the user may not ask it
     silent: bool = False  # it runs
+    ended: str = ""  # It has noted this reason why it does not run.
 
     def cause(self, site: Site, node: NodeId) -> str:
-        return f"the state of the cluster is not known: {self.error}"
+        return f"the state of the cluster is not known: {self.error}" + _clause("; corrald has ended: ", self.ended)
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.denied:
             who = "as the owner of the cluster's directory" if site.local else "as a member of the socket's group"
             return NextStep(f"ask again as root, or {who}")
+        if self.ended:
+            text = "free space on that disk or repair it; systemd then starts corrald, unless it was stopped"
+            return NextStep("free space on that disk or repair it, and start the node" if site.local else text)
         if self.silent and (local := local_node_of(self.socket)):
             return NextStep("corrald runs; if it is paused, continue it", site.resume(local.node))
         if self.silent:
@@ -91,11 +95,14 @@ class NodeAway(HealthFinding, frozen=True):
     since: int = 0
     waits_for: str | None = None
     link: str = ""  # the address of an absent node, and why the link to it is down
+    reason: str = ""  # It has ended by itself because of this failure.
 
     def cause(self, site: Site, node: NodeId) -> str:
         return self._state(site, node) + _clause("; there is no link to ", self.link)
 
     def _state(self, site: Site, node: NodeId) -> str:
+        if self.reason:
+            return f"{site.node(node)} has ended{_at(self.since)}, and has reported: {self.reason}"
         if self.waits_for is not None:
             return f"{site.node(node)} runs and is not a member" + _clause("; it waits for ", self.waits_for)
         return {
@@ -107,7 +114,11 @@ class NodeAway(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.waits_for is not None:
             return site.step(node, "if it does not join soon, look at its links", site.corral(node, "cman", "status"))
-        text = f"find the cause with `{site.log(node)}`, then start it" if self.state == "failed" else "start it"
+        if self.reason:
+            return site.step(node, "repair that cause, and start it", site.start(node))
+        text = "start it"
+        if self.state == "failed":
+            text = f"find the cause with `{site.log(node)}`, then start it, or repair its network if it still runs"
         if site.local and self.state != "stopped":
             text = f"if it is paused, run `{site.resume(node)}` first; {text}"
         return site.step(node, text, site.start(node))
@@ -311,6 +322,21 @@ class TrustProblem(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         return site.step(node, "repair that cause; corrald tries again by itself", "")
+
+
+class LowStateDisk(HealthFinding, frozen=True):
+    disk: StateSpace
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        disk = self.disk
+        inodes = "" if disk.free_inodes is None else f" and {count(disk.free_inodes, 'inode')}"
+        return (
+            f"the disk of {disk.directory} on {site.node(node)} has only {disk.free_bytes >> 20:,} MiB{inodes} free; "
+            f"the node leaves the cluster before it has used up its reserve of {disk.reserve_bytes >> 10:,} KiB"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return site.step(node, "delete files on this filesystem", f"df -h {shell_word(self.disk.directory)}")
 
 
 class CertificateEnd(HealthFinding, frozen=True):

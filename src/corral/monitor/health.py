@@ -24,9 +24,12 @@ from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
 from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
 from corral.node.names import NodeNames
+from corral.real import endnote
 from corral.real.installation import has_filesystem, local_node_of
 
 FULL_PERCENT: Final = 99
+STATE_BYTES: Final = (4 << 20, 256 << 20)  # A node's state disk needs 5 % free, within these bounds.
+STATE_INODES: Final = 100
 DAY: Final = 24 * 3600
 CLUSTER: Final = 0  # in place of a node
 
@@ -66,6 +69,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
             *_disks(node, state, thresholds),
             *_mounts(node, state, roles.get(node)),
             *_fencing(node, state),
+            *_state_disk(node, state),
             *_not_checked(node, state),
         ]
         failed += [*_waits(node, state, thresholds), *_certificates(node, _condition(state), thresholds)]
@@ -86,9 +90,8 @@ def unreachable(socket: str, error: str | Exception, local_cluster: str = "") ->
     site = _silent_site(socket, local_cluster)
     errors = (error, error.__cause__) if isinstance(error, Exception) else ()
     denied = any(isinstance(each, AccessDenied | PermissionError) for each in errors)
-    finding = findings.CorraldUnreachable(
-        socket, str(error), denied, any(isinstance(each, NoAnswer) for each in errors)
-    )
+    silent = any(isinstance(each, NoAnswer) for each in errors)
+    finding = findings.CorraldUnreachable(socket, str(error), denied, silent, "" if denied else endnote.read(socket))
     waiting = [each for node, mount in waiting_for(socket, local_cluster) for each in _mount(node, mount)]
     return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, finding), *waiting], site)
 
@@ -204,6 +207,8 @@ def _nodes(snapshot: Snapshot) -> Failed:
             yield CheckCode.NODE_NOT_JOINED, node, findings.NodeNotJoined(entry.address, entry.withheld_votes)
         elif absence is None:
             yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent", link=links.get(node, ""))
+        elif absence.reason:
+            yield CheckCode.NODE_FAILED, node, findings.NodeAway("failed", absence.since, reason=absence.reason)
         elif absence.stopped:
             # It may have started again, and be refused for its certificate.
             yield CheckCode.NODE_STOPPED, node, findings.NodeAway("stopped", absence.since, link=links.get(node, ""))
@@ -459,6 +464,13 @@ def _fencing(node: NodeId, state: NodeState) -> Failed:
         yield CheckCode.STORAGE_REFUSED, node, findings.StorageRefusal(state.fencing.storage)
     for problem in _condition(state).fence_problems:
         yield CheckCode.FENCE_MAY_FAIL, node, findings.FenceProblem(problem)
+
+
+def _state_disk(node: NodeId, state: NodeState) -> Failed:
+    if (disk := _condition(state).installation.state_disk) is not None:
+        few_inodes = disk.free_inodes is not None and disk.free_inodes < STATE_INODES
+        if few_inodes or disk.free_bytes < min(max(disk.size_bytes // 20, STATE_BYTES[0]), STATE_BYTES[1]):
+            yield CheckCode.STATE_DISK_LOW, node, findings.LowStateDisk(disk)
 
 
 def _certificates(node: NodeId, condition: NodeCondition, thresholds: Thresholds) -> Failed:

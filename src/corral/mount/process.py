@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from corral.api.gfs import Filesystem, Notifier
@@ -33,7 +34,7 @@ from corral.fuse.session import Session
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
-from corral.ipc.condition import MOUNT_REPORT
+from corral.ipc.condition import MOUNT_REPORT, MOUNT_SYNC
 from corral.ipc.control import DAMAGED, MOUNT, WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import RESTART
 from corral.mount import callers, standalone
@@ -224,6 +225,7 @@ async def _serve(
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
             _report(mounted, mountpoint, world, native, cluster, direct, barriers)
+            cluster.participant.answers[MOUNT_SYNC] = partial(_sync, native.filesystem)
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
             )
@@ -362,6 +364,13 @@ def _report(
     if direct is not None:
         reporter.direct_off = lambda: direct.off_because
     participant.figures["loop"] = world.loop_figures
+
+
+async def _sync(filesystem: GfsFilesystem, _what: str, _arguments: dict[str, Any]) -> None:
+    try:
+        await filesystem.volume.syncfs()
+    except OSError as error:
+        raise ClusterError(f"its changes cannot be written: {error.strerror or error}") from None
 
 
 def _log_waiting(mounted: Mount, native: AnyMount) -> None:

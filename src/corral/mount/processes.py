@@ -20,6 +20,7 @@ from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.real.process import boot_id, start_time
 from corral.real.procstat import has_died
+from corral.real.reserve import spending
 
 END_SECONDS: Final = 10.0
 TAIL: Final = 1 << 16  # bytes at the end of a log that are searched for its last line
@@ -69,7 +70,7 @@ def spawn(argv: Sequence[str], *, log: Path, pid_file: Path, stdin: int = subpro
             start_new_session=True,
         )
     process = ProcessId(child.pid, start_time(child.pid) or 0, boot_id())
-    pid_file.write_text(f"{process.pid} {process.start} {process.boot_id}\n")
+    spending(pid_file.parent, lambda: pid_file.write_text(f"{process.pid} {process.start} {process.boot_id}\n"))
     _children[process] = child
     return process
 

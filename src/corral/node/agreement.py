@@ -41,7 +41,7 @@ from corral.cman.events import (
 from corral.cman.membership import MembershipEngine
 from corral.cman.secondvote import Pair
 from corral.cman.state import State, recover
-from corral.cman.wire import MESSAGES, RECORDS, Started
+from corral.cman.wire import MESSAGES, RECORDS, Leaving, Started
 from corral.driver import Driver, each
 from corral.ipc import log
 from corral.node.eventlog import EventLog
@@ -105,6 +105,7 @@ class Agreement:
         self._roster: Final = roster
         self._unusable = unusable
         self._too_old: set[NodeId] = set()
+        self._peers: set[MemberId] = set()  # the corralds with a session
         self.dropped = 0
         now, nodes, timing = world.now(), roster.config.node_ids, roster.timing
         two_node = roster.config.cman.two_node and not roster.config.version
@@ -164,6 +165,15 @@ class Agreement:
             self.links.feed(LeaseGivenUp(self.membership.me))
         self._agreeing.feed(Leave(lease_unused))
 
+    def leave_without_records(self) -> list[MemberId]:
+        """Stops the engine, and sends only the message Leaving (`stateless.py`). Returns its receivers."""
+        self._agreeing.stop()
+        self.links.leaving()
+        peers = [] if self.membership.view is None else sorted(self._peers)
+        for peer in peers:
+            self._comm.send(peer, PORT_CMAN, 0, MESSAGES.encode(Leaving(self.membership.me.incarnation)))
+        return peers
+
     def services_stopped(self) -> None:
         self._agreeing.feed(ServicesStopped())
 
@@ -192,6 +202,7 @@ class Agreement:
 
     def _session(self, change: PeerUp | PeerDown) -> None:
         if change.peer.serial == 0:
+            (self._peers.add if isinstance(change, PeerUp) else self._peers.discard)(change.peer)
             self.links.feed(change)
             self._agreeing.feed(change)
 

@@ -7,14 +7,17 @@ mount outlasts a power loss, and a flush would compete with the promises of a re
 import hmac
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 
+from corral.base.errors import ClusterError
 from corral.base.ids import Incarnation, NodeId, NodeIncarnation
+from corral.base.limits import NOTICE_MAX
+from corral.base.text import excerpt
 from corral.base.view import View
 from corral.base.world import World
-from corral.ipc.condition import Absence, Installation, NodeCondition
+from corral.ipc.condition import NODE_LEAVES, Absence, Departure, Installation, NodeCondition
 from corral.node.config import ClusterConfig
 from corral.node.hostmounts import HostMounts
 from corral.node.inquiries import Inquiries
@@ -58,6 +61,12 @@ class Absences:
     def __init__(self) -> None:
         self._view: View | None = None
         self.known: dict[NodeId, Absence] = {}
+        self._departures: dict[NodeId, Departure] = {}
+
+    def announced(self, departure: Departure) -> None:
+        self._departures[departure.node] = departure
+        if departure.node in self.known:
+            self.add(self.known[departure.node])
 
     def installed(self, view: View, left: Collection[NodeIncarnation], now: int) -> None:
         """Updates the absences for a new view. `left`: members that have left cleanly, perhaps before this node
@@ -70,6 +79,9 @@ class Absences:
             self.known.pop(node, None)
 
     def add(self, absence: Absence) -> None:
+        departure = self._departures.get(absence.node)
+        if departure is not None and departure.incarnation == absence.incarnation:
+            absence = msgspec.structs.replace(absence, reason=departure.reason)
         if self._view is None or absence.node not in self._view.nodes:
             self.known[absence.node] = max(self.known.get(absence.node, absence), absence, key=Absence.weight)
 
@@ -103,6 +115,16 @@ class ConditionWatch:
     def installed(self, view: View, left: Collection[NodeIncarnation]) -> None:
         self._absences.installed(view, left, self._world.wall_seconds())
         self._remember()
+
+    def announced(self, arguments: Mapping[str, Any]) -> None:
+        """Answers the question `node.leaves`. Raises ClusterError for invalid arguments."""
+        try:
+            departure = msgspec.convert(arguments, Departure)
+        except msgspec.ValidationError as error:
+            raise ClusterError(f"{NODE_LEAVES}: {error}") from None
+        if departure.node in self._roster.config.node_ids:
+            self._absences.announced(msgspec.structs.replace(departure, reason=excerpt(departure.reason, NOTICE_MAX)))
+            self._remember()
 
     async def condition(self, newest: Mapping[NodeId, Incarnation]) -> NodeCondition:
         """Returns the condition of this node. `newest`: the last incarnation of each node that this node has accepted

@@ -22,6 +22,10 @@ RECOVERY_STORE: Final = "lift"  # the name of the file since the first release
 RECOVERY_COMPACT_AT: Final = 512
 
 
+class StateNotKept(ClusterError):
+    """The disk with the state of this node is full, or has failed."""
+
+
 class Stored(NamedTuple):
     """The state that a start reads from the node's disk, and the stores for later writes."""
 
@@ -47,7 +51,7 @@ async def read_state(world: World, roster: Roster, hangs: Callable[[bool], None]
         if error.errno == errno.EBUSY:
             sentence = "another corrald runs with this state directory; stop it before this one starts"
             raise ClusterError(sentence) from None
-        raise ClusterError(f"the state of this node cannot be kept: {error}; free space or repair the disk") from None
+        raise StateNotKept(f"the state of this node cannot be kept: {error}; free space or repair the disk") from None
     monitor = StallMonitor(world, roster.timing, hangs)
     return Stored(state, quiet, MonitoredStore(cman, monitor), recovery_state, MonitoredStore(recovery, monitor))
 

@@ -86,6 +86,7 @@ from corral.node.roles import Roles
 from corral.node.roster import Roster
 from corral.node.rounds import Receivers, Rounds
 from corral.node.settings import follow_settings
+from corral.node.stateless import announce, leave_without_state
 from corral.node.status import Answers
 from corral.node.supervisor import Supervisor
 from corral.node.victims import processes_of
@@ -197,6 +198,8 @@ class Node:
         self._listeners: list[Listener] = []
         self._rounds: Rounds
         self.is_leaving = False
+        self.failure = ""  # It leaves for this reason, because it cannot store its state.
+        self._leaving_without_state: asyncio.Task[None] | None = None
         self.restarts = False  # It leaves for a planned restart (restart.py).
         self._returns_quiet = False
 
@@ -481,13 +484,17 @@ class Node:
         self._returns_quiet = restarts and others > 1 and self.agreement.membership.can_spare(self.me)
         if self._ask_to_end is not None:
             await self.supervisor.end_in_order(self._ask_to_end)
-        self.programs.close()
         lease_unused = not self.supervisor.may_have_clients
-        ended = await self.supervisor.end_all("this node leaves the cluster")
-        if ended and (self.keys is None or await self.keys.leave(self.fence_changes.racing_disks)):
+        if await self._end_writers():
             self.agreement.leave(lease_unused=lease_unused)
         else:
             self.end("this node ends without leaving the cluster: it counts as failed until it is fenced")
+
+    async def _end_writers(self) -> bool:
+        """Kills the participants, and gives up the right to win on a deciding disk. Returns whether both are done."""
+        self.programs.close()
+        ended = await self.supervisor.end_all("this node leaves the cluster")
+        return ended and (self.keys is None or await self.keys.leave(self.fence_changes.racing_disks))
 
     async def close(self) -> None:
         """Ends all parts of this incarnation. Participants are killed, and gone when this returns unless that took
@@ -496,6 +503,8 @@ class Node:
         if self._closing:
             return
         self._closing = True
+        if self._leaving_without_state is not None:
+            self._leaving_without_state.cancel()
         self.roster.close()
         if hasattr(self, "programs"):
             self.programs.close()
@@ -528,8 +537,20 @@ class Node:
             self.event_log.add(logged.NodeEnded(reason, again, clean))
             self.ended.set_result(NodeExit(reason, again, clean))
 
+    async def announce_failure(self, reason: str) -> None:
+        """Lets the other nodes know that the coming leave is no wish of an operator."""
+        self.failure = reason
+        await announce(self._parts(), reason)
+
     def _cannot_persist(self, error: OSError) -> None:
-        self.end(f"the state of this node cannot be kept ({error}): it stops, and the others fence it")
+        async def leave() -> None:
+            has_left = await leave_without_state(self._parts(), self.failure, self._end_writers)
+            self.end(f"{self.failure}: it {'has left the cluster' if has_left else 'stops, and the others fence it'}")
+
+        if self._leaving_without_state is None:
+            self.failure = f"the state of this node cannot be kept ({error})"
+            self.is_leaving = self.supervisor.leaving = True
+            self._leaving_without_state = self.world.spawn(leave(), "leave without the state")
 
     def _state_hangs(self, hangs: bool) -> None:
         self.event_log.add(logged.StateDisk(hangs, self.timing.disk_ns / 1e9))

@@ -65,6 +65,7 @@ class Answers:
             "lock.waits": partial(self._inquire, "waits"),
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
+            "node.leaves": self._node_leaves,
             "node.state": self._state,
             "nodes.ask": lambda arguments: node.relay.ask(arguments),
             "timing": self._timing,
@@ -126,6 +127,10 @@ class Answers:
 
     def _disks(self, _arguments: Arguments) -> list[MountDisk]:
         return [local.disk for _, local in sorted(self._node.supervisor.locals.items()) if local.disk is not None]
+
+    def _node_leaves(self, arguments: Arguments) -> None:
+        if self._node.condition is not None:
+            self._node.condition.announced(arguments)
 
     async def _condition(self) -> NodeCondition | None:
         node = self._node

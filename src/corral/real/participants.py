@@ -14,6 +14,7 @@ from typing import Final, final
 from corral.base.world import ProcessId
 from corral.real import marks
 from corral.real.fork import owned_by
+from corral.real.reserve import spending
 
 _LEFT: Final = "-"
 
@@ -48,6 +49,10 @@ class RealRegistration:
 def register_participant(path: str, me: ProcessId) -> RealRegistration | None:
     """Enters a process in the file of participants. Returns None if a starting corrald holds the exclusive lock; the
     caller then tries again."""
+    return spending(os.path.dirname(path), lambda: _register(path, me))
+
+
+def _register(path: str, me: ProcessId) -> RealRegistration | None:
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:

@@ -43,6 +43,7 @@ from typing import Final, final
 import google_crc32c
 
 from corral.base.world import StoreDamaged
+from corral.real.reserve import spending
 from corral.real.workers import Workers
 
 MAGIC: Final = b"CORRALS1"
@@ -202,7 +203,7 @@ class RealStore:
         if self._end + len(frame) > STORE_MAX:
             raise OSError(errno.EFBIG, f"{self.path} would grow over {STORE_MAX >> 20} MiB: replace its records first")
         try:
-            _pwrite_all(self._fd, frame, self._end)
+            spending(self._directory, lambda: _pwrite_all(self._fd, frame, self._end))
         except OSError as error:
             self._cut_back(error)
             raise OSError(
@@ -231,9 +232,10 @@ class RealStore:
         temporary = self.path + ".new"
         fd = -1
         try:
-            fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+            fd = spending(self._directory, lambda: os.open(temporary, flags, 0o600))
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _pwrite_all(fd, content, 0)
+            spending(self._directory, lambda: _pwrite_all(fd, content, 0))
         except OSError as error:
             if fd >= 0:
                 os.close(fd)

@@ -219,6 +219,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DOWN",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_CAN_GROW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="STATE_DISK_LOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="TRUST_OUTDATED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CERTIFICATE_ENDS_SOON",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="NOT_CHECKED",severity="warning"}', values: 0x10 1x70}
@@ -532,6 +533,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: CERTIFICATE_ENDS_SOON}
             exp_annotations:
               summary: A certificate of cluster home ends soon
+              description: *health
+      - {eval_time: 11m, alertname: CorralStateDiskLow}
+      - eval_time: 75m
+        alertname: CorralStateDiskLow
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: STATE_DISK_LOW}
+            exp_annotations:
+              summary: The disk with the state of a node of cluster home is nearly full
               description: *health
       - {eval_time: 11m, alertname: CorralTrustOutdated}
       - eval_time: 75m

@@ -33,6 +33,7 @@ from corral.ipc.condition import (
     PageLoss,
     Removal,
     ReturnWait,
+    StateSpace,
     waiting_condition,
 )
 from corral.ipc.disks import MountDisk
@@ -179,6 +180,9 @@ FAULTS = [
     ("CONFIG_NOT_APPLIED", with_file(FileState.FAILED, error="Read-only file system"), 2, ""),
     ("NOT_CHECKED", with_file(FileState.NOT_READ), 2, "journalctl -e -u corrald"),
     ("CERTIFICATE_ENDED", ends(certificate_ends=NOW), 2, ""),
+    ("STATE_DISK_LOW", ends(state_disk=StateSpace("/state", 1 << 40, 255 << 20, 0)), 2, "df -h /state"),
+    ("STATE_DISK_LOW", ends(state_disk=StateSpace("/state", 1 << 40, 1 << 39, 0, 99)), 2, "df -h /state"),
+    ("NODE_FAILED", without_3(Absence(3, 1, True, NOW, "its disk is full")), 3, "systemctl start corrald"),
     ("TRUST_OUTDATED", ends(certificate_problem="/etc/corral/pki cannot be written"), 2, ""),
     ("CERTIFICATE_ENDS_SOON", ends(authority_ends=NOW + 1), 2, ""),
     ("DEADLOCK", on_2(deadlocks=[StandingDeadlock("a cycle")]), 2, "corral explain"),

@@ -395,6 +395,14 @@ groups:
           summary: A filesystem of cluster {{ $labels.cluster }} is smaller than its device
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralStateDiskLow
+        expr: cluster:corral_health_check:max{code="STATE_DISK_LOW"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The disk with the state of a node of cluster {{ $labels.cluster }} is nearly full
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralTrustOutdated
         expr: cluster:corral_health_check:max{code="TRUST_OUTDATED"} > 0
         for: 10m
