@@ -96,6 +96,7 @@ nav:
           - Retire or replace: docs/guide/replace-node.md
           - Maintain: docs/guide/maintenance.md
           - Move the files to a new cluster: docs/guide/change-nodes.md
+          - Remove corral: docs/guide/uninstall.md
       - Certificates: docs/guide/certificates.md
       - Two nodes: docs/guide/two-nodes.md
       - Pacemaker: docs/guide/pacemaker.md

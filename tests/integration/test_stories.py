@@ -282,6 +282,7 @@ def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its
         fill()
         mounted.start(3)
         mounted.wait(2, [1, 2, 3])
+        mounted.mount_again(2)
         (mounted.mount(2) / "closed").write_text("words")
         os.truncate(files.state / reserve.NAME, 96 << 10)
         fill()
@@ -292,6 +293,24 @@ def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its
         assert "Traceback" not in files.log.read_text()
         for asked in (1, 2):
             assert f"the disk of {files.state} is full" in health(asked)
+
+
+@pytest.mark.slow
+def test_a_node_whose_store_fails_syncs_its_mount_and_leaves(mounted: Mounted) -> None:
+    files = mounted.layout.node(2)
+    store = files.state / "cman.store"
+    content = store.read_bytes()
+    (mounted.mount(2) / "last").write_text("words")
+    store.unlink()  # The next append notices that.
+    try:
+        mounted.cluster.stop(3)
+        until(lambda: mounted.cluster.corrald(2) is None, "node 2 to end")
+    finally:
+        store.write_bytes(content)
+    assert "it has left the cluster" in files.log.read_text()
+    assert "cman.store was removed" in "\n".join(verdict_at(str(mounted.layout.node(1).socket)).lines())
+    mounted.restore()
+    assert (mounted.mount(1) / "last").read_text() == "words"
 
 
 def verdict_at(socket: str) -> Verdict:

@@ -63,14 +63,14 @@ gfs.add_command(thaw)
     is_flag=True,
     help="Keep resource groups at 62 MiB or less, so that earlier releases can mount it.",
 )
-@click.option("--yes", is_flag=True, help="Overwrite the data on DEVICE without a question.")
+@click.option("--yes", is_flag=True, help="Overwrite the data on DEVICE without a question. A blank one needs none.")
 def mkfs(device: Path, table: str, journals: int, size: int | None, *, small_groups: bool, yes: bool) -> None:
     """Create a filesystem on DEVICE, a block device or an image file."""
     from corral.mount import images
 
     lock_table(table)  # raises an error before the question
     cluster, _, name = table.partition(":")
-    if device.exists() and not yes:
+    if device.exists() and not yes and not images.is_blank(device):
         confirm(f"All data on {device} will be lost. Continue?")
     made = images.mkfs(
         device, size, cluster=cluster, name=name, journals=journals, tell=tell, small_groups=small_groups

@@ -11,7 +11,8 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from corral.base.errors import ConfigurationError
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.text import shell_word
 from corral.cli.finding import init_directory_at, init_directory_here
 from corral.cli.local import DIRECTORY, existing
 from corral.cli.output import ask_secret, tell
@@ -152,6 +153,7 @@ class Reached:
 
         with ExitStack() as stack:
             if self.local is not None:
+                _refuse_lost(self.local)
                 _refuse_for_local(ssh=destination, via=self._via)
                 self._site = LocalSite(existing(self.local))
             else:
@@ -206,6 +208,16 @@ class Reached:
 def _is_local(directory: Path) -> bool:
     layout = Layout(directory)
     return os.path.exists(layout.config) and bool(layout.node_directories())
+
+
+def _refuse_lost(directory: Path) -> None:
+    """A directory without a configuration may have been one of `corral init` as well as one of `corral up`."""
+    if not os.path.exists(Layout(directory).config):
+        raise ClusterError(
+            f"there is no cluster in {directory}; name the directory of `corral init` or `corral up` with --dir. If "
+            f"that of `corral init` is lost, make a new one: corral cert rotate --dir {shell_word(str(directory))} "
+            "--via HOST"
+        )
 
 
 def _refuse_for_local(**options: object) -> None:

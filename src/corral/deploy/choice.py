@@ -142,11 +142,13 @@ class Choice:
         self._tell = tell
         self._first = config.node_ids[0]
         self._reports: Mapping[NodeId, Report] = {}
+        self._keeps_filesystem = False
         self._obstacles: dict[str, str] = {}  # by method
 
     async def look(self, size: int, *, keeps_filesystem: bool) -> None:
         """Examines the nodes and changes nothing. `size` is the size of the device. Raises ClusterError if the disk may
         have another user or cannot be shared, or if no wanted method is possible."""
+        self._keeps_filesystem = keeps_filesystem
         self._reports = await self._ask({node: [Action("look")] for node in self._config.node_ids})
         unshared = self._reasons({node: report.unshared for node, report in self._reports.items()})
         if unshared and len(self._reports) > 1:
@@ -156,7 +158,7 @@ class Choice:
                 self._obstacles[method] = obstacle
         if self._will_reserve:
             self._require_answers(self._reports)
-        if self._wanted and (users := list(self._users(keeps_filesystem))):
+        if self._wanted and (users := list(self._users())):
             raise Troubles(users)
         self.forecast()
 
@@ -245,18 +247,26 @@ class Choice:
             )
         return ""
 
-    def _users(self, keeps_filesystem: bool) -> Iterator[str]:
+    def _users(self) -> Iterator[str]:
         """Yields the signs of another user of the disk that this cluster would lock out, or that locks it out."""
         report, device = self._reports[self._first], self._device
         in_the_way = [unit for unit in report.units if unit.reserved or self._will_reserve]
         yield from foreign_keys(device, in_the_way, self._name(self._first))
-        if report.is_open and keeps_filesystem and self._will_reserve:
+        if self._will_reserve:
+            yield from self._owner()
+
+    def _owner(self) -> Iterator[str]:
+        if self._reports[self._first].is_open and self._keeps_filesystem:
             yield (
-                f"{device} has a filesystem that its cluster has not unmounted. Unmount it there. If that cluster is "
-                f"off for certain, confirm it on {self._name(self._first)}: corral gfs tune --owner-is-off {device}"
+                f"{self._device} has a filesystem that its cluster has not unmounted. Unmount it there. If that "
+                f"cluster is off for certain, confirm it on {self._name(self._first)}: corral gfs tune --owner-is-off "
+                f"{self._device}"
             )
 
     def _warnings(self, method: str) -> Iterator[str]:
+        """Also yields the signs of another user that do not stop this method."""
+        yield from foreign_keys(self._device, self._reports[self._first].units, self._name(self._first))
+        yield from self._owner()
         soft = [self._name(node) for node, report in self._reports.items() if report.soft_watchdog]
         if method == RESERVATIONS:
             yield from forgetful(self._reports[self._first].units)

@@ -192,7 +192,7 @@ class Nodes:
         coming = nodelist.with_node(config, new, _retired(self._socket), replaces=node, disk=disk)
         self._require_quorum(config, nodelist.leaving(config, node), node)
         shares = self._prepare(newcomer, coming, coming.node_ids[-1])
-        host = self._drain(config, node, force=force)
+        host = self._drain(config, node, force=force, replaced=True)
         changed = self._enrol(new, node)
         self._set_aside(config, node, host)
         self._join_or_stay(newcomer, changed, changed.node_ids[-1], f"Node {_label(config, node)} is removed. ")
@@ -340,7 +340,7 @@ class Nodes:
         if reason := nodelist.lost_quorum(coming, [each for each in status.members if each != node], withheld):
             raise ClusterError(f"the cluster would have no quorum without node {_label(config, node)}: {reason}")
 
-    def _drain(self, config: ClusterConfig, node: NodeId, *, force: bool) -> Host | None:
+    def _drain(self, config: ClusterConfig, node: NodeId, *, force: bool, replaced: bool = False) -> Host | None:
         """Takes the vote and the mounts from a node, and stops it. Returns its machine if that can be reached."""
         label, is_member = _label(config, node), node in self._status().members
         host: Host | None = None
@@ -350,7 +350,10 @@ class Nodes:
             if is_member:
                 advice = f"Node {label} runs. Run `systemctl disable --now corrald` there, and then this command again"
                 raise Troubles([*lines_of(error), advice]) from None
-            self._tell(*lines_of(error)[:1])
+            if replaced and isinstance(error, NoSuchMachine):  # The new machine often has the name of the old one.
+                self._tell(f"the earlier machine of node {label} is not there any more, so nothing is stopped")
+            else:
+                self._tell(*lines_of(error)[:1])
         if host is not None and is_member and not force:
             _refuse_users(host, label)
         self._change(lambda now: nodelist.leaving(now, node), f"prepare the removal of node {label}")

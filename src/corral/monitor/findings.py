@@ -235,12 +235,18 @@ class FenceBlocked(HealthFinding, frozen=True):
     last_error: str
     waits_for: str
     wait: PackedCause
+    quorate: bool = True  # Otherwise the asked node may be the one that has lost contact.
 
     def cause(self, site: Site, node: NodeId) -> str:
         return f"{site.node(node)} is not fenced, so its locks and files are not recovered: {self.waits_for}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = f"switch {site.node(node)} off, and confirm it only when it certainly is off"
+        if not self.quorate:
+            text = (
+                f"{site.node(node)} may be the one that works, so run `corral health` there, and repair the network "
+                "if it answers; confirm its end only when it certainly is off"
+            )
         return NextStep(text, site.corral(site.asked, "fence", "ack", str(node)))
 
 
@@ -368,6 +374,7 @@ MOUNT_CODES = {
 
 class MountFault(HealthFinding, frozen=True):
     mount: MountCondition
+    node_waits: bool = False  # Its node is in no active view, so nothing can be mounted there.
 
     def cause(self, site: Site, node: NodeId) -> str:
         mount = self.mount
@@ -395,6 +402,9 @@ class MountFault(HealthFinding, frozen=True):
         if mount.returns is not None:
             text = "repair the cause of that failure" if mount.returns.last_error else "wait"
             return site.step(node, f"{text}; this shows for what the node waits", site.corral(node, "status"))
+        if self.node_waits and mount.state is MountState.MISSING:
+            text = "write nothing there, because no mount succeeds before the node has joined; see for what it waits"
+            return site.step(node, text, site.corral(node, "cman", "status"))
         texts = {MountState.MISSING: "mount it", MountState.WITHDRAWN: "repair that cause, and mount it again"}
         return site.step(node, texts.get(mount.state, "mount it again"), site.mount(node, mount))
 

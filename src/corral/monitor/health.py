@@ -240,7 +240,7 @@ def _victims(snapshot: Snapshot) -> Failed:
             blocked[victim.node] = victim
     for node, each in blocked.items():
         finding = findings.FenceBlocked(each.fencer, each.failures, each.last_error, each.waits_for, each.cause)
-        yield CheckCode.FENCE_BLOCKED, node, finding
+        yield CheckCode.FENCE_BLOCKED, node, replace(finding, quorate=snapshot.membership.quorate)
 
 
 def _versions(snapshot: Snapshot) -> Failed:
@@ -429,12 +429,12 @@ def _deadlocks(snapshot: Snapshot) -> Failed:
 def _mounts(node: NodeId, state: NodeState, role: ConfiguredNode | None) -> Failed:
     for mount in _condition(state).mounts:
         if role is None or not (role.standby or role.witness) or not _waits_for_resume(mount):
-            yield from _mount(node, mount)
+            yield from _mount(node, mount, node_waits=not state.membership.active)
 
 
-def _mount(node: NodeId, mount: MountCondition) -> Failed:
+def _mount(node: NodeId, mount: MountCondition, *, node_waits: bool = False) -> Failed:
     if mount.state in findings.MOUNT_CODES:
-        yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount)
+        yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount, node_waits)
     elif mount.waiting is not None:
         yield CheckCode.MOUNT_RESTARTING, node, findings.MountRestart(mount.filesystem, mount)
     if mount.barred:

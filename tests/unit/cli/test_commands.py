@@ -259,6 +259,22 @@ def test_a_check_that_meets_an_unreadable_sector_says_what_to_do(tmp_path, monke
     assert (done.exit_code, "with ddrescue, and repair the copy" in done.output) == (1, True)
 
 
+@pytest.mark.parametrize("label_at", [None, 1080, (32 << 20) - 512])
+def test_mkfs_asks_unless_the_disk_is_blank(tmp_path, monkeypatch, label_at):
+    monkeypatch.setattr(os, "O_DIRECT", 0)  # Some filesystems for temporary files lack it.
+    image = tmp_path / "image"
+    with image.open("wb") as file:
+        file.truncate(32 << 20)
+        if label_at is not None:
+            os.pwrite(file.fileno(), b"label", label_at)
+    done = corral("gfs", "mkfs", "--table=a:b", "--journals=128", image)
+    assert ("Continue?" in done.output) == (label_at is not None)
+
+
+def test_a_lost_directory_of_init_is_made_again_by_a_rotation(tmp_path):
+    assert "corral cert rotate --dir" in corral("node", "add", "--ssh=delta", "--dir", tmp_path / "home").output
+
+
 @pytest.mark.parametrize("table", ["home", ":data", "home:", "a:b:c", "höme:data", "home:\t", "home:" + "d" * 59])
 def test_mkfs_refuses_an_impossible_name_before_it_asks(tmp_path, table):
     image = tmp_path / "image"

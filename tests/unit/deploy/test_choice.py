@@ -236,6 +236,14 @@ def test_a_disk_that_may_have_another_user_is_left_alone(site):
     assert lun.changes == 0
 
 
+def test_the_dry_run_of_one_host_names_old_keys_and_the_old_owner(site):
+    site.looks = {1: {"is_open": True}}
+    site.luns[0].register(Login("other", "a"), FOREIGN)
+    assert site.choose(nodes=1, dry_run=True) == "manual"
+    assert "corral fence clear /dev/lun" in site.notes
+    assert "corral gfs tune --owner-is-off /dev/lun" in site.notes
+
+
 def test_a_failed_path_does_not_lead_to_a_weaker_method(site):
     site.luns = [Lun(flaw="dead path")]
     with pytest.raises(ClusterError, match="not known whether /dev/lun can fence: on n2: path b is down"):

@@ -251,6 +251,15 @@ def test_a_mount_that_waits_is_reported_without_its_corrald(monkeypatch):
     assert verdict.checks[1].command == "systemctl start corrald"
 
 
+def test_a_node_without_a_quorum_advises_neither_a_mount_nor_to_switch_the_other_one_off():
+    here = victim(causes.FenceOperator(3), 0).known[2]
+    missing = replace(here.condition, mounts=(replace(MOUNT, state=MountState.MISSING, in_fstab=True),))
+    here = replace(here, membership=replace(here.membership, quorate=False, active=False), condition=missing)
+    checks = {each.code: each for each in verdict_of(snapshot_of({1: here, 2: GONE, 3: GONE})).checks}
+    assert "may be the one that works" in checks[CheckCode.FENCE_BLOCKED].next_step
+    assert checks[CheckCode.MOUNT_MISSING].command == "corral cman status"
+
+
 def test_a_healthy_cluster_is_ok():
     assert verdict_of(snapshot_of()) == Verdict(Health.OK)
     assert verdict_of(snapshot_of()).lines() == ["HEALTH_OK"]

@@ -186,6 +186,8 @@ class Rollout:
                 self._console.print_lines(*(f"# {note}" for note in notes), f"# Fencing will be {method}{proviso}")
         elif wanted:
             self._console.print_lines(f"# Fencing will be the first that the machines can do of: {_listed(wanted)}")
+            if self._chooses and self._asked.device:
+                self._console.print_lines("# The keys and the owner of the disk are checked after the installation")
 
     async def carry_out(self, plan: Plan) -> None:
         await self._pack()
