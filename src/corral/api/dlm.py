@@ -234,7 +234,8 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     and NODLCKWT too. `offers_records` tells whether a lockspace has this flag.
 
     "purge" unlocks orphans: `lock` is the node where their clients died (0: this node), `owner` the dead client (0: all
-    dead clients). It completes with 0 when the unlocks have begun.
+    dead clients). It completes with 0 when the unlocks have begun. Only root and the user of corrald unlock the orphans
+    of other users; for any other user these stay, and the purge completes with -EPERM (-1).
 
     "query" asks which clients hold or request a resource: `resource` or, if this is empty, the resource of the handle
     `lock`. `flags` are query bits, `owner` the maximum number of locks in the answer (0: 4096). It completes with 0 and

@@ -2,6 +2,7 @@
 of the kernel's lock manager."""
 
 import asyncio
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -216,5 +217,7 @@ def purge(context: click.Context, space: str, node: str | None, client: int, val
     """Unlock orphans. These are the persistent locks of lockspace SPACE whose clients died."""
     number = 0 if node in (None, "0") else nodes.ask_for(context.obj, node)
     done = asyncio.run(_submitted(context.obj, space, value_size, Request("purge", lock=number, owner=client)))
+    if done.status == -errno.EPERM:
+        raise ClusterError(f"the orphans of other users stay in lockspace {quoted(space)}; use sudo to purge them")
     if done.status:
         raise ClusterError(f"the purge was refused with status {done.status}; is {client} a client of that node?")

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from corral.api.cman import FENCE_GROUP, LEVEL_GFS
+from corral.api.cman import FENCE_GROUP, LEVEL_GFS, LEVEL_USER
 from corral.base.causes import phrase
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant
@@ -187,8 +187,8 @@ class RecoveryCoordinator:
             return
         group = self._plan.get(message.group)
         if group is None:
-            if len(self._plan) >= GROUPS_MAX:
-                self._refuse(message, f"the cluster has its {GROUPS_MAX} service groups; leave one first")
+            if len(self._plan) >= (limit := self._limit(GROUPS_MAX, message)):
+                self._refuse(message, f"the cluster has its {limit} service groups; leave one first")
                 return
             self._last_number = free_number(self._plan, self._last_number)
             group = ServiceGroup(message.group, message.level, self._last_number, message.slots, (), (), ())
@@ -213,11 +213,21 @@ class RecoveryCoordinator:
                 reason += ", or add a journal with `corral gfs jadd` where it is mounted"
             self._refuse(message, reason)
             return
-        if len(group_table.pack({**self._plan, added.name: added}.values())) > group_table.TABLE_MAX:
+        packed = group_table.pack({**self._plan, added.name: added}.values())
+        if len(packed) > self._limit(group_table.TABLE_MAX, message):
             self._refuse(message, "the cluster's service groups and their members are as many as it can keep; end some")
             return
         self._change(added)
         self._advance()
+
+    def _limit(self, limit: int, message: Join) -> int:
+        """Keeps the last quarter of a limit for mounts (ACCESS-4). Programs join as members of services, or through a
+        lock service, which differs from a mount by its groups in other stacks."""
+        stack = message.group.partition(":")[2]
+        joined = [group.name for group in groups_of(self._plan, message.member)]
+        joined += [name for name, member in self._waiting_joins if member == message.member]
+        is_program = message.level == LEVEL_USER or any(name.partition(":")[2] != stack for name in joined)
+        return limit * 3 // 4 if is_program else limit
 
     def noted_by(self, node: NodeId, message: Noted) -> None:
         """The process of a join is on that node's disk."""
@@ -234,8 +244,8 @@ class RecoveryCoordinator:
         return set(self._view.nodes) - {self._me.node}
 
     def _wait(self, message: Join, since: Instant) -> None:
-        if len(self._waiting_joins) >= JOINS_MAX:
-            self._refuse(message, f"{JOINS_MAX} others wait to join service groups; try again when some have")
+        if len(self._waiting_joins) >= (limit := self._limit(JOINS_MAX, message)):
+            self._refuse(message, f"{limit} others wait to join service groups; try again when some have")
             return
         self._waiting_joins[message.group, message.member] = message, since
         self._arm()

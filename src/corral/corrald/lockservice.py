@@ -2,7 +2,7 @@
 
 It is a separate process, so that heavy use of locks cannot delay a heartbeat. Clients connect to its Unix socket. Each
 lockspace that a client opens is joined here once and shared by all clients. A client that disconnects loses its locks
-at once, without a round.
+at once, without a round. `lockguests.py` has the rules for clients that are not operators.
 """
 
 import argparse
@@ -17,9 +17,11 @@ from typing import Final, final
 from corral.api.dlm import IV, Completion, LockWaits, Request
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.ids import NAME_MAX
+from corral.base.shares import Shares, crowded, guest_of
 from corral.base.text import printable
 from corral.base.time import from_seconds
 from corral.base.world import Connection, Timer, World
+from corral.corrald.lockguests import FilesystemNames, LockShares, is_filesystem
 from corral.dlm.events import UNAWAITED
 from corral.dlm.modes import EINVAL
 from corral.ipc.control import (
@@ -45,6 +47,7 @@ from corral.ipc.control import (
     read_apart,
 )
 from corral.ipc.end import SocketEnd, peer_of
+from corral.node.access import guarded
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -67,9 +70,12 @@ log = logging.getLogger("corral.locks")
 
 @final
 class HostedLockspace:
-    """One lockspace of this node, with its clients."""
+    """One lockspace of this node, with its clients. `creator`: the guest that has opened it first, if it was one."""
 
-    def __init__(self, service: "LockService", name: str, value_size: int) -> None:
+    def __init__(self, service: "LockService", name: str, value_size: int, creator: int | None) -> None:
+        self.creator: Final = creator
+        self.has_guests = False  # A guest has opened it at some time.
+        self.has_met_mount = False
         self.value_size: Final = value_size
         self.native: Final = NativeLockspace(service.world, service.participant, name, value_size=value_size)
         self.native.completed = self._completed
@@ -77,6 +83,7 @@ class HostedLockspace:
         self.native.waiting = self._waits
         self.native.changed = self._changed
         self.native.lost = self._lost
+        self.native.met_mount = partial(service.met_mount, self)
         self.opening: Final = service.world.spawn(self._open(service.leaving.get(name)), f"join lockspace {name}")
         # Dlm client number -> (connection, the connection's number for the space).
         self.users: dict[int, tuple[Client, int]] = {}
@@ -91,14 +98,13 @@ class HostedLockspace:
         try:
             await self.native.open()
         except ClusterError as error:
-            return str(error)
+            return is_filesystem(self.native.name) if self.has_met_mount and self.has_guests else str(error)
         return ""
 
     def leave(self, user: int) -> None:
         """Frees all locks of this client here."""
         self.users.pop(user, None)
-        if self.opening.done():
-            self.native.client_gone(user)
+        self.native.client_gone(user)
         if not self.users:
             self._unused.set()
 
@@ -114,6 +120,18 @@ class HostedLockspace:
         if self.users:
             self._unused.clear()
             await self._unused.wait()
+
+    def drop_guests(self, reason: str) -> None:
+        """Frees the locks of all guests without waiting for their programs, which could delay that for ever."""
+        for user, (client, number) in sorted(self.users.items()):
+            if client.guest is not None:
+                client.send(SpaceGone(number, reason))
+                self.leave(user)
+
+    def has_other_users(self, guest: int) -> bool:
+        """Returns whether another user has this lockspace open on this node, or has left orphans in it."""
+        space = self.native.engine.space
+        return not all(space.may_end(guest, user) for user in (*self.users, *space.gone))
 
     def processes(self) -> str:
         """The pids of its clients, for a message."""
@@ -163,8 +181,11 @@ class Client:
         self._flushing = False  # a call of `_flush` follows
         self._reading: Timer | None = None  # while it has much to read
         self._expelled = False
+        self._checked: set[int] = set()  # The names of these lockspaces of a guest are being checked.
+        self.guest: Final = guest_of(connection)
+        handle = guarded(connection, self._handle, self._deny)
         self._end = SocketEnd(
-            peer_of(connection), TO_LOCK_SERVICE, FROM_LOCK_SERVICE, self._handle, undecodable=self._submit_apart
+            peer_of(connection), TO_LOCK_SERVICE, FROM_LOCK_SERVICE, handle, undecodable=self._submit_apart
         )
         self._end.attach(connection, UNREAD_HARD, self._drop)
         self.send: Final = self._end.send
@@ -178,6 +199,17 @@ class Client:
         self._end.broken(reason)
         if not self._expelled:
             self._free()
+
+    def refuse(self, reason: str) -> None:
+        """Answers the first request with the reason, and closes. The client sends that request with the number 1."""
+        self.send(Opened(1, reason))
+        self._end.close(reason)
+
+    def _deny(self, message: ToLockService, reason: str) -> None:
+        if isinstance(message, OpenSpace):
+            self.send(Opened(message.space, reason))
+        else:
+            self._expel(reason)
 
     def _handle(self, message: ToLockService) -> None:
         if isinstance(message, SubmitBatch):
@@ -197,10 +229,14 @@ class Client:
         except PeerError:
             self._expel(reason)
             return
-        for handle, cookie in invalid:
-            if cookie != UNAWAITED:
-                self.complete(batch.space, handle, cookie, Completion(EINVAL, 0, IV, b"", False, 0))
+        self._fail(batch.space, [(handle, cookie, EINVAL) for handle, cookie in invalid])
         self._submit(batch)
+
+    def _fail(self, number: int, requests: list[tuple[int, int, int]]) -> None:
+        """Completes requests with an error. Each entry has the handle, the cookie and the status."""
+        for handle, cookie, status in requests:
+            if cookie != UNAWAITED:
+                self.complete(number, handle, cookie, Completion(status, 0, IV, b"", False, 0))
 
     def _free(self) -> None:
         self._service.clients.discard(self)
@@ -234,25 +270,41 @@ class Client:
     def _open(self, message: OpenSpace) -> None:
         service = self._service
         legal = 0 < len(message.name.encode()) <= NAME_MAX and message.name.isprintable()
-        if message.space in self._spaces or not 0 <= message.space < 1 << 31:
+        if message.space in self._spaces or message.space in self._checked or not 0 <= message.space < 1 << 31:
             self.send(Opened(message.space, "this connection already uses this number for another lockspace"))
         elif not legal:
             self.send(Opened(message.space, f"a lockspace needs a printable name of 1 to {NAME_MAX} bytes"))
         elif not 8 <= message.value_size <= 4096 or message.value_size % 8:
             self.send(Opened(message.space, "the length of a value block is a multiple of 8 from 8 to 4096"))
-        elif len(self._spaces) >= SPACES_PER_CLIENT:
+        elif len(self._spaces) + len(self._checked) >= SPACES_PER_CLIENT:
             self.send(Opened(message.space, f"one connection opens at most {SPACES_PER_CLIENT} lockspaces"))
+        elif self.guest is None or ((space := service.spaces.get(message.name)) is not None and space.has_guests):
+            self._enter(message)
         else:
-            space = service.space(message.name, message.value_size, message.exclusive)
-            if isinstance(space, str):
-                self.send(Opened(message.space, space))
-            else:
-                user = service.next_user()
-                self._spaces[message.space] = (space, user)
-                space.users[user] = (self, message.space)
-                if self.connection.credentials is not None:
-                    space.native.name_client(user, self.connection.credentials.pid)
-                service.world.spawn(self._await_open(message.space, space), "open a lockspace for a client")
+            self._checked.add(message.space)
+            service.world.spawn(self._check_and_enter(message), "check the name of a lockspace")
+
+    async def _check_and_enter(self, message: OpenSpace) -> None:
+        error = await self._service.filesystems.refresh()
+        self._checked.discard(message.space)
+        if error:
+            self.send(Opened(message.space, error))
+        elif not self._end.reason:
+            self._enter(message)
+
+    def _enter(self, message: OpenSpace) -> None:
+        service = self._service
+        space = service.space(message.name, message.value_size, message.exclusive, self.guest)
+        if isinstance(space, str):
+            self.send(Opened(message.space, space))
+            return
+        user = service.next_user()
+        self._spaces[message.space] = (space, user)
+        space.users[user] = (self, message.space)
+        space.has_guests |= self.guest is not None
+        if self.connection.credentials is not None:
+            space.native.name_client(user, self.connection.credentials.pid, self.guest)
+        service.world.spawn(self._await_open(message.space, space), "open a lockspace for a client")
 
     async def _await_open(self, number: int, space: HostedLockspace) -> None:
         error = await asyncio.shield(space.opening)
@@ -272,11 +324,14 @@ class Client:
         space, user = found
         if space.releasing:
             return  # the client has not received SpaceGone yet
-        native, number = space.native, message.space
+        native, number, operations = space.native, message.space, message.requests
+        if self.guest is not None:
+            operations, refused = self._service.lock_shares.admit(self.guest, space.value_size, operations)
+            self._fail(number, refused)
         # From the first request that cannot complete at once, because the order is kept.
         waiting: list[tuple[int, int, Request]] = []
         try:
-            for operation in message.requests:
+            for operation in operations:
                 handle, cookie, request = operation
                 completion = None if waiting else native.complete_now(user, handle, request)
                 if completion is None:
@@ -303,6 +358,9 @@ class Client:
         name = space.native.name
         if space.releasing:
             return  # because of another client: this client receives SpaceGone
+        if self.guest is not None and space.has_other_users(self.guest):
+            self.send(Released(number, f"another user has lockspace {name} in use here; use sudo to release it"))
+            return
         if space.native.engine.busy(force):
             what = "locks of clients of this node" if space.native.engine.busy(1) else "locks of other nodes"
             self.send(Released(number, f"lockspace {name} has {what}; end them, or release it by force"))
@@ -318,14 +376,7 @@ class Client:
             cause = f"a program that has locks does not react (process {space.processes()})"
             self.send(Released(number, f"lockspace {name} is not released yet: {cause}; continue it or end it"))
             await evicted
-        self._service.forget(space)  # a client that opens it from now on joins again, after this leave
-        error = ""
-        leaving = self._service.leaving[name] = asyncio.ensure_future(space.native.close())
-        try:
-            await leaving
-        except ClusterError as failure:
-            error = str(failure)
-        del self._service.leaving[name]
+        error = await self._service.depart(space)
         if not waiting:
             self._spaces.pop(number, None)
             self.send(Released(number, error))
@@ -371,12 +422,16 @@ class Client:
 
 @final
 class LockService:
-    def __init__(self, world: World, participant: Participant) -> None:
+    """`socket` is that of corrald."""
+
+    def __init__(self, world: World, participant: Participant, socket: str) -> None:
         self.world: Final = world
         self.participant: Final = participant
         self.clients: set[Client] = set()
         self.spaces: dict[str, HostedLockspace] = {}
         self.leaving: dict[str, asyncio.Future[None]] = {}  # released lockspaces that this process still has to leave
+        self.filesystems: Final = FilesystemNames(world, socket)
+        self.lock_shares: Final = LockShares(lambda: [space.native.engine.space for space in self.spaces.values()])
         self.rejected = 0
         self._ending = False
         self._user = 0
@@ -386,6 +441,8 @@ class LockService:
         if len(self.clients) >= CLIENTS_MAX:
             log.warning("the lock service serves at most %d connections; one more was refused", CLIENTS_MAX)
             connection.close()
+        elif refusal := crowded(connection, (each.connection for each in self.clients), CLIENTS_MAX, "lockspaces"):
+            client.refuse(refusal)
         else:
             self.clients.add(client)
         return client
@@ -394,15 +451,20 @@ class LockService:
         self._user += 1
         return self._user
 
-    def space(self, name: str, value_size: int, exclusive: bool) -> HostedLockspace | str:
+    def space(self, name: str, value_size: int, exclusive: bool, guest: int | None) -> HostedLockspace | str:
         """The lockspace with that name, which is joined at its first use; or the reason for a refusal."""
         space = self.spaces.get(name)
         if self._ending:
             return SERVICE_ENDS
+        if guest is not None and name in self.filesystems:
+            return is_filesystem(name)
         if space is None:
             if len(self.spaces) >= SPACES_MAX:
                 return f"this node has {SPACES_MAX} lockspaces open; close one first"
-            space = self.spaces[name] = HostedLockspace(self, name, value_size)
+            shares = Shares(SPACES_MAX, (each.creator for each in self.spaces.values()))
+            if cause := shares.refusal(guest, "lockspaces"):
+                return f"{cause}; release one with `corral dlm release`"
+            space = self.spaces[name] = HostedLockspace(self, name, value_size, guest)
         elif space.releasing:
             return f"lockspace {name} is being released here: programs that have locks of it must end them first"
         elif exclusive:
@@ -417,6 +479,37 @@ class LockService:
     def forget(self, space: HostedLockspace) -> None:
         if self.spaces.get(space.native.name) is space:
             del self.spaces[space.native.name]
+
+    async def depart(self, space: HostedLockspace) -> str:
+        """Leaves a lockspace that has no clients any more. Returns the error, or an empty text."""
+        name = space.native.name
+        self.forget(space)  # a client that opens it from now on joins again, after this leave
+        leaving = self.leaving[name] = asyncio.ensure_future(space.native.close())
+        try:
+            await leaving
+        except ClusterError as failure:
+            return str(failure)
+        finally:
+            del self.leaving[name]
+        return ""
+
+    def met_mount(self, space: HostedLockspace) -> None:
+        """Keeps guests out of this name from now on. A lockspace that they have used gives way (ACCESS-2)."""
+        self.filesystems.add(space.native.name)
+        if space.has_guests and not space.has_met_mount:
+            self.world.spawn(self._give_way(space), "leave a lockspace to a filesystem")
+        space.has_met_mount = True
+
+    async def _give_way(self, space: HostedLockspace) -> None:
+        if await asyncio.shield(space.opening):
+            return
+        reason = is_filesystem(space.native.name)
+        log.warning("the programs of this node lose their locks: %s", reason)
+        was_releasing, space.releasing = space.releasing, True
+        space.drop_guests(reason)
+        if not was_releasing:
+            await space.evict_clients(reason)
+            await self.depart(space)
 
     async def end(self) -> None:
         """Leaves all lockspaces in good order, so that the other members keep the value blocks mastered here."""
@@ -450,7 +543,7 @@ async def serve(
     await participant.open()
     poll(participant.identity.poll)
     participant.watch_settings(lambda _, new: poll(new.poll))
-    service = LockService(world, participant)
+    service = LockService(world, participant, socket)
     participant.figures["clients"] = lambda: {"clients": len(service.clients), "rejected": service.rejected}
     listener = await world.local.listen(listen, service.accept)
     try:

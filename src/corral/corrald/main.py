@@ -13,6 +13,7 @@ import contextlib
 import grp
 import logging
 import os
+import pwd
 import re
 import resource
 import signal
@@ -59,6 +60,7 @@ from corral.real.world import RealWorld
 RESTART_SECONDS: Final = 0.5  # between the end of a lock service and the start of the next
 RESTART_SECONDS_MAX: Final = 30.0
 DESCRIPTORS: Final = 8192  # as in the unit of systemd
+WEB_USER: Final = "corral-web"
 
 log = logging.getLogger("corral")
 
@@ -149,7 +151,7 @@ def installation_of(
     )
 
 
-def join(group: str) -> bool:
+def join(group: str) -> None:
     """Makes `group` the group of this process, and so of the sockets that this process and the lock service create. The
     cluster is more important than the locks of other users, so a missing group is logged and does not stop the node."""
     try:
@@ -158,9 +160,14 @@ def join(group: str) -> bool:
         log.warning("only the user of corrald can take locks: there is no group %s; create it and restart", group)
     except PermissionError:
         log.warning("corrald may not give its sockets to the group %s: run it as root or as a member of it", group)
-    else:
-        return True
-    return False
+
+
+def viewers() -> frozenset[int]:
+    """Returns the guests that see all paths: the user of the web page, which has a token of its own."""
+    try:
+        return frozenset({pwd.getpwnam(WEB_USER).pw_uid})
+    except KeyError:
+        return frozenset()
 
 
 async def serve(
@@ -170,7 +177,6 @@ async def serve(
     paths: Paths,
     lock_service: list[str] | None,
     *,
-    guests: bool = False,
     certificate: NodeCertificate,
     config_path: Path,
 ) -> NodeExit:
@@ -197,7 +203,6 @@ async def serve(
             uid=os.getuid(),
             log=log_event,
             machine_id=machine_id(),
-            guests=guests,
             ask_to_end=ask_to_end,
             loop_statistics=world.loop_figures,
             presence=presence,
@@ -273,6 +278,7 @@ async def _run_incarnation(
     await node.start()
     endnote.write(node.paths.socket, "")
     watching = node.world.spawn(room.leave_when_full(node), "watch the free space for the state")
+    node.control.guest_questions.viewers = viewers()
     for service in services:
         service.attach(node)
     restart = Restart(node, ask_to_end, restarting.try_installed)
@@ -403,7 +409,8 @@ def main(argv: list[str] | None = None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # A node that has not started needs no restart.
     raise_limits()
     systemd.start_logging("corrald", cluster=config.name, node=number)
-    guests = arguments.group is not None and join(arguments.group)
+    if arguments.group is not None:
+        join(arguments.group)
     lock_service = None
     if not arguments.no_lock_service:
         lock_service = [
@@ -412,7 +419,7 @@ def main(argv: list[str] | None = None) -> None:
             "--participants", paths.participants, "--state", str(arguments.state),
             "--certificates", str(certificates), "--node", str(number),
         ]  # fmt: skip
-    serving = partial(serve, guests=guests, certificate=certificate, config_path=arguments.config)
+    serving = partial(serve, certificate=certificate, config_path=arguments.config)
     try:
         ended = run(
             lambda world: _unmount_after_stop(world, paths.socket, serving(world, config, number, paths, lock_service)),

@@ -6,6 +6,7 @@ DIRECTORY/NAME.tar.gz    the files of node NAME, with their paths below /: confi
                          state, and what systemd needs to run corrald
 """
 
+import io
 import os
 import shutil
 import tarfile
@@ -21,6 +22,7 @@ from corral.deploy.authority import create_authority, create_node
 from corral.deploy.firststate import first_states
 from corral.node.config import ClusterConfig, NodeConfig
 from corral.node.configtext import dumps
+from corral.real.atomic import write_file
 
 CONFIG: Final = "etc/corral/cluster.toml"
 CERTIFICATES: Final = "etc/corral/pki"
@@ -92,9 +94,16 @@ def _pack(root: Path, archive: Path, files: Iterable[str]) -> None:
     def of_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid = member.gid = 0
         member.uname = member.gname = "root"
+        member.mode = (0o700 if member.isdir() else 0o600) if _is_private(member.name) else 0o644
         return member
 
-    archive.touch(mode=0o600)
-    with tarfile.open(archive, "w:gz") as tar:
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as tar:
         for name in (str(Path(CONFIG).parent), *files):
             tar.add(root / name, name, filter=of_root)
+    write_file(archive, packed.getvalue(), 0o600)
+
+
+def _is_private(name: str) -> bool:
+    """Returns False for certificates and for the files of systemd."""
+    return name.startswith((str(Path(CONFIG).parent), STATE)) and not name.endswith(".crt")

@@ -45,6 +45,7 @@ from corral.dlm.events import (
     Lost,
     MayLeave,
     Misfit,
+    MountMet,
     Named,
     Overflow,
     RoundDone,
@@ -211,6 +212,9 @@ class LockspaceEngine:
             self._lease(now, event.until)
         elif isinstance(event, Named):
             self.space.programs[event.client] = event.program
+            if event.guest >= 0:
+                self.space.guests[event.client] = event.guest
+                self.space.has_served_guests = True
         elif isinstance(event, Explain):
             self._deadlocks.explain(now, event)
         elif isinstance(event, ListWaits):
@@ -518,8 +522,10 @@ class LockspaceEngine:
         self, now: Instant, peer: MemberId, message: Names | Claim | Masters | RecoverLocks | Reached
     ) -> None:
         recovery = self.recovery
+        if isinstance(message, Reached) and message.files and not self.space.is_mount:
+            self.operations.emit.append(MountMet(peer))
         if isinstance(message, Reached) and recovery.misfit(peer, message):
-            self.operations.emit.append(Misfit(peer, message.value_size))
+            self.operations.emit.append(Misfit(peer, message.value_size, guests=message.guests))
             self._lose()
         elif isinstance(message, Names):
             recovery.names(peer, message)

@@ -80,13 +80,15 @@ class ClientGone:
 
 @final
 class Named:
-    """A description of a client's process, for reports."""
+    """A description of a client's process, for reports. `guest`: its uid if it may end only the orphans of that user,
+    and otherwise -1."""
 
-    __slots__ = ("client", "program")
+    __slots__ = ("client", "guest", "program")
 
-    def __init__(self, client: int, program: str) -> None:
+    def __init__(self, client: int, program: str, guest: int = -1) -> None:
         self.client = client
         self.program = program
+        self.guest = guest
 
     def __repr__(self) -> str:
         return f"Named({self.client}, {self.program!r})"
@@ -322,16 +324,31 @@ class MayLeave:
 @final
 class Misfit:
     """The local member cannot be in the lockspace: `peer`, which was a member before, has value blocks of `value_size`
-    bytes. The round does not get done here; SpaceLost follows."""
+    bytes, or one of the two is a mount and the other one has served guests. `guests`: the peer has. The round does not
+    get done here; SpaceLost follows."""
 
-    __slots__ = ("peer", "value_size")
+    __slots__ = ("guests", "peer", "value_size")
 
-    def __init__(self, peer: MemberId, value_size: int) -> None:
+    def __init__(self, peer: MemberId, value_size: int, *, guests: bool = False) -> None:
         self.peer = peer
         self.value_size = value_size
+        self.guests = guests
 
     def __repr__(self) -> str:
         return f"Misfit({self.peer}, {self.value_size})"
+
+
+@final
+class MountMet:
+    """A mount has joined this lockspace, or has tried to, so the name belongs to a filesystem. `peer` is that mount."""
+
+    __slots__ = ("peer",)
+
+    def __init__(self, peer: MemberId) -> None:
+        self.peer = peer
+
+    def __repr__(self) -> str:
+        return f"MountMet({self.peer})"
 
 
 @final

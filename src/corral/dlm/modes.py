@@ -32,6 +32,7 @@ from corral.api.dlm import (
 )
 from corral.base.ids import NAME_MAX
 
+EPERM: Final = -1
 ENOENT: Final = -2
 EAGAIN: Final = -11
 ENOMEM: Final = -12

@@ -4,6 +4,7 @@ When a client dies its locks end at once. A lock whose last request or conversio
 it blocks other locks as before, but has no client; an operation that was waiting is cancelled. The orphan stays on the
 member of its client, and is lost with that member. Another client of that member may adopt it, by name and mode
 (ORPHAN), whichever member masters the resource. Any client of the lockspace may purge it, by node and dead client.
+A guest adopts and purges only the orphans of its own user (ACCESS-3).
 
 A purge is one message to each member of the node, answered when the unlocks have begun there. Like every other
 operation it is sent again in each new round until it is answered. A member that is gone has no orphans any more.
@@ -18,7 +19,7 @@ from corral.api.dlm import Request as ClientRequest
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.dlm.events import Done
-from corral.dlm.modes import EAGAIN, EEXIST, EINVAL, ENOENT
+from corral.dlm.modes import EAGAIN, EEXIST, EINVAL, ENOENT, EPERM
 from corral.dlm.operations import CANCELLED, Operations, final_unlock_flags
 from corral.dlm.recovery import UNLOCK
 from corral.dlm.resource import HANDLE_MAX, LockEntry
@@ -31,7 +32,7 @@ CLIENT_MAX: Final = 0x7FFFFFFE
 class PendingPurge:
     """A purge by a local client. `waits_for`: the members that have not answered; None before it is sent in a round."""
 
-    __slots__ = ("client", "cookie", "handle", "node", "waits_for", "whose")
+    __slots__ = ("client", "cookie", "handle", "node", "spared", "waits_for", "whose")
 
     def __init__(self, client: int, handle: int, cookie: int, node: int, whose: int) -> None:
         self.client = client
@@ -40,6 +41,7 @@ class PendingPurge:
         self.node = node
         self.whose = whose
         self.waits_for: set[MemberId] | None = None
+        self.spared = False  # Orphans of other users have stayed.
 
 
 ENDED_MAX: Final = 2048  # locks of dead clients that one step ends
@@ -102,17 +104,20 @@ class Orphans:
     # --- adoption ----------------------------------------------------------------------------------------------------
 
     def adopt(self, now: Instant, client: int, handle: int, cookie: int, asked: ClientRequest) -> int:
-        """Returns 0, -ENOENT if there is no orphan of that name here, or -EAGAIN if there are only other modes."""
+        """Returns 0, -ENOENT if there is no orphan of that name here, -EPERM if all belong to other users, or -EAGAIN
+        if there are only other modes."""
         if not (0 <= client <= CLIENT_MAX and 0 < handle <= HANDLE_MAX):
             return EINVAL
         if self._space.locks.get(client << 32 | handle) is not None:
             return EEXIST
-        orphans = self._operations.orphans.of(asked.resource)
+        guest = self._space.guests.get(client, -1)
+        named = self._operations.orphans.of(asked.resource)
+        orphans = [each for each in named if self._space.may_end(guest, each.address >> 32)]
         for lock in orphans:
             if lock.granted == asked.mode:
                 break
         else:
-            return EAGAIN if orphans else ENOENT
+            return EAGAIN if orphans else EPERM if named else ENOENT
         self._operations.orphans.remove(lock)
         self._space.readdress(lock, client << 32 | handle)
         lock.abandoned = False
@@ -150,12 +155,13 @@ class Orphans:
     def _ask_purge(self, now: Instant, number: int) -> None:
         purge = self._purges[number]
         purge.waits_for = set()
+        guest = self._space.guests.get(purge.client, -1)
         for member in self._space.members:
             if member == self._space.me and member.node == purge.node:
-                self._purge_here(now, purge.whose)
+                purge.spared = self._purge_here(now, purge.whose, guest) or purge.spared
             elif member.node == purge.node:
                 purge.waits_for.add(member)
-                self._space.send.append((member, Purge(number, purge.whose)))
+                self._space.send.append((member, Purge(number, purge.whose, guest)))
         self._purge_answered(now, number)
 
     def answered(self, now: Instant, peer: MemberId, message: Purged) -> None:
@@ -164,27 +170,35 @@ class Orphans:
             self._space.counters.stale += 1
             return
         found.waits_for.discard(peer)
+        found.spared = found.spared or message.spared
         self._purge_answered(now, message.number)
 
     def _purge_answered(self, now: Instant, number: int) -> None:
         purge = self._purges[number]
         if not purge.waits_for:
             del self._purges[number]
-            done = Completion(0, 0, IV, b"", False, 0)
+            done = Completion(EPERM if purge.spared else 0, 0, IV, b"", False, 0)
             self._operations.give(now, Done(purge.client, purge.handle, purge.cookie, done))
 
     def asked(self, now: Instant, peer: MemberId, message: Purge) -> None:
-        self._purge_here(now, message.client)
-        self._space.send.append((peer, Purged(message.number)))
+        spared = self._purge_here(now, message.client, message.guest)
+        self._space.send.append((peer, Purged(message.number, spared)))
 
-    def _purge_here(self, now: Instant, whose: int) -> None:
+    def _purge_here(self, now: Instant, whose: int, guest: int) -> bool:
+        """Returns whether orphans have stayed because they belong to another user."""
+        spared = False
         for lock in self._operations.orphans.in_order():
-            if not whose or lock.address >> 32 == whose:
+            if whose and lock.address >> 32 != whose:
+                continue
+            if not self._space.may_end(guest, lock.address >> 32):
+                spared = True
+            else:
                 self._operations.orphans.remove(lock)
                 self._operations.end(now, lock, final_unlock_flags(lock), None, 0)
         for client in sorted(self._space.gone):
-            if whose in (0, client):
+            if whose in (0, client) and self._space.may_end(guest, client):
                 for lock in self._space.locks.of(client):
                     if lock.pending != UNLOCK and lock.then is None:
                         # Otherwise the lock would become an orphan when its operation is cancelled.
                         self._operations.end(now, lock, final_unlock_flags(lock), None, 0)
+        return spared

@@ -448,16 +448,22 @@ class Recovery:
     def _send_barrier(self, stage: int) -> None:
         for member in self._space.members:
             if member != self._space.me:
-                self._space.send.append((member, Reached(stage, self._space.value_size, True, True, True)))
+                space = self._space
+                reached = Reached(stage, space.value_size, True, True, True, space.is_mount, space.has_served_guests)
+                space.send.append((member, reached))
 
     def misfit(self, peer: MemberId, message: Reached) -> bool:
-        """True if this member must leave because its value blocks differ in length from the value blocks of `peer`,
-        which was in the lockspace before. Of two that joined together the higher id leaves."""
+        """True if this member must leave because it does not fit `peer`, which was in the lockspace before.
+        Of two that joined together the higher id leaves."""
         ours = (self._space.me in self._joined, self._space.me)
         return self._differs(message) and (peer in self._joined, peer) < ours
 
     def _differs(self, message: Reached) -> bool:
-        return message.value_size not in (0, self._space.value_size)
+        """Returns whether the value blocks differ in length, or a mount would share its locks with guests."""
+        space = self._space
+        if (space.is_mount and message.guests) or (space.has_served_guests and message.files):
+            return True  # ACCESS-2
+        return message.value_size not in (0, space.value_size)
 
     def reached(self, now: Instant, peer: MemberId, message: Reached) -> None:
         if self._differs(message):

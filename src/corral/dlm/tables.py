@@ -88,6 +88,9 @@ class LockTable:
         pages = [self._pages[number] for number in sorted(self._clients.get(client, ()))]
         return [lock for page in pages for _, lock in sorted(page.items())]
 
+    def count(self, client: int) -> int:
+        return sum([len(self._pages[number]) for number in self._clients.get(client, ())])
+
     def in_order(self) -> list[LockEntry]:
         """All locks, sorted by address."""
         return [lock for client in sorted(self._clients) for lock in self.of(client)]

@@ -20,6 +20,7 @@ from corral.ipc.freezes import Freeze
 LISTED_NS: Final = 100 * MILLISECOND  # shorter waits are left out
 LISTED_MAX: Final = 200  # entries of each list in these questions and answers
 LOCKING: Final = "SETLKW"  # the operation of `flock` and `fcntl` that may wait for a program
+PUBLIC: Final = "public"  # With this argument, `waits` and `file.uses` name only the paths that every user can list.
 
 
 class RequestWait(msgspec.Struct):

@@ -246,7 +246,7 @@ def _fill(layout: Layout, config: ClusterConfig) -> ClusterConfig:
         authority.create_authority(layout.pki, config.name)
         for entry in entries:
             authority.create_node(layout.pki, entry.id)
-            layout.node(entry.id).root.mkdir()
+            layout.node(entry.id).root.mkdir(0o755)
         first_states(config, lambda node: layout.node(node).state)
         if config.cman.provider in KINDS:
             program = Underlay.of(layout.underlay, config).make()

@@ -115,7 +115,7 @@ def mkfs(
         # one. The name is new, because an existing file may be another image, even a mounted one.
         whole = path.resolve()
         half = whole.with_name(f"{whole.name}.{token_hex(4)}.new")
-        half.touch(exist_ok=False)
+        half.touch(0o600, exist_ok=False)  # A reader of the image could read every file in it.
         try:
             os.truncate(half, size)
             made = _on_disk(half, work, tell, writes=False)

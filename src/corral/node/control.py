@@ -1,9 +1,8 @@
 """corrald's control socket, a Unix socket: permissions, checks of messages, and answers (docs/format/ipc.md).
 
-A participant must run under corrald's uid. A program that may open the socket (0660) may send questions and watch the
-view. With `guests` the socket is open to a group whose members may take locks; then only root and corrald's uid may
-fence nodes or stop this node. Every message is checked before use. A caller that sends a message which cannot be
-decoded, or which comes before `Attach`, receives the reason in one sentence and is disconnected.
+A participant must run under corrald's uid. `access.py` lists what the other users of the socket (0660) may send. Every
+message is checked before use. A caller that sends a message which cannot be decoded, or which comes before `Attach`,
+receives the reason in one sentence and is disconnected.
 """
 
 from collections.abc import Callable, Coroutine
@@ -12,6 +11,7 @@ from typing import Any, Final, Protocol, final
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.limits import ADDRESS_MAX, NOTICE_MAX, QUESTION_MAX, SENTENCE_MAX, SERVICE_GROUP_MAX
+from corral.base.shares import crowded, guest_of
 from corral.base.text import excerpt, quoted, shortened
 from corral.base.time import SECOND, Instant
 from corral.base.world import DEFAULT_TRANSPORT, Connection, World
@@ -44,6 +44,8 @@ from corral.ipc.control import (
 )
 from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.questions import check_question
+from corral.node.access import guarded
+from corral.node.guestquestions import GuestQuestions
 from corral.node.inquiries import Inquiries
 from corral.node.local import Local
 from corral.node.supervisor import PARTICIPANTS_MAX, Supervisor
@@ -55,12 +57,8 @@ HASTY_MAX: Final = 256  # further ones that are refused before the caller is: an
 UNREAD_MAX: Final = 16 << 20  # bytes a caller may leave unread
 NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
-# Only operators may ask these. All other questions read, so a bug in their answers is no reason to end a process.
+# All other questions read, so a bug in their answers is no reason to end a process.
 CHANGING: Final = frozenset({"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart"})
-# Only operators may ask these, also of other nodes, because they describe any process, file, setting or log.
-PRIVATE: Final = ("config.check", "config.get", "waits.details", "report.ask", "report.records", "reach")
-# Only operators may ask these either. They change the certificate or the tokens of the node that answers.
-CREDENTIALS: Final = ("cert.request", "cert.install", "join.invite", "join.withdraw")
 TOPICS: Final = frozenset({"lock", "deadlock"})  # of notices
 
 Note = Callable[[str, str], None]  # topic and text
@@ -83,8 +81,6 @@ class ControlSocket:
         identity: Introduction,
         answer: Answerer,
         note: Note,
-        *,
-        guests: bool = False,
     ) -> None:
         self.world: Final = world
         self.uid: Final = uid
@@ -92,7 +88,7 @@ class ControlSocket:
         self.identity: Final = identity
         self.answer: Final = answer
         self.note: Final = note
-        self.guests: Final = guests
+        self.guest_questions: Final = GuestQuestions(answer)
         self.inquiries: Final = Inquiries(world)
         self.refused = 0
         self.callers: dict[ControlCaller, None] = {}  # They are kept in the order of their arrival.
@@ -102,6 +98,8 @@ class ControlSocket:
         caller = ControlCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX + PARTICIPANTS_MAX:
             caller.refuse(FULL)
+        elif refusal := crowded(connection, (each.connection for each in self.callers), CALLERS_MAX, "corrald"):
+            caller.refuse(refusal)
         else:
             self.callers[caller] = None
         return caller
@@ -141,9 +139,9 @@ class ControlCaller:
         self._hasty = 0  # questions beyond ASKING_MAX in a row
         self._notices = 0  # since `_notices_since`
         self._notices_since: Instant = 0
-        self._end = SocketEnd(
-            peer_of(connection), TO_CORRALD, FROM_CORRALD, self._handle, self._ended, refusal=self._refusal
-        )
+        self._guest = guest_of(connection)
+        handle = guarded(connection, self._handle, self._deny)
+        self._end = SocketEnd(peer_of(connection), TO_CORRALD, FROM_CORRALD, handle, self._ended, refusal=self._refusal)
         self._end.attach(connection, UNREAD_MAX, self._overflowed)
         self.received: Final = self._end.received
         self.send: Final = self._end.send
@@ -165,6 +163,12 @@ class ControlCaller:
             self._control.supervisor.disconnected(self._local, reason)
 
     # -- messages
+
+    def _deny(self, message: ToCorrald, reason: str) -> None:
+        if isinstance(message, Ask) and self._attached is not None:
+            self.send(Answer(message.id, reason))
+        else:
+            self.refuse(reason)
 
     def _handle(self, message: ToCorrald) -> None:
         if isinstance(message, Attach):
@@ -296,22 +300,17 @@ class ControlCaller:
                 reason = f"{ASKING_MAX} questions of this connection wait for answers; wait for one"
                 self.send(Answer(message.id, reason))
             return
-        what = message.arguments.get("question") if message.what == "nodes.ask" else message.what
-        if (message.what in CHANGING or what in PRIVATE + CREDENTIALS) and not self._is_operator():
-            self.send(Answer(message.id, f"only root and the user of corrald may ask for {what}; use sudo"))
-            return
         self._asking += 1
         self._hasty = 0
         self._control.world.spawn(self._answer(message), f"answer {message.what[:QUESTION_MAX]}")
 
-    def _is_operator(self) -> bool:
-        credentials = self.connection.credentials
-        return not self._control.guests or (credentials is not None and credentials.uid in (0, self._control.uid))
-
     async def _answer(self, message: Ask) -> None:
         try:
             check_question(message.what, message.arguments)
-            body = await self._control.answer(message.what, message.arguments)
+            if self._guest is None:
+                body = await self._control.answer(message.what, message.arguments)
+            else:
+                body = await self._control.guest_questions.answer(self._guest, message.what, message.arguments)
             self.send(Answer(message.id, "", body))
         except ClusterError as error:
             self.send(Answer(message.id, shortened(str(error), SENTENCE_MAX)))

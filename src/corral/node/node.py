@@ -110,8 +110,8 @@ class NodeExit(NamedTuple):
 @final
 class Node:
     """One incarnation of a node, with its services. `machine_id` identifies this machine, for agents that can fence
-    only processes of their own machine. `guests`: the socket is open to users who may take locks and send questions,
-    but may not fence or stop nodes. `ask_to_end(process)` asks a participant to end in good order. Without it, a node
+    only processes of their own machine. `guests` has no effect, because the table in `access.py` holds for all users
+    but root and the user of corrald. `ask_to_end(process)` asks a participant to end in good order. Without it, a node
     that leaves kills its mounts, and the data that programs wrote in the last seconds without fsync is lost.
     `loop_statistics` returns the delays of the event loop that runs this node, which only its world can measure.
     `presence`: the membership of another cluster, which replaces heartbeats. `files` lets fencing watch the programs of
@@ -192,7 +192,6 @@ class Node:
         self._installation = installation
         self._machine_id = machine_id
         self._uid = uid
-        self._guests = guests
         self._ask_to_end = ask_to_end
         self._closing = False
         self._listeners: list[Listener] = []
@@ -385,7 +384,6 @@ class Node:
             self,
             self._answer,
             self.event_log.note,
-            guests=self._guests,
         )
         self.roles = Roles(self.roster, self.node, self.supervisor, lambda: self.active)
         self.relay = Relay(self.world, self.comm, lambda: self.config.node_ids, self._answer)

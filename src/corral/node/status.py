@@ -20,6 +20,7 @@ from corral.ipc import answers
 from corral.ipc.condition import NodeCondition
 from corral.ipc.disks import MountDisk
 from corral.ipc.votes import VotingRules
+from corral.ipc.waits import PUBLIC
 from corral.node.causes import cause_of_node, cause_of_participant
 from corral.node.control import CHANGING
 from corral.node.keys.answer import without_units
@@ -76,7 +77,7 @@ class Answers:
             "report.records": lambda _arguments: self._report.records(),
             "statistics": self._statistics,
             "unit": unit,
-            "waits": lambda _arguments: self._waits.listed(),
+            "waits": lambda arguments: self._waits.listed(public=bool(arguments.get(PUBLIC))),
             "waits.details": lambda arguments: self._waits.details(arguments),
         }
 

@@ -56,13 +56,13 @@ class WaitAnswers:
         self._world: Final = world
         self._supervisor: Final = supervisor
         self._inquiries: Final = inquiries
-        self._listing: asyncio.Task[NodeWaits] | None = None
+        self._listings: dict[bool, asyncio.Task[NodeWaits]] = {}  # The key is the argument `public`.
 
-    async def listed(self) -> NodeWaits:
+    async def listed(self, *, public: bool) -> NodeWaits:
         """Answers `waits`. Questions that come meanwhile share the answer, because it costs every participant time."""
-        if self._listing is None or self._listing.done():
-            self._listing = self._world.spawn(self._list(), "ask participants for their waits")
-        return await asyncio.shield(self._listing)
+        if public not in self._listings or self._listings[public].done():
+            self._listings[public] = self._world.spawn(self._list(public), "ask participants for their waits")
+        return await asyncio.shield(self._listings[public])
 
     async def details(self, arguments: dict[str, Any]) -> NodeDetails:
         """Answers `waits.details`. Raises ClusterError for invalid arguments."""
@@ -85,11 +85,12 @@ class WaitAnswers:
     def _locals(self) -> list[Local]:
         return [local for _, local in sorted(self._supervisor.locals.items())]
 
-    async def _list(self) -> NodeWaits:
+    async def _list(self, public: bool) -> NodeWaits:
         locals_ = self._locals()
         before = await self._world.process.states_of([local.process.pid for local in locals_])
         stopped = {pid for pid, state in before.items() if state.state == "T"}
-        participants = await asyncio.gather(*(self._participant(each, each.process.pid in stopped) for each in locals_))
+        asked = (self._participant(each, each.process.pid in stopped, public) for each in locals_)
+        participants = await asyncio.gather(*asked)
         mounts = [mount for each in participants for mount in each.mounts.values()]
         requests = [request for mount in mounts for request in mount.requests]
         pids = [each.pid for each in participants] + [request.pid for request in requests]
@@ -102,7 +103,7 @@ class WaitAnswers:
                 request.pid = states[request.pid].pid  # the kernel names the thread
         return NodeWaits(participants, list({state.pid: state for state in states.values()}.values()))
 
-    async def _participant(self, local: Local, stopped: bool) -> ParticipantWaits:
+    async def _participant(self, local: Local, stopped: bool, public: bool) -> ParticipantWaits:
         found = ParticipantWaits(local.member, local.process.pid, local.purpose, local.kind.value)
         found.mountpoint = local.mount.mountpoint if local.mount is not None else ""
         found.disk = local.disk
@@ -111,7 +112,7 @@ class WaitAnswers:
         async def ask(group: str) -> None:
             try:
                 if group.startswith(FILESYSTEM_PREFIX):
-                    found.mounts[group] = await self._ask(local, group, MOUNT, ANSWER_NS)
+                    found.mounts[group] = await self._ask(local, group, MOUNT, ANSWER_NS, public=public)
                 elif group.startswith(LOCKSPACE_PREFIX):
                     waits = await self._ask(local, group, LOCKS, ANSWER_NS, member=local.member, limit=PAGE_MAX)
                     if waits is not None:

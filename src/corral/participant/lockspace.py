@@ -40,6 +40,7 @@ from corral.dlm.events import (
     Lost,
     MayLeave,
     Misfit,
+    MountMet,
     Named,
     Overflow,
     RoundDone,
@@ -75,7 +76,8 @@ def group_of(name: str) -> str:
 @final
 class NativeLockspace:
     """A `service.Service`. The code that serves the clients sets `completed(client, handle, cookie, completion)`,
-    `blocked(client, handle, mode)`, `waiting(client, waits)`, `changed()` for `suspended`, and `lost(reason)`."""
+    `blocked(client, handle, mode)`, `waiting(client, waits)`, `changed()` for `suspended`, `lost(reason)`, and
+    `met_mount()` for a lockspace that has the name of a filesystem."""
 
     def __init__(
         self, world: World, participant: Host, name: str, *, value_size: int = VALUE_SIZE, level: int = LEVEL_DLM
@@ -87,6 +89,7 @@ class NativeLockspace:
         self.waiting: Callable[[int, LockWaits], None] = _ignore
         self.changed: Callable[[], None] = _ignore
         self.lost: Callable[[str], None] = _ignore
+        self.met_mount: Callable[[], None] = _ignore
         self.suspended = True  # from a Stop until the next round has finished
         self.rejected = 0
         self.features: Features | None = None  # A filesystem's mount sets this before `open`.
@@ -237,9 +240,10 @@ class NativeLockspace:
             driver.arm()
         return completion
 
-    def name_client(self, client: int, pid: int) -> None:
-        """Records the process of a client on this node, for reports. Clients without a name belong to this process."""
-        self._feed(Named(client, f"{pid} {self._world.process.name_of(pid)}".strip()))
+    def name_client(self, client: int, pid: int, guest: int | None = None) -> None:
+        """Records the process of a client on this node, for reports, and its uid if it is a guest. Clients without a
+        name belong to this process."""
+        self._feed(Named(client, f"{pid} {self._world.process.name_of(pid)}".strip(), -1 if guest is None else guest))
 
     def client_gone(self, client: int) -> None:
         self._feed(ClientGone(client))
@@ -333,6 +337,8 @@ class NativeLockspace:
             self._lost_reason = str(other)
             if not self._misfit.done():
                 self._misfit.set_result(other)
+        elif isinstance(event, MountMet):
+            self.met_mount()
         elif isinstance(event, Overflow):
             self._participant.end_session(event.peer, f"lockspace {self.name} holds back too many messages")
         elif isinstance(event, SpaceLost):

@@ -180,10 +180,8 @@ class NativeMount:
             )
         self._choice = choice = LockChoice(self._world, self._participant, self._lockproto)
         choice.ended = self._withdraw
-        self._native = self._own_lockspace(choice.value_size)
-        self._features = self._native.features = Features(self._world, self._holders, self._detect_ns)
         try:
-            await self._native.open()
+            await self._open_lockspace(choice.value_size)
         except OtherValueSize as error:
             raise ClusterError(await self._explain(error)) from None
         self._backend = NativeBackend(self._world, self._native)
@@ -222,7 +220,25 @@ class NativeMount:
         return self.filesystem
 
     def _own_lockspace(self, value_size: int) -> NativeLockspace:
-        return NativeLockspace(self._world, self._participant, self.superblock.name, value_size=value_size)
+        native = NativeLockspace(self._world, self._participant, self.superblock.name, value_size=value_size)
+        native.engine.space.is_mount = True
+        return native
+
+    async def _open_lockspace(self, value_size: int) -> None:
+        """Raises ClusterError. The lock services that have given this name to guests leave the lockspace when they meet
+        this mount, so it tries again for twice `recover` (ACCESS-2)."""
+        deadline = self._world.now() + 2 * self._recover_ns()
+        while True:
+            self._native = self._own_lockspace(value_size)
+            self._features = self._native.features = Features(self._world, self._holders, self._detect_ns)
+            try:
+                return await self._native.open()
+            except OtherValueSize as error:
+                if not error.has_guests:
+                    raise
+                if self._world.now() > deadline:
+                    raise ClusterError(_name_in_use(self.superblock.name, error)) from None
+            await self._world.sleep_until(self._world.now() + SECOND // 5)
 
     async def _explain(self, misfit: OtherValueSize) -> str:
         """Returns the reason why the lockspace has another size of values. If that size is one of mounts, this process

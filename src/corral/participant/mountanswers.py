@@ -1,6 +1,9 @@
 """Answers of a mount to operators: its busiest files, what waits in it, and the paths and users of inodes.
 
 The answers are made from the tables that the filesystem keeps anyway, so requests pay nothing for them.
+
+Invariant ACCESS-6: an answer for a guest, and a notice for the log of corrald, name a path only if every user could
+list all its directories when this mount last read them.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -8,19 +11,22 @@ from typing import Annotated, Any, Final, final
 
 import msgspec
 
-from corral.api.gfs import FileUse, FileWait, WaitingRequest
+from corral.api.gfs import ROOT, FileUse, FileWait, WaitingRequest
 from corral.api.locknames import inode_of, name_file, name_glock
 from corral.base.errors import ClusterError
 from corral.base.text import shortened
+from corral.gfs.disk.format import ACCESS_ACL
 from corral.gfs.filesystem import GfsFilesystem
+from corral.gfs.inodetable import DEPTH_MAX
 from corral.gfs.locking.glock import INODE, PLOCK, SYNCING, Glock
 from corral.ipc.answers import plain
 from corral.ipc.freezes import Freeze
-from corral.ipc.waits import LISTED_MAX, LISTED_NS, LOCKING, FileDetails, FlockUse, MountWaits, RequestWait
+from corral.ipc.waits import LISTED_MAX, LISTED_NS, LOCKING, PUBLIC, FileDetails, FlockUse, MountWaits, RequestWait
 from corral.participant.freezefollower import FreezeFollower
 from corral.participant.recordwaits import RecordWaits
 
 PATH_MAX: Final = 1024  # characters of a path in an answer
+LISTABLE: Final = 0o055  # The group and all others may read and enter a directory with these bits.
 
 Inodes = Annotated[list[int], msgspec.Meta(max_length=LISTED_MAX)]
 
@@ -56,9 +62,10 @@ class MountAnswers:
 
     async def __call__(self, what: str, arguments: dict[str, Any]) -> Any:
         """Raises ClusterError for an unknown question or invalid arguments."""
+        public = bool(arguments.get(PUBLIC))
         try:
             if what == "file uses":
-                return plain(self._uses(msgspec.convert(arguments, UsesAsked).limit))
+                return plain(self._uses(msgspec.convert(arguments, UsesAsked).limit, public=public))
             if what == "file details":
                 return plain(await self._details(msgspec.convert(arguments, DetailsAsked)))
         except msgspec.ValidationError as error:
@@ -66,17 +73,21 @@ class MountAnswers:
         if what == "file waits":
             return plain([] if self.records is None else await self.records.explain())
         if what == "mount waits":
-            return plain(self.waits())
+            return plain(self.waits(public=public))
         raise ClusterError(f"a mount does not know the question {what!r}; use the same version of all programs")
 
     def name_lock(self, resource: bytes) -> str:
-        """Names a glock for the log."""
-        return name_glock(resource, lambda inode: name_file(inode, self._paths([inode]).get(inode, ""), numbered=True))
+        """Names a glock for the log, which guests can read."""
+
+        def name(inode: int) -> str:
+            return name_file(inode, self._paths([inode], public=True).get(inode, ""), numbered=True)
+
+        return name_glock(resource, name)
 
     def freeze(self) -> Freeze | None:
         return None if self._follower is None else self._follower.freeze
 
-    def waits(self) -> MountWaits:
+    def waits(self, *, public: bool = False) -> MountWaits:
         """Lists the waits of at least LISTED_NS. Requests have the ids of their threads in place of pids."""
         volume, room = self._volume, self._volume.data.room
         requests = self._requests()
@@ -92,7 +103,8 @@ class MountAnswers:
         found.freeze = self.freeze()
         found.trimming = self._filesystem.discards.trimming
         inodes = [inode_of(request.glock) or request.file for request in requests]
-        found.paths = self._paths([*inodes, *(use.file for use in flocks), *(each.file for each in found.records)])
+        inodes += [use.file for use in flocks] + [each.file for each in found.records]
+        found.paths = self._paths(inodes, public=public)
         return found
 
     def _requests(self) -> list[RequestWait]:
@@ -109,14 +121,14 @@ class MountAnswers:
             for each in waiting
         ]
 
-    def _paths(self, inodes: Iterable[int]) -> dict[int, str]:
+    def _paths(self, inodes: Iterable[int], *, public: bool = False) -> dict[int, str]:
         """The known paths. A file whose first lookup still waits has its name only in the directory of that lookup."""
         table = self._volume.inodes
-        paths = {inode: table.path_of(self._volume.kernel.ino_of(inode)) for inode in inodes}
+        paths = {inode: self._path_of(self._volume.kernel.ino_of(inode), public=public) for inode in inodes}
         if not all(paths.values()):
             for node in {request.node for request in self.requests()}:
                 parent = table.by_number.get(self._volume.kernel.number_of(node))
-                if parent is None or parent.directory is None:
+                if parent is None or parent.directory is None or (public and not self._is_listable(node)):
                     continue
                 for name, found in parent.directory.seen.items():
                     if paths.get(found.number) == b"":
@@ -124,10 +136,30 @@ class MountAnswers:
                         paths[found.number] = above.removesuffix(b"/") + b"/" + name if above else name
         return {inode: shortened(_text(path), PATH_MAX) for inode, path in paths.items() if path}
 
-    def _uses(self, limit: int) -> list[FileUse]:
+    def _path_of(self, ino: int, *, public: bool) -> bytes:
+        path = self._volume.inodes.path_of(ino)
+        return b"" if public and ino != ROOT and not self._is_listable(self._parent_of(ino)) else path
+
+    def _parent_of(self, ino: int) -> int:
+        """Returns the directory in which the kernel has found a file last, or 0."""
+        inode = self._volume.inodes.by_number.get(self._volume.kernel.number_of(ino))
+        return 0 if inode is None or inode.view.last_name is None else inode.view.last_name[0]
+
+    def _is_listable(self, ino: int) -> bool:
+        """Returns whether every user may list this directory and all above it. An ACL may exclude a user."""
+        for _ in range(DEPTH_MAX):
+            inode = self._volume.inodes.by_number.get(self._volume.kernel.number_of(ino))
+            if inode is None or inode.mode & LISTABLE != LISTABLE or inode.flags & ACCESS_ACL:
+                return False
+            if ino == ROOT:
+                return True
+            ino = self._parent_of(ino)
+        return False
+
+    def _uses(self, limit: int, *, public: bool) -> list[FileUse]:
         uses = self.file_uses(limit)
         for use in uses:
-            use.path = _text(self._volume.inodes.path_of(use.file))
+            use.path = _text(self._path_of(use.file, public=public))
         return uses
 
     async def _details(self, asked: DetailsAsked) -> list[FileDetails]:

@@ -1,4 +1,5 @@
-"""Replaces a file in one step, so that a reader finds the old content or the new one, and never a part."""
+"""Makes files whose mode does not depend on the umask. A file is replaced in one step, so that a reader finds the old
+content or the new one, and never a part."""
 
 import os
 import tempfile
@@ -12,9 +13,7 @@ def write_file(path: Path, content: bytes, mode: int, *, durable: bool = True) -
     """Writes a file that never has another mode, not even for a moment. Of several writers at a time, the last one
     wins. If root writes it, it gets the owner of its directory, because that user runs the nodes of a local cluster.
     Without `durable` the call does not wait for the disk, and a loss of power may tear the file."""
-    directory = path.parent.stat()
-    owner = (directory.st_uid, directory.st_gid) if os.geteuid() == 0 and directory.st_uid != 0 else None
-    temporary = write_beside(path, content, mode, owner, durable=durable)
+    temporary = write_beside(path, content, mode, _owner_of(path), durable=durable)
     try:
         os.replace(temporary, path)
     except BaseException:
@@ -22,6 +21,22 @@ def write_file(path: Path, content: bytes, mode: int, *, durable: bool = True) -
         raise
     if durable:
         sync_directory(path.parent)
+
+
+def open_private(path: Path, flags: int) -> int:
+    """Opens or creates a file, such as a log, that other users can neither read nor lock. A file of an earlier version
+    loses its wider mode. The owner is chosen as in `write_file`."""
+    descriptor = os.open(path, flags | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    with suppress(OSError):  # The file may belong to another user, or to a filesystem without modes.
+        os.fchmod(descriptor, 0o600)
+        if (owner := _owner_of(path)) is not None and os.fstat(descriptor).st_nlink == 1:
+            os.fchown(descriptor, *owner)
+    return descriptor
+
+
+def _owner_of(path: Path) -> Owner | None:
+    directory = path.parent.stat()
+    return (directory.st_uid, directory.st_gid) if os.geteuid() == 0 and directory.st_uid != 0 else None
 
 
 def write_beside(path: Path, content: bytes, mode: int, owner: Owner | None, *, durable: bool = True) -> Path:

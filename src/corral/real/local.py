@@ -2,8 +2,8 @@
 
 The kernel reports the process and user that connect (SO_PEERCRED). There is no other authentication, so the socket has
 mode 0660 before any process can connect. A socket file that a dead process has left is replaced; one on which a process
-answers is not. Processes that start on the same path take turns, by a lock on its directory. A path that is too long
-for a Unix address is reached through /proc.
+answers is not. Processes that start on the same path take turns, by the lock of a file that other users cannot open. A
+path that is too long for a Unix address is reached through /proc.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, cast, final
 
 from corral.base.world import Connection, ConnectionHandler, Credentials, Listener
+from corral.real.guests import Guests
 from corral.real.stream import GREETING, Fatal, MessageStream
 from corral.real.streams import Streams
 from corral.real.turn import Turn
@@ -28,6 +29,7 @@ BACKLOG: Final = 256
 CONNECTIONS_MAX: Final = 4096  # more than the services of one process accept together, with their own errors
 GREETING_SECONDS: Final = 5.0
 TURN_SECONDS: Final = 2.0  # how long a starting process waits for another one on the same path
+TURN_SUFFIX: Final = ".turn"
 
 _UCRED: Final = struct.Struct("3i")
 
@@ -42,6 +44,7 @@ class RealLocal:
         self._loop = turn.loop
         self._fatal = fatal
         self.open_streams: Final = Streams()
+        self.guests: Final = Guests(self._loop, self.open_streams, CONNECTIONS_MAX)
         self._listeners: set[LocalListener] = set()
         self._closed = False
 
@@ -103,11 +106,9 @@ class RealLocal:
             raise ConnectionAbortedError(errno.ECONNABORTED, "closed by this side")
 
     async def _bind(self, path: str) -> socket.socket:
-        directory = os.path.dirname(path) or "."
-        turn = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        turn = await self._take_turn(path)
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
-            await self._take_turn(turn, path)
             _clear_stale(path)
             with _reachable(path) as address:
                 sock.bind(address)
@@ -117,26 +118,28 @@ class RealLocal:
             sock.close()
             raise
         finally:
+            os.unlink(path + TURN_SUFFIX)
             os.close(turn)
         return sock
 
-    async def _take_turn(self, turn: int, path: str) -> None:
+    async def _take_turn(self, path: str) -> int:
+        """Returns the descriptor of the locked file. Its holder removes the file before it closes the descriptor."""
         deadline = self._loop.time() + TURN_SECONDS
-        while True:
-            try:
+        while self._loop.time() <= deadline:
+            turn = os.open(path + TURN_SUFFIX, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            with contextlib.suppress(BlockingIOError):
                 fcntl.flock(turn, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            except BlockingIOError:
-                if self._loop.time() > deadline:
-                    raise OSError(
-                        errno.EBUSY, f"another process is starting on {path}: wait for it, or stop it"
-                    ) from None
+                if os.fstat(turn).st_nlink:
+                    return turn
+            os.close(turn)
             await asyncio.sleep(0.01)
+        raise OSError(errno.EBUSY, f"another process is starting on {path}: wait for it, or stop it")
 
     # --- end --------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         self._closed = True
+        self.guests.close()
         for listener in list(self._listeners):
             listener.close()
         self.open_streams.close()
@@ -183,7 +186,12 @@ class LocalListener:
             local.refused += 1
             stream.refuse("too many connections")
             return
-        stream.credentials = _credentials_of(stream)
+        peer = _credentials_of(stream)
+        stream.credentials = peer._replace(is_guest=peer.uid not in (0, os.geteuid()))
+        if stream.credentials.is_guest and not local.guests.admit(stream, peer.uid):
+            local.refused += 1
+            stream.refuse("too many connections of its user")
+            return
         try:
             stream.accept(self._accept)
         except OSError as error:  # for example, no descriptor is left to watch the calling process with

@@ -46,6 +46,7 @@ class MessageStream(asyncio.BufferedProtocol):
         "_begun",
         "_chunks",
         "_closed",
+        "_diverted",
         "_fatal",
         "_flushing",
         "_greeted",
@@ -106,6 +107,7 @@ class MessageStream(asyncio.BufferedProtocol):
         self._reason = ""
         self._reported = False
         self._lingering: asyncio.TimerHandle | None = None
+        self._diverted: Callable[[memoryview], None] | None = None
 
     # --- the contract -----------------------------------------------------------------------------------------------
 
@@ -176,6 +178,28 @@ class MessageStream(asyncio.BufferedProtocol):
     def extra(self, name: str) -> Any:
         return None if self._transport is None else self._transport.get_extra_info(name)
 
+    # --- for the limits of guests (guests.py) ------------------------------------------------------------------------
+
+    @property
+    def buffered(self) -> int:
+        """The bytes that wait in this process, in both directions."""
+        return 0 if self._closed else self.pending + self._unread
+
+    def divert(self, receiver: Callable[[memoryview], None], read_bytes: int) -> None:
+        """Gives each read, of at most `read_bytes`, to `receiver`, which passes it to `data_received` in its time."""
+        self._diverted, self._read = receiver, self._read[:read_bytes]
+
+    def set_reading(self, *, reads: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            (self._transport.resume_reading if reads else self._transport.pause_reading)()
+
+    def hang_up(self, reason: str) -> None:
+        """Drops all buffered bytes, and sends the end of the stream. The handler learns of the break only when the peer
+        has closed too, because until then the peer considers its locks valid."""
+        if not self._closed and self._transport is not None:
+            self._stop(reason)
+            self._transport.write_eof()
+
     # --- called by the loop ------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -195,12 +219,14 @@ class MessageStream(asyncio.BufferedProtocol):
         self._polling.received()
         read = self._read
         length: int = _LENGTH_AT(read)[0]
-        if length == nbytes - 4 and length <= self._limit and not self._begun and not self._closed:
+        if self._diverted is not None:
+            self._diverted(read[:nbytes])
+        elif length == nbytes - 4 and length <= self._limit and not self._begun and not self._closed:
             self._deliver([bytes(read[4:nbytes])])  # the most common read: exactly one whole message
         else:
             self._take(read[:nbytes])
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._take(memoryview(data))
 
     def eof_received(self) -> None:
@@ -209,6 +235,7 @@ class MessageStream(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._live.discard(self)
+        self._diverted = None
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
@@ -334,12 +361,7 @@ class MessageStream(asyncio.BufferedProtocol):
             return
         if not abort and self._transport is not None:
             self._transport.write(b"".join((*self._backlog, *self._out)))
-        self._closed = True
-        self._reason = self._reason or reason
-        self._out.clear()
-        self._backlog.clear()
-        self._queued = 0
-        self._chunks.clear()
+        self._stop(reason)
         transport = self._transport
         if transport is not None:
             if abort:
@@ -348,6 +370,14 @@ class MessageStream(asyncio.BufferedProtocol):
                 transport.close()
                 self._lingering = self._loop.call_later(LINGER_SECONDS, self._stop_lingering)
         self._loop.call_soon(self._report)
+
+    def _stop(self, reason: str) -> None:
+        self._closed = True
+        self._reason = self._reason or reason
+        self._out.clear()
+        self._backlog.clear()
+        self._queued = 0
+        self._chunks.clear()
 
     def _stop_lingering(self) -> None:
         if self in self._live and self._transport is not None:

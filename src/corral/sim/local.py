@@ -69,9 +69,8 @@ class SimLocal:
         here = SimConnection(
             client, link, f"{client.name} with {server.name} locally", None, _credentials(server), orphaned
         )
-        there = SimConnection(
-            server, link, f"{server.name} with {client.name} locally", None, _credentials(client), orphaned
-        )
+        caller = _credentials(client)._replace(is_guest=client.uid not in (0, server.uid))
+        there = SimConnection(server, link, f"{server.name} with {client.name} locally", None, caller, orphaned)
         here.handler = Greeting(connected)
         join(here, there)
         # A real kernel connects at once; only the greeting needs the server to run.

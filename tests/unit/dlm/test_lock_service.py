@@ -218,7 +218,7 @@ def test_a_client_that_disconnects_frees_its_locks_at_once():
 def test_a_lockspace_opened_while_it_is_released_is_a_new_one():
     async def story():
         rig = Rig()
-        service = rig.client._service = LockService(rig.service.world, None)
+        service = rig.client._service = LockService(rig.service.world, None, "")
         service.spaces["orders"] = rig.space
         known = []
 
@@ -283,7 +283,7 @@ class Native:
         self.joined.remove(self)
         self.closed = True
 
-    def name_client(self, user, pid):
+    def name_client(self, user, pid, guest):
         pass
 
     def client_gone(self, user):
@@ -298,7 +298,7 @@ def serving(count):
         spawn=lambda coroutine, name: asyncio.ensure_future(coroutine),
     )
     identity = SimpleNamespace(page_slot=0, me=SimpleNamespace(serial=1))
-    return LockService(world, SimpleNamespace(identity=identity)), [Connection() for _ in range(count)]
+    return LockService(world, SimpleNamespace(identity=identity), ""), [Connection() for _ in range(count)]
 
 
 async def turns():

@@ -74,9 +74,9 @@ VERSION_1 = [
     (wire.Claim([b"n"]), "920b 91c4016e"),
     (wire.Masters([b"n"], [MemberId(1, 2, 3)]), "930c 91c4016e9193010203"),
     (wire.RecoverLocks([RECORD]), "930d 919fc4016e050503ff080209c408767676767676767604c3920009c0c0c390"),
-    (wire.Reached(3, 32), "960e 0320c2c2c2"),
-    (wire.Purge(1, 7), "930f 0107"),
-    (wire.Purged(1), "9210 01"),
+    (wire.Reached(3, 32), "980e 0320c2c2c2c2c2"),
+    (wire.Purge(1, 7), "940f 0107ff"),
+    (wire.Purged(1), "9310 01c2"),
     (wire.Query(1, b"n", 0x638, -1, 9), "9711 01c4016ecd0638ff09c0"),
     (
         wire.Queried(1, 0, REPORT, None),
@@ -117,6 +117,12 @@ def test_messages_of_members_that_cannot_take_over_values_are_understood():
 
 def test_a_member_that_does_not_count_uses_is_understood():
     assert wire.CODEC.decode(bytes.fromhex("950e 0320c2c2")) == wire.Reached(3, 32, counts=False)
+
+
+def test_an_earlier_member_knows_no_guests() -> None:
+    assert wire.CODEC.decode(bytes.fromhex("960e 0320c2c2c2")) == wire.Reached(3, 32, files=False, guests=False)
+    assert wire.CODEC.decode(bytes.fromhex("930f 0107")) == wire.Purge(1, 7, guest=-1)
+    assert wire.CODEC.decode(bytes.fromhex("9210 01")) == wire.Purged(1, spared=False)
 
 
 def test_a_lock_of_a_member_that_does_not_know_the_word_counts_as_informed():

@@ -28,7 +28,7 @@ class Line:
     """A connection of the process with that uid."""
 
     def __init__(self, uid):
-        self.credentials = Credentials(77, uid, uid)
+        self.credentials = Credentials(77, uid, uid, is_guest=uid not in (0, CORRALD))
         self.pending = 0
         self.sent = []
 
@@ -39,7 +39,7 @@ class Line:
         pass
 
 
-def answers(*questions, uid=0, guests=False, arguments=None):
+def answers(*questions, uid=0, arguments=None):
     """All that corrald sends to a caller with that uid, which asks without waiting."""
 
     async def story():
@@ -51,7 +51,7 @@ def answers(*questions, uid=0, guests=False, arguments=None):
         attached = Attached(MemberId(1, 1, 0), "c", "/page", 0, "/lock", "h", 1, 1, b"")
         identity = SimpleNamespace(attached=lambda _member, _slot: attached)
         line = Line(uid)
-        caller = ControlSocket(world, CORRALD, None, identity, answer, print, guests=guests).accept(line)
+        caller = ControlSocket(world, CORRALD, None, identity, answer, print).accept(line)
         asks = [Ask(number, what, arguments or {}) for number, what in enumerate(questions)]
         caller.received([TO_CORRALD.encode(message) for message in (Attach(IPC_VERSION, CLIENT), *asks)])
         await asyncio.gather(*spawned)
@@ -60,35 +60,35 @@ def answers(*questions, uid=0, guests=False, arguments=None):
     return asyncio.run(story())
 
 
-def asked(what, *, uid, guests):
+def asked(what, *, uid):
     """The error of the answer; empty if there is none."""
-    (answer,) = answers(what, uid=uid, guests=guests)
+    (answer,) = answers(what, uid=uid)
     return answer.error
 
 
-@pytest.mark.parametrize("what", ["fence.ack", "fence.node", "leave", "waits.details"])
+@pytest.mark.parametrize("what", ["fence.ack", "fence.check", "fence.node", "leave", "waits.details", "a new one"])
 def test_a_user_who_may_take_locks_may_not_fence_stop_or_examine_a_node(what):
-    assert "use sudo" in asked(what, uid=33, guests=True)
-    assert asked("cman.status", uid=33, guests=True) == ""
+    assert "use sudo" in asked(what, uid=33)
+    assert asked("cman.status", uid=33) == ""
     for uid in (0, CORRALD):
-        assert asked(what, uid=uid, guests=True) == ""
-    assert asked(what, uid=33, guests=False) == ""  # the administrator gave that user access to the socket
+        assert asked(what, uid=uid) == ""
 
 
 def test_such_a_user_may_not_examine_the_processes_of_other_nodes_either():
     def error(question, uid):
-        (answer,) = answers("nodes.ask", uid=uid, guests=True, arguments={"question": question})
+        (answer,) = answers("nodes.ask", uid=uid, arguments={"question": question})
         return answer.error
 
     assert "use sudo" in error("waits.details", 33)
-    assert error("waits", 33) == error(["a list"], 33) == error("waits.details", 0) == ""
+    assert "use sudo" in error(["a list"], 33)
+    assert error("waits", 33) == error("waits.details", 0) == ""
 
 
 @pytest.mark.parametrize("what", ["report.ask", "report.records"])
 def test_only_an_operator_gets_a_report_also_of_another_node(what):
     for question, arguments in ((what, {}), ("nodes.ask", {"question": what})):
-        assert "use sudo" in answers(question, uid=33, guests=True, arguments=arguments)[0].error
-        assert answers(question, uid=CORRALD, guests=True, arguments=arguments)[0].error == ""
+        assert "use sudo" in answers(question, uid=33, arguments=arguments)[0].error
+        assert answers(question, uid=CORRALD, arguments=arguments)[0].error == ""
 
 
 def test_a_flood_of_questions_ends_its_connection():
@@ -122,7 +122,7 @@ def test_programs_leave_places_for_participants(monkeypatch):
     socket = ControlSocket(SimpleNamespace(), CORRALD, None, identity, None, print)
 
     def attach(role):
-        line = Line(5)
+        line = Line(0)
         socket.accept(line).received([TO_CORRALD.encode(Attach(IPC_VERSION, role))])
         return line.sent[0]
 

@@ -44,7 +44,7 @@ async def scrape(socket: str) -> Scrape:
         counters = asyncio.gather(
             _optional(answers.STATISTICS.ask(client)),
             _optional(answers.FIGURES.ask(client)),
-            _optional(ask_nodes(client, answers.FILE_USES, limit=FILES_MAX)),
+            _optional(ask_nodes(client, answers.FILE_USES, limit=FILES_MAX, public=True)),
         )
         try:
             snapshot = await take_snapshot(client)

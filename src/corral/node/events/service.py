@@ -15,6 +15,7 @@ from corral.api.event import DATA_MAX, NORMAL
 from corral.api.group import GroupMessage
 from corral.base.errors import ClusterError, PeerError
 from corral.base.ids import NodeIncarnation
+from corral.base.shares import Shares, crowded, guest_of
 from corral.base.time import SECOND
 from corral.base.world import Connection, ConnectionHandler, Credentials, World
 from corral.client.groups.group import Connect, Group, Groups
@@ -26,6 +27,7 @@ from corral.event.wire import CODEC, SNAPSHOT, Clear, Publish, Snapshot
 from corral.ipc import events as wire
 from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.pipe import join
+from corral.node.access import guarded
 from corral.node.events.subscribers import AHEAD_BYTES, ServedSubscription, Subscribers
 
 GROUP: Final = "corral:events"
@@ -34,6 +36,7 @@ SUBSCRIPTIONS_MAX: Final = 256  # of one connection
 NOTES_MAX: Final = 512  # of this node, kept until the service runs
 NOTES_WAITING_MAX: Final = 16_384  # kept while it runs and the order does not advance
 UNREAD_BYTES: Final = 16 << 20  # that a program may leave unread, in addition to the windows of its subscriptions
+NODE_WAITING_BYTES: Final = 512 << 20  # The guests of a node share this limit for events that are not ordered yet.
 LOST: Final = "corrald lost its place in the order of events, so this request may or may not have taken effect"
 
 
@@ -45,6 +48,7 @@ class EventService:
         self.engine: Final = EventEngine()
         self.world: Final = world
         self.callers: Final[set[EventCaller]] = set()
+        self.unordered: Final = Shares(NODE_WAITING_BYTES)
         self.subscribers: Final = Subscribers(world, self.engine)
         self._me = me
         self._groups = Groups(connect)
@@ -253,6 +257,8 @@ class EventService:
         caller = EventCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
             caller.end.refuse(f"the event service of a node has at most {CALLERS_MAX} connections; close one first")
+        elif refusal := crowded(connection, (each.connection for each in self.callers), CALLERS_MAX, "events"):
+            caller.end.refuse(refusal)
         else:
             self.callers.add(caller)
         return caller
@@ -277,19 +283,27 @@ class EventCaller:
         self._queue = RequestQueue()
         self._waiting = 0  # requests without an answer
         self._waiting_bytes = 0
-        self.end: Final = SocketEnd(
-            peer_of(connection), wire.TO_EVENTS, wire.FROM_EVENTS, self._handle, refusal=wire.Refused
-        )
+        self._guest = guest_of(connection)
+        handle = guarded(connection, self._handle, self._deny)
+        self.end: Final = SocketEnd(peer_of(connection), wire.TO_EVENTS, wire.FROM_EVENTS, handle, refusal=wire.Refused)
         self.end.attach(connection, UNREAD_BYTES, lambda reason: service.log(f"{reason}; its event connection ends"))
         self.received: Final = self.end.received
 
     def broken(self, reason: str) -> None:
         self.end.broken(reason)
         self._service.abandon(self._queue, self.end.peer)
+        self._service.unordered.add(self._guest, -self._waiting_bytes)  # Closed connections have a limit of their own.
+        self._guest = None
         self._service.callers.discard(self)
         for subscription in self._subscriptions.values():
             self._service.subscribers.unsubscribe(subscription)
         self._subscriptions.clear()
+
+    def _deny(self, message: wire.ToEvents, reason: str) -> None:
+        if isinstance(message, wire.PublishEvent | wire.ClearEvent):
+            self.end.send(wire.Done(message.request, reason))
+        else:
+            self.end.refuse(reason)
 
     def _handle(self, message: wire.ToEvents) -> None:
         if isinstance(message, wire.PublishEvent | wire.ClearEvent):
@@ -312,12 +326,17 @@ class EventCaller:
             error = f"{self._waiting} events of this program are not ordered yet, with {self._waiting_bytes} bytes; "
             self.end.send(wire.Done(message.request, error + "wait for one"))
             return
+        if cause := self._service.unordered.refusal(self._guest, "bytes of events that are not ordered yet", length):
+            self._deny(message, f"{cause}; wait for one")
+            return
         self._waiting += 1
         self._waiting_bytes += length
+        self._service.unordered.add(self._guest, length)
 
         def answer(id: int | None, error: str) -> None:
             self._waiting -= 1
             self._waiting_bytes -= length
+            self._service.unordered.add(self._guest, -length)
             self.end.send(wire.Done(message.request, error, id, unknown=error == LOST))
 
         if isinstance(message, wire.ClearEvent):

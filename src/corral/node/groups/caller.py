@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final, Protocol, final
 
 from corral.api.group import LEAVE, NAME_MAX, PROCESS_DOWN, TOO_SLOW
+from corral.base.shares import Shares, guest_of
 from corral.base.time import Instant
 from corral.base.world import Connection, Timer, World
 from corral.cman.timing import Timing
@@ -14,10 +15,12 @@ from corral.group.engine import GroupEngine, GroupEvent
 from corral.group.wire import StatePart, StateTaken
 from corral.ipc import groups as wire
 from corral.ipc.end import SocketEnd, peer_of
+from corral.node.access import guarded
 from corral.node.groups.transfers import Transfers
 
 MEMBERS_MAX: Final = 100_000  # on this node
 FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays below this limit
+NODE_FLOOD_BYTES: Final = 512 << 20  # The guests of a node share this limit for the same bytes.
 SLOW_BYTES: Final = 4 << 20  # that may wait for a program before the senders of its busy groups are slowed down
 BUSY_BYTES: Final = 64 << 10  # that a group may add to these before it counts as busy
 ALL_SLOW_BYTES: Final = 32 << 20  # above this, all its groups count as busy
@@ -41,6 +44,10 @@ class CallerHost(Protocol):
     def log(self) -> Callable[[str], None]: ...
     @property
     def callers(self) -> set["GroupCaller"]: ...
+    @property
+    def memberships(self) -> Shares: ...
+    @property
+    def unconfirmed(self) -> Shares: ...
     def feed(self, *happened: GroupEvent) -> None: ...
     def add_member(self, caller: "GroupCaller", member: int) -> int | None: ...
     def group_of(self, number: int) -> str: ...
@@ -66,8 +73,10 @@ class GroupCaller:
         self._timer: Timer | None = None
         self._happened: list[GroupEvent] = []  # from the messages of one read, for one step of the engine
         self._departure = PROCESS_DOWN  # the reason that other members get when the connection breaks
-        self.end: Final = SocketEnd(
-            peer_of(connection), wire.TO_GROUPS, wire.FROM_GROUPS, self._handle, refusal=wire.Refused
+        self._guest = guest_of(connection)
+        handle = guarded(connection, self._handle, lambda _message, reason: self.end.refuse(reason))
+        self.end: Final[SocketEnd[wire.ToGroups, wire.FromGroups]] = SocketEnd(
+            peer_of(connection), wire.TO_GROUPS, wire.FROM_GROUPS, handle, refusal=wire.Refused
         )
         self.end.attach(connection, UNREAD_MAX, self._overflowed)
 
@@ -117,11 +126,15 @@ class GroupCaller:
         if message.member in self._numbers or len(message.group.encode()) > NAME_MAX:
             self.end.refuse(f"a name of 1 to {NAME_MAX} bytes and a new number are needed to join a group")
             return
+        if cause := self._service.memberships.refusal(self._guest, "members of groups"):
+            self.end.refuse(f"{cause}; leave a group first")
+            return
         number = self._service.add_member(self, message.member)
         if number is None:
             self.end.refuse(f"the programs of this node are in {MEMBERS_MAX} groups already; leave one first")
             return
         self._numbers[message.member] = number
+        self._service.memberships.add(self._guest, 1)
         if not message.receive:
             self._send_only.add(message.member)
         self._happened.append(events.Join(number, message.group, self._pid, message.state))
@@ -130,14 +143,22 @@ class GroupCaller:
         number = self._numbers.get(member)
         if number is None or self.end.reason:
             return
-        self._unconfirmed.setdefault(member, {})[batch] = len(body)
-        self._flood += len(body)
+        if cause := self._service.unconfirmed.refusal(self._guest, "bytes of unconfirmed messages", len(body)):
+            self.end.refuse(f"{cause}; wait for confirmations before sending more")
+            return
+        batches = self._unconfirmed.setdefault(member, {})
+        batches[batch] = batches.get(batch, 0) + len(body)
+        self._count(len(body))
         if self._flood > FLOOD_BYTES:
             self.end.refuse(
                 f"more than {FLOOD_BYTES} bytes are sent and not confirmed; wait for confirmations before sending more"
             )
             return
         self._happened.append(events.Send(number, batch, body, flags, target))
+
+    def _count(self, unconfirmed: int) -> None:
+        self._flood += unconfirmed
+        self._service.unconfirmed.add(self._guest, unconfirmed)
 
     # --- to the program ----------------------------------------------------------------------------------------------
 
@@ -147,13 +168,14 @@ class GroupCaller:
             if item.member in self._send_only:
                 return False
         elif isinstance(item, wire.Confirmed):
-            self._flood -= self._unconfirmed.get(item.member, {}).pop(item.batch, 0)
+            self._count(-self._unconfirmed.get(item.member, {}).pop(item.batch, 0))
         elif isinstance(item, wire.Ended):
             number = self._numbers.pop(item.member, 0)
+            self._service.memberships.add(self._guest, -bool(number))
             self._behind.discard(number)
             self._send_only.discard(item.member)
             self._backlog.pop(number, None)
-            self._flood -= sum(self._unconfirmed.pop(item.member, {}).values())  # sent while it was being removed
+            self._count(-sum(self._unconfirmed.pop(item.member, {}).values()))  # sent while it was being removed
             item = wire.Ended(item.member, self._reasons.pop(item.member, item.reason))
         self._items.append(item)
         return True

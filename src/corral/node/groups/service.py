@@ -17,6 +17,7 @@ from corral.api.group import TOO_SLOW, GroupMember
 from corral.base.engine import Received
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
+from corral.base.shares import Shares, crowded
 from corral.base.time import SECOND
 from corral.base.world import Connection, ConnectionHandler, Credentials, Timer, World
 from corral.cman.timing import Timing
@@ -27,7 +28,7 @@ from corral.group.table import seat
 from corral.group.wire import CODEC, Message, Ordered, StatePart, StateTaken
 from corral.ipc import groups as wire
 from corral.ipc.pipe import join
-from corral.node.groups.caller import MEMBERS_MAX, GroupCaller
+from corral.node.groups.caller import MEMBERS_MAX, NODE_FLOOD_BYTES, GroupCaller
 from corral.node.groups.transfers import StateTransfer, Transfers
 from corral.node.groups.watch import TICKS, StateSource
 
@@ -60,6 +61,8 @@ class GroupService:
         # By the engine's number: the caller, and the caller's own number.
         self.members: Final[dict[int, tuple[GroupCaller, int]]] = {}
         self.callers: Final[set[GroupCaller]] = set()
+        self.memberships: Final = Shares(MEMBERS_MAX)
+        self.unconfirmed: Final = Shares(NODE_FLOOD_BYTES)
         self.world: Final = world
         self.timing: Final = timing
         self.log: Final = log
@@ -177,6 +180,8 @@ class GroupService:
         caller = GroupCaller(self, connection)
         if len(self.callers) >= CALLERS_MAX:
             caller.end.refuse(f"the group service of a node has at most {CALLERS_MAX} connections; close one first")
+        elif refusal := crowded(connection, (each.connection for each in self.callers), CALLERS_MAX, "groups"):
+            caller.end.refuse(refusal)
         else:
             self.callers.add(caller)
         return caller

@@ -8,11 +8,13 @@ from corral.api.service import SERVICE_PREFIX
 from corral.base.errors import PeerError
 from corral.base.ids import MemberId, NodeIncarnation
 from corral.base.limits import SERVICE_GROUP_MAX
+from corral.base.shares import Shares, crowded, guest_of
 from corral.base.world import Connection, ConnectionHandler, Credentials, World
 from corral.ipc import pipe
 from corral.ipc import ports as wire
 from corral.ipc.end import SocketEnd, peer_of
-from corral.node.ports.members import ServiceMember, ServiceMembers
+from corral.node.access import guarded
+from corral.node.ports.members import SERVICES_MAX, ServiceMember, ServiceMembers
 from corral.port.switch import MEMBERS_MAX, Switch
 from corral.port.wire import CODEC
 
@@ -50,11 +52,14 @@ class PortService:
 
     def accept(self, connection: Connection) -> "PortCaller":
         caller = PortCaller(self, connection)
+        refusal = crowded(connection, (each.connection for each in self.callers), MEMBERS_MAX, "ports and services")
         self.callers[caller] = None
         if self.is_closed:
             caller.end.close()  # The program tries again, and may reach the next corrald.
         elif len(self.callers) > CALLERS_MAX:
             caller.end.refuse(f"the programs of this node have {MEMBERS_MAX} ports and services open; close one first")
+        elif refusal:
+            caller.end.refuse(refusal)
         return caller
 
     async def connect(self, handler: ConnectionHandler) -> Connection:
@@ -125,8 +130,10 @@ class PortCaller:
 
     def __init__(self, service: PortService, connection: Connection) -> None:
         self.connection: Final = connection
+        self._guest: Final = guest_of(connection)
+        handle = guarded(connection, self._handle, lambda _message, reason: self.end.refuse(reason))
         self.end: Final[SocketEnd[wire.ToPorts, wire.FromPorts]] = SocketEnd(
-            peer_of(connection), wire.TO_PORTS, wire.FROM_PORTS, self._handle, refusal=wire.Ended
+            peer_of(connection), wire.TO_PORTS, wire.FROM_PORTS, handle, refusal=wire.Ended
         )
         self._service: Final = service
         self._number = 0
@@ -165,7 +172,7 @@ class PortCaller:
             self.end.refuse("a connection to the port socket begins with one Open")
         elif isinstance(message, wire.Send):
             queued = service.switch.send(self._number, message.sessions, service.is_quorate(), message.body)
-            if queued > (QUEUED_MAX if service.switch.queued < NODE_QUEUED_MAX else wire.QUEUE_WINDOW // 4):
+            if queued > self._queue_limit():
                 self.end.refuse(f"{queued} bytes of this port wait for the network; send less at a time")
         elif isinstance(message, wire.Open):
             self._open(message)
@@ -181,6 +188,20 @@ class PortCaller:
         else:
             service.services.delayed(self._member, message)
 
+    def _queue_limit(self) -> int:
+        """Guests reach their lower limit first, so that they cannot fill the node's queues for an operator."""
+        queued = self._service.switch.queued
+        if self._guest is not None and queued >= NODE_QUEUED_MAX // 2:
+            return NODE_QUEUED_MAX // 4 // MEMBERS_MAX
+        return QUEUED_MAX if queued < NODE_QUEUED_MAX else wire.QUEUE_WINDOW // 4
+
+    def _service_refusal(self, name: str) -> str:
+        """Each member of a service takes room in the cluster's table of service groups, so guests have a share."""
+        users = (each._guest for each in self._service.members.values() if each._member is not None)
+        if cause := Shares(SERVICES_MAX, users).refusal(self._guest, "members of services"):
+            return f"{cause}; close one first"
+        return self._service.services.refusal(name)
+
     def _open(self, message: wire.Open) -> None:
         service, name = self._service, message.name
         is_service = name.startswith(SERVICE_PREFIX)
@@ -190,7 +211,7 @@ class PortCaller:
         if is_service and service.withheld is not None:
             self.end.close()  # The program tries again, and may reach the next corrald.
             return
-        if refusal := service.switch.refusal(name) or (service.services.refusal(name) if is_service else ""):
+        if refusal := service.switch.refusal(name) or (self._service_refusal(name) if is_service else ""):
             self.end.refuse(refusal)
             return
         credentials = self.connection.credentials

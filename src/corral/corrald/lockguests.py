@@ -1,0 +1,110 @@
+"""The limits of the lock service for guests: the names of filesystems, and the memory for locks.
+
+Invariants:
+  ACCESS-2  A lock service that has served a guest in a lockspace finishes no round of it with a mount.
+  ACCESS-3  No request of a guest ends a lock of another user.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, final
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.api.dlm import ORPHAN, Request
+from corral.base.errors import ClusterError
+from corral.base.shares import Shares
+from corral.base.world import World
+from corral.client.corrald import CorraldClient
+from corral.dlm.modes import EINVAL, ENOMEM
+from corral.dlm.space import Space
+from corral.ipc.answers import SERVICE_GROUPS
+from corral.ipc.control import SERVICE_ENDS
+from corral.node.access import LOCK_OPERATIONS
+
+MEMORY_MAX: Final = 2 << 30  # The guests of a node share these bytes for their locks.
+LOCK_BYTES: Final = 512  # A lock and its resource count this much, besides a value block for each of the two.
+CREDIT_BYTES: Final = 16 << 20  # The locks of a guest are counted again when it has requested this much.
+
+Operation = tuple[int, int, Request]
+
+
+def is_filesystem(name: str) -> str:
+    return f"lockspace {name} belongs to the filesystem of that name; choose another name"
+
+
+@final
+class FilesystemNames:
+    """The names of the mounted filesystems, and of those whose mounts this process has met in a lockspace."""
+
+    def __init__(self, world: World, socket: str) -> None:
+        self._world: Final = world
+        self._socket: Final = socket
+        self._met: Final[set[str]] = set()
+        self._mounted: set[str] = set()
+        self._asking: asyncio.Task[str] | None = None
+        self.add: Final = self._met.add
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._met or name in self._mounted
+
+    async def refresh(self) -> str:
+        """Asks corrald, because a join would pause the mounts, and those of earlier versions would not refuse it.
+        Returns the error for the client, or an empty text. Calls that come meanwhile share the answer."""
+        if self._asking is None or self._asking.done():
+            self._asking = self._world.spawn(self._ask(), "ask for the names of the filesystems")
+        return await asyncio.shield(self._asking)
+
+    async def _ask(self) -> str:
+        corrald = CorraldClient(self._world, self._socket)
+        try:
+            await corrald.open()
+            names = [group.name for group in await SERVICE_GROUPS.ask(corrald)]
+        except ClusterError:
+            return SERVICE_ENDS  # The client tries again.
+        finally:
+            corrald.close()
+        self._mounted = {name.removeprefix(FILESYSTEM_PREFIX) for name in names if name.startswith(FILESYSTEM_PREFIX)}
+        return ""
+
+
+@final
+class LockShares:
+    """Limits the memory of each guest's locks. `spaces` returns the tables of all lockspaces. A request costs only a
+    subtraction from a credit; the locks are counted when the credit is used up."""
+
+    def __init__(self, spaces: Callable[[], list[Space]]) -> None:
+        self._spaces: Final = spaces
+        self._credit: Final[dict[int, int]] = {}
+
+    def admit(
+        self, guest: int, value_size: int, operations: list[Operation]
+    ) -> tuple[list[Operation], list[tuple[int, int, int]]]:
+        """Returns the operations that the guest may begin, and the handle, cookie and status of the others."""
+        cost = _cost(value_size)
+        credit = self._credit.get(guest, 0)
+        if credit < cost * len(operations):
+            credit = min(self._room(guest), CREDIT_BYTES + cost * len(operations))
+        admitted, refused = [], []
+        for operation in operations:
+            handle, cookie, request = operation
+            is_new = request.op == "lock" and not request.flags & ORPHAN
+            if request.op not in LOCK_OPERATIONS:
+                refused.append((handle, cookie, EINVAL))
+            elif is_new and credit < cost:
+                refused.append((handle, cookie, ENOMEM))
+            else:
+                credit -= cost * is_new
+                admitted.append(operation)
+        self._credit[guest] = credit
+        return admitted, refused
+
+    def _room(self, guest: int) -> int:
+        shares = Shares(MEMORY_MAX)
+        for space in self._spaces():
+            for client, user in space.guests.items():
+                shares.add(user, space.locks.count(client) * _cost(space.value_size))
+        return shares.room(guest)
+
+
+def _cost(value_size: int) -> int:
+    return LOCK_BYTES + 2 * value_size
