@@ -66,6 +66,7 @@ nav:
       - fsspec and tooz: docs/guide/integrations.md
   - Operating:
       - Tasks: docs/guide/operating.md
+      - Security: docs/guide/security.md
       - Install:
           - Over ssh: docs/guide/install.md
           - Packages: docs/guide/packages.md

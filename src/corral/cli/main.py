@@ -94,7 +94,10 @@ class Sentences(Commands):
         except OSError as error:
             # Errors that were not expected where they occurred, such as a full disk or a directory of another user.
             where = f"{error.filename}: " if error.filename is not None else ""
-            tell(f"corral: {where}{error.strerror or error}")
+            step = "; use sudo, or run this as a user who has access" * (
+                isinstance(error, PermissionError) and os.geteuid() != 0
+            )
+            tell(f"corral: {where}{error.strerror or error}{step}")
             ctx.exit(1)
         return None
 

@@ -10,6 +10,7 @@ from corral.base.errors import ClusterError
 from corral.cli.output import print_lines
 from corral.mount import resourceagent
 from corral.mount.helpers import helpers
+from corral.real.atomic import write_file
 
 
 @click.command()
@@ -46,14 +47,11 @@ def install_mount_helper(directory: Path, agents: Path) -> None:
 
 def _replace(place: Path, text: str) -> bool:
     """Writes a program. Returns False if it is there already."""
-    new = place.with_name(f".{place.name}.new")
     try:
         if place.exists() and place.read_text() == text:
             return False
-        place.parent.mkdir(exist_ok=True)
-        new.write_text(text)
-        new.chmod(0o755)
-        os.replace(new, place)
+        place.parent.mkdir(0o755, exist_ok=True)
+        write_file(place, os.fsencode(text), 0o755)
     except OSError as error:
         raise ClusterError(f"{place} cannot be written: {error.strerror}; run this as root") from None
     return True

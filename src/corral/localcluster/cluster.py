@@ -6,7 +6,6 @@ Every wait has a bound and reports its cause.
 
 import asyncio
 import contextlib
-import shutil
 import signal
 import sys
 import time
@@ -29,6 +28,7 @@ from corral.localcluster.underlay import Underlay
 from corral.mount import processes
 from corral.mount.control import Progress
 from corral.node.config import ClusterConfig
+from corral.real.atomic import write_file
 from corral.real.procstat import fields_of
 
 READY_SECONDS: Final = 60.0
@@ -128,17 +128,17 @@ class LocalCluster:
             if not all((self.layout.pki / f"node-{node}.{kind}").exists() for kind in ("crt", "key")):
                 authority.create_node(self.layout.pki, node, replace=True)
             half = self.layout.root / f".{files.root.name}"
-            half.mkdir(exist_ok=True)
-            (half / files.new.name).touch()
+            half.mkdir(0o755, exist_ok=True)
+            (half / files.new.name).touch(0o644)
             half.rename(files.root)
 
     def set_aside(self, node: NodeId) -> Path:
         """Moves the directory and the certificate of a removed node out of the way, and returns their new place."""
         place = self.layout.removed / f"node{node}"
-        self.layout.removed.mkdir(exist_ok=True)
+        self.layout.removed.mkdir(0o755, exist_ok=True)
         if (root := self.layout.node(node).root).exists():
             root.rename(place)
-        place.mkdir(exist_ok=True)
+        place.mkdir(0o755, exist_ok=True)
         for path in self.layout.pki.glob(f"node-{node}.*"):
             path.rename(place / path.name)
         return place
@@ -351,7 +351,7 @@ class LocalCluster:
         for node in self.config.node_ids:
             for log in (self.files(node).log, self.files(node).mount_log):
                 if log.exists():
-                    shutil.copy(log, directory / f"node{node}-{log.name}")
+                    write_file(directory / f"node{node}-{log.name}", log.read_bytes(), 0o600, durable=False)
 
     def survey(self) -> LocalStatus:
         """Asks every running node for its state."""

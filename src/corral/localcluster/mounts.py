@@ -31,6 +31,7 @@ from corral.mount.control import (
     silent,
     start_mount,
 )
+from corral.real.atomic import write_file
 
 KILLS_MAX: Final = 3  # A process may start another one just before it is killed.
 
@@ -114,7 +115,7 @@ class Mounts:
                 f"the filesystem is mounted with the lock manager {before}; run `corral down --dir "
                 f"{shell_word(str(self._layout.root))}` before you choose {lock_manager}"
             )
-        self._layout.lockproto.write_text(f"{lock_manager}\n")
+        write_file(self._layout.lockproto, f"{lock_manager}\n".encode(), 0o644, durable=False)
         try:
             yield
         except ClusterError:
@@ -134,7 +135,7 @@ class Mounts:
                 return
             self.release_dead(node)
             if not self.is_mounted(node):
-                files.mount.mkdir(exist_ok=True)
+                files.mount.mkdir(0o755, exist_ok=True)
             end_left_behind(str(files.socket), files.participants, self._layout.disk, self._progress)
             start_mount(
                 str(files.socket), self._layout.disk, files.mount,

@@ -23,6 +23,7 @@ from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.mount import processes
 from corral.node.config import ClusterConfig
+from corral.real.atomic import write_file
 
 READY_SECONDS: Final = 30.0
 POLL_SECONDS: Final = 0.1
@@ -175,21 +176,19 @@ class Underlay:
         report = self._root / "report"
         pid = shlex.quote(str(self._root)) + "/node$CORRAL_NODE.pid"
         program = f"{shlex.quote(sys.executable)} -m corral.corrald.memberships.{self._kind.program}"
-        report.write_text(
-            f'#!/bin/sh\nread -r pid rest < {pid} && exec nsenter -t "$pid" --net --mount --uts {program}\n'
-        )
-        report.chmod(0o755)
+        script = f'#!/bin/sh\nread -r pid rest < {pid} && exec nsenter -t "$pid" --net --mount --uts {program}\n'
+        write_file(report, os.fsencode(script), 0o755, durable=False)
         return [str(report)]
 
     def _write_files(self) -> None:
         files = self._kind.files(self._nodes, secrets.token_hex(16))
+        self._root.mkdir(0o755, parents=True, exist_ok=True)
         for node in self._nodes:
             directory = self._root / f"node{node}"
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(0o755, exist_ok=True)
             for name, text in files.items():
-                path = directory / name
-                path.write_text(text)
-                path.chmod(0o600 if name.startswith("authkey") else 0o644)
+                mode = 0o600 if name.startswith("authkey") else 0o644
+                write_file(directory / name, text.encode(), mode, durable=False)
 
     def require_room(self, nodes: Sequence[NodeId]) -> None:
         """Raises ClusterError if one of these nodes is new, and the daemons cannot get a node while they run."""

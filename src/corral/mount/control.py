@@ -1,7 +1,7 @@
 """Mounts: one process each, which is started in the background and found again through its mount."""
 
 import contextlib
-import shutil
+import os
 import signal
 import subprocess
 import sys
@@ -24,6 +24,7 @@ from corral.mount import callers, processes, servers
 from corral.mount.options import parse
 from corral.mount.result import EndingMount
 from corral.real import scopes
+from corral.real.atomic import open_private, write_file
 
 MOUNT_SECONDS: Final = 20.0  # This is the time limit of the programs mount and umount.
 # A mount must start within this time while the cluster waits for nothing. A busy host starts it slowly.
@@ -66,8 +67,8 @@ def start_mount(
     ]  # fmt: skip
     if log.exists():  # it may have the reason why the mount before has ended; a caller may have locked this file
         with contextlib.suppress(OSError):  # a full disk must not prevent the mount
-            shutil.copyfile(log, log.with_name(f"{log.name}.1"))
-    log.write_bytes(b"")
+            write_file(log.with_name(f"{log.name}.1"), log.read_bytes(), 0o600, durable=False)
+    os.close(open_private(log, os.O_WRONLY | os.O_TRUNC))
     if mounted_at(str(mountpoint)) is None and mountpoint.is_dir() and any(mountpoint.iterdir()):
         progress(f"{mountpoint} is not empty; its files are hidden while the filesystem is mounted there")
     with callers.confirmation() as confirmation:

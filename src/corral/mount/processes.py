@@ -18,6 +18,7 @@ from typing import Final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
+from corral.real.atomic import open_private, write_file
 from corral.real.process import boot_id, start_time
 from corral.real.procstat import has_died
 from corral.real.reserve import spending
@@ -41,7 +42,7 @@ def here(_node: NodeId) -> Sequence[str]:
 def alone(path: Path) -> Iterator[None]:
     """Lets only one of several commands do the same work; the others wait and then find the result. `path` is a
     directory, or a file, which is created. Raises ClusterError."""
-    descriptor = os.open(path, os.O_RDONLY | (0 if path.is_dir() else os.O_CREAT), 0o644)
+    descriptor = os.open(path, os.O_RDONLY) if path.is_dir() else open_private(path, os.O_RDONLY)
     try:
         deadline = time.monotonic() + ALONE_SECONDS
         while True:
@@ -61,7 +62,7 @@ def alone(path: Path) -> Iterator[None]:
 
 def spawn(argv: Sequence[str], *, log: Path, pid_file: Path, stdin: int = subprocess.DEVNULL) -> ProcessId:
     """Starts a process in its own session and appends its output to `log`."""
-    with log.open("ab") as output:
+    with open(open_private(log, os.O_WRONLY | os.O_APPEND), "ab") as output:
         child = subprocess.Popen(
             list(argv),
             stdin=stdin,
@@ -70,7 +71,8 @@ def spawn(argv: Sequence[str], *, log: Path, pid_file: Path, stdin: int = subpro
             start_new_session=True,
         )
     process = ProcessId(child.pid, start_time(child.pid) or 0, boot_id())
-    spending(pid_file.parent, lambda: pid_file.write_text(f"{process.pid} {process.start} {process.boot_id}\n"))
+    line = f"{process.pid} {process.start} {process.boot_id}\n".encode()
+    spending(pid_file.parent, lambda: write_file(pid_file, line, 0o644, durable=False))
     _children[process] = child
     return process
 

@@ -12,13 +12,14 @@ from socketserver import ThreadingMixIn
 from typing import Any, Final, final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
-from prometheus_client import CollectorRegistry, make_wsgi_app, write_to_textfile
+from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from corral.base.errors import ClusterError
 from corral.monitor.metrics.families import families
 from corral.monitor.metrics.scrape import scrape
+from corral.real.atomic import write_file
 
 REQUESTS_MAX: Final = 8  # at a time; further ones are refused
 READ_MAX: Final = 64 << 10
@@ -104,7 +105,7 @@ def serve(corrald: str, host: str, port: int) -> WSGIServer:
 
 def write(corrald: str, path: str) -> None:
     try:
-        write_to_textfile(path, registry(corrald))  # by way of a temporary file in the same directory
-        Path(path).chmod(0o644)  # node_exporter runs as another user
+        # node_exporter runs as another user.
+        write_file(Path(path), generate_latest(registry(corrald)), 0o644, durable=False)
     except OSError as error:
         raise ClusterError(f"{path} cannot be written ({error.strerror or error}); name another file") from None
