@@ -20,7 +20,7 @@ import corral
 from corral.cli.main import main
 
 SECONDS = 60
-LOADED_LATE = ("encodings.ascii", "encodings.idna", "concurrent.futures.thread", "click._textwrap")
+LOADED_LATE = ("encodings.ascii", "encodings.idna", "concurrent.futures.thread", "click._textwrap", "importlib.readers")
 
 
 def load_all() -> None:

@@ -33,6 +33,7 @@ from corral.node.config import ClusterConfig, read_document
 from corral.node.revisions.secrets import masked, secrets_of
 from corral.node.revisions.tables import Table, differences, dotted, table_of
 from corral.real.clock import timestamp
+from corral.real.users import user_name
 
 HELP: Final = """\
 # Save this file and leave the editor to change the cluster. *** stands for a secret, which stays unless you replace it.
@@ -102,7 +103,7 @@ class _Cluster:
 
         new = changing.in_real_world(
             lambda world: changing.change_in(
-                world, self.socket, checked, summary, author=changing.operator(), dry_run=dry_run, always=always
+                world, self.socket, checked, summary, author=user_name(), dry_run=dry_run, always=always
             )
         )
         print_lines(*_lines(_changes(table_of(bases[-1]), table_of(new))))

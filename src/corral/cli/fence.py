@@ -2,7 +2,6 @@
 confirmation."""
 
 import asyncio
-import getpass
 import time
 
 import click
@@ -16,6 +15,7 @@ from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.ipc.answers import FENCE_CHECK, FENCING, FenceSetup, plain
 from corral.real.clock import timestamp
+from corral.real.users import user_name
 
 
 @click.group(cls=Commands)
@@ -79,7 +79,7 @@ def check(socket: str, as_json: bool) -> None:
 @click.pass_obj
 def ack(socket: str, node: str, reason: str) -> None:
     """Confirm that NODE is off. corral does not check this. A node that still runs will corrupt the shared data."""
-    operator = f"{getpass.getuser()}: {reason}" if reason else getpass.getuser()
+    operator = f"{user_name()}: {reason}" if reason else user_name()
     asyncio.run(ask(socket, "fence.ack", node=nodes.ask_for(socket, node), operator=_fitted(operator)))
     print_lines(f"node {node} counts as fenced")
 
@@ -95,7 +95,7 @@ def fence_node(socket: str, node: str, reason: str) -> None:
             socket,
             "fence.node",
             node=nodes.ask_for(socket, node),
-            reason=_fitted(f"{getpass.getuser()}: {reason or 'on request'}"),
+            reason=_fitted(f"{user_name()}: {reason or 'on request'}"),
         )
     )
     print_lines(f"node {node} will be fenced; `corral fence status` shows the progress")

@@ -3,6 +3,7 @@
 Exit status: 0 done, 1 the cluster refused or failed, 2 wrong usage, 3 wrong configuration.
 """
 
+import errno
 import os
 import sys
 from importlib import import_module
@@ -12,8 +13,9 @@ import click
 
 import corral
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.troubles import lines_of
 from corral.cli.commands import Commands
-from corral.cli.output import escaped_usage_errors, print_error, tell
+from corral.cli.output import escaped_usage_errors, tell
 from corral.real.systemd import escape_last_resorts
 
 ENGINES = "compiled engines" if corral.compiled() else "engines in pure Python"
@@ -50,6 +52,15 @@ COMMANDS: Final = {
     "watch": "corral.cli.event",
     "web": "corral.cli.web",
 }
+# The messages of the kernel and of click end so if the user lacks a right.
+DENIALS: Final = (os.strerror(errno.EACCES), os.strerror(errno.EPERM), "is not readable.", "is not writable.")
+
+
+def _refuse(first: str, *more: str) -> None:
+    """Prints an error. A denial that names no next step gets one."""
+    if first.endswith(DENIALS) and os.geteuid() != 0:
+        first = f"{first.removesuffix('.')}; use sudo, or run this as a user who has access"
+    tell(f"corral: {first}", *more)
 
 
 class Sentences(Commands):
@@ -81,11 +92,16 @@ class Sentences(Commands):
                 rest = error.ctx.command_path.removeprefix(ctx.command_path).strip()
                 error.ctx.fail(f"{error.option_name} goes before the command: corral {error.option_name} ... {rest}")
             raise
+        except click.BadParameter as error:
+            if not error.message.endswith(DENIALS):
+                raise
+            _refuse(error.message)
+            ctx.exit(1)
         except ConfigurationError as error:
-            print_error(error)
+            _refuse(*lines_of(error))
             ctx.exit(3)
         except ClusterError as error:
-            print_error(error)
+            _refuse(*lines_of(error))
             ctx.exit(1)
         except BrokenPipeError:
             # The reader of our output has ended, as `head` does, so there is nothing to report and no reader for it.
@@ -94,10 +110,7 @@ class Sentences(Commands):
         except OSError as error:
             # Errors that were not expected where they occurred, such as a full disk or a directory of another user.
             where = f"{error.filename}: " if error.filename is not None else ""
-            step = "; use sudo, or run this as a user who has access" * (
-                isinstance(error, PermissionError) and os.geteuid() != 0
-            )
-            tell(f"corral: {where}{error.strerror or error}{step}")
+            _refuse(f"{where}{error.strerror or error}")
             ctx.exit(1)
         return None
 

@@ -7,8 +7,6 @@ the simulator.
 """
 
 import asyncio
-import getpass
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Final, TypeVar
@@ -37,6 +35,7 @@ from corral.node.config import ClusterConfig, parse
 from corral.node.configtext import checked, dumps, stamped
 from corral.node.names import NodeNames
 from corral.node.revisions.tables import unstamped
+from corral.real.users import user_name
 from corral.real.world import RealWorld
 
 T = TypeVar("T")
@@ -85,16 +84,8 @@ def change(socket: str, edit: Edit, summary: str, *, dry_run: bool = False, wait
     change. After OutcomeUnknown the change may still take effect. After ChangeRefused and every other ClusterError it
     does not."""
     return in_real_world(
-        lambda world: change_in(world, socket, edit, summary, author=operator(), dry_run=dry_run, wait_s=wait_s)
+        lambda world: change_in(world, socket, edit, summary, author=user_name(), dry_run=dry_run, wait_s=wait_s)
     )
-
-
-def operator() -> str:
-    """Returns the name of the user who runs this program, or who has called sudo."""
-    try:
-        return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):
-        return f"user {os.getuid()}"
 
 
 def in_real_world(work: Callable[[World], Awaitable[T]]) -> T:

@@ -23,7 +23,7 @@ REFUSAL_MAX: Final = 2000  # characters
 _SENTENCES: Final = {
     errno.ENOTTY: "it is not on a corral filesystem, or an older corral has mounted it: mount it again, then repeat",
     errno.EBUSY: "its mount has restarted during this command; repeat it",
-    errno.EPERM: "only root may do that",
+    errno.EPERM: "only root may do that; use sudo",
 }
 
 log = logging.getLogger("corral.fuse")

@@ -19,7 +19,7 @@ _SENTENCES: Final = {
     errno.EROFS: "is mounted read-only here: repeat this on a node that may write to it",
     errno.EBUSY: "has restarted its mount during this command, which may have added some of the journals: repeat it "
     "if a further mount finds no journal",
-    errno.EPERM: "belongs to root: only root may add journals",
+    errno.EPERM: "belongs to root: only root may add journals; use sudo",
 }
 
 

@@ -409,6 +409,8 @@ def _fusermount_refusal(action: str, path: str, output: bytes) -> str:
         hint = f"; allow all users to open it with: sudo chmod 666 {DEVICE}"
     elif "ermission denied" in said or "not permitted" in said:
         hint = _confined(path)
+    elif action == "unmount" and "busy" not in said:
+        hint = "; if another user has mounted it, use sudo"
     return f"{FUSERMOUNT} could not {action} {path} ({said[:200]}){hint}"
 
 

@@ -17,7 +17,7 @@ LONGEST: Final = (1 << 64) - 1
 
 _SENTENCES: Final = {
     errno.ENOTTY: "an older corral has mounted it: mount it again, then repeat",
-    errno.EPERM: "only root may do that",
+    errno.EPERM: "only root may do that; use sudo",
     errno.EROFS: "it is mounted read-only here: repeat this on a node that may write to it",
     errno.EOPNOTSUPP: "its device does not support discard. If it is a thin LUN, enable UNMAP for it on the array",
     errno.EBUSY: "another trim is under way on this mount: wait for its end. During a freeze it waits for the thaw; "

@@ -78,7 +78,7 @@ class Redacting:
     def ask(self, what: str, **arguments: Any) -> Awaitable[Any]:
         if what != answers.NODES_ASK.what:
             return self._corrald.ask(REDACTED.what, question=what, arguments=arguments)
-        inner = {name: arguments[name] for name in ("question", "arguments")}
+        inner = {name: arguments[name] for name in ("question", "arguments") if name in arguments}
         return self._corrald.ask(what, **arguments | {"question": REDACTED.what, "arguments": inner})
 
 

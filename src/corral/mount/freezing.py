@@ -21,7 +21,7 @@ _SENTENCES: Final = {
     errno.EBUSY: "its mount has restarted during this command; repeat it",
     errno.ENOTTY: _NOT_CORRAL,
     errno.ENOTDIR: "it is not a directory: name one where the filesystem is mounted",
-    errno.EPERM: "only root may do that",
+    errno.EPERM: "only root may do that; use sudo",
     errno.ENOTCONN: "its mount has ended: mount it again, or use another node",
 }
 

@@ -72,7 +72,7 @@ async def through_any_path(unit: RealUnit, command: Callable[[str], Awaitable[T]
 
 def reason_of(path: str, error: OSError) -> str:
     if isinstance(error, PermissionError):
-        return f"only root may send commands to {path}"
+        return f"only root may send commands to {path}; use sudo"
     if isinstance(error, TimeoutError):
         return f"{path} does not answer"
     return f"{path}: {error.strerror}" if error.filename else error.strerror or str(error)

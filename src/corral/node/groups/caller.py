@@ -21,6 +21,7 @@ from corral.node.groups.transfers import Transfers
 MEMBERS_MAX: Final = 100_000  # on this node
 FLOOD_BYTES: Final = 16 << 20  # sent by a program and not yet confirmed; its library stays below this limit
 NODE_FLOOD_BYTES: Final = 512 << 20  # The guests of a node share this limit for the same bytes.
+STATES_BYTES: Final = 1 << 30  # A guest gives no part of a state while more bytes of states wait on this node.
 SLOW_BYTES: Final = 4 << 20  # that may wait for a program before the senders of its busy groups are slowed down
 BUSY_BYTES: Final = 64 << 10  # that a group may add to these before it counts as busy
 ALL_SLOW_BYTES: Final = 32 << 20  # above this, all its groups count as busy
@@ -115,7 +116,9 @@ class GroupCaller:
         if me is None:
             return
         transfers = self._service.transfers
-        if isinstance(message, wire.GiveState):
+        if isinstance(message, wire.GiveState) and self._guest is not None and transfers.waiting_bytes > STATES_BYTES:
+            self.end.refuse(f"{STATES_BYTES} bytes of states wait for new members on this node; join again later")
+        elif isinstance(message, wire.GiveState):
             transfers.part(StatePart(me, message.receiver, message.position, message.part, message.last))
         else:
             transfers.taken(StateTaken(message.donor, me, message.position, message.taken, message.whole))

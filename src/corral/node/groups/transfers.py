@@ -24,6 +24,7 @@ from corral.group.wire import StatePart, StateTaken
 from corral.node.groups.watch import TICKS, Arrivals, Progress
 
 AHEAD_BYTES: Final = 8 << 20
+PART_BYTES: Final = 256  # A waiting part counts this much besides its data.
 
 
 @final
@@ -59,6 +60,7 @@ class Transfers:
         self._send = send
         self._give = give
         self._answer = answer
+        self.waiting_bytes = 0  # of the parts of all transfers
         self._open: dict[Seat, StateTransfer] = {}  # by the receiver, which has one donor at a time
         self._stalled: defaultdict[NodeId, dict[Seat, StateTransfer]] = defaultdict(dict)  # those with parts that wait
         self._ahead: Counter[NodeId] = Counter()  # bytes sent to that node without an answer
@@ -104,6 +106,7 @@ class Transfers:
     def _end(self, transfer: StateTransfer) -> None:
         place = seat(transfer.receiver)
         del self._open[place]
+        self.waiting_bytes -= sum(len(part.part) + PART_BYTES for part in transfer.waiting)
         transfer.waiting.clear()
         self._stalled[place[0]].pop(place, None)
         self._ahead[place[0]] -= transfer.ahead
@@ -119,6 +122,7 @@ class Transfers:
             return
         transfer.progress.given(part)
         transfer.waiting.append(part)
+        self.waiting_bytes += len(part.part) + PART_BYTES
         self._stalled[place[0]][place] = transfer
         self._go_on(place[0])
 
@@ -141,6 +145,7 @@ class Transfers:
         for place, transfer in list(self._stalled[node].items()):
             while transfer.waiting and (not transfer.ahead or self._ahead[node] < AHEAD_BYTES):
                 part = transfer.waiting.popleft()
+                self.waiting_bytes -= len(part.part) + PART_BYTES
                 transfer.ahead += len(part.part)
                 self._ahead[node] += len(part.part)
                 if node == self._me:
