@@ -10,7 +10,7 @@ import types
 from collections.abc import Generator
 from typing import Any, NamedTuple
 
-from corral.api.gfs import Attributes, Caller, Changes, Dirent, Entry, LockRange, Opened
+from corral.api.gfs import ROOT, Attributes, Caller, Changes, Dirent, Entry, LockRange, Opened
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
 
@@ -129,6 +129,9 @@ class Wire:
 
     async def fsyncdir(self, ino: int, handle: int, *, data_only: bool) -> None:
         await _ask(p.FSYNCDIR, ino, "QI4x", handle, p.FSYNC_DATA_ONLY * data_only)
+
+    async def syncfs(self) -> None:
+        await _ask(p.SYNCFS, ROOT, "8x")
 
     async def releasedir(self, ino: int, handle: int) -> None:
         await _ask(p.RELEASEDIR, ino, "Q16x", handle)
