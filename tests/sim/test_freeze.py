@@ -148,7 +148,8 @@ def test_a_freeze_waits_for_the_replay_of_a_mount_that_fails_before_it_is_frozen
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
         await cluster.on(2, write(cluster.mounted[2], b"two", 2))
-        await cluster.work(2, b"synced")
+        for number in range(10):  # Their replay takes longer than node 1 needs to close its journal.
+            await cluster.work(2, b"synced %d" % number)
         cluster.disk.begin_outage(outage := Outage("n2"))
         asked = start(cluster, 1, freezing(cluster, 1))
         await cluster.sleep(SECOND // 2)

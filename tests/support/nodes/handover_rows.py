@@ -139,6 +139,7 @@ async def _files_of_node_1(cluster: MountsByHand) -> int:
     for number in range(OPERATIONS):
         await (await one.create(b"%d" % number, parent=parent)).close()
         one.fs.forget(one.ino, 1)
+    await one.do(one.fs.volume.journal.checkpoint())  # Otherwise the next commit may fill half of the journal.
     return int(parent)
 
 
@@ -227,6 +228,8 @@ def count(row: Row) -> Counts:
 
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)
+        for each in cluster.mounted.values():
+            each.volume.options.idle_commit = False  # The pause at the end is not part of the work.
         await cluster.sleep(SECOND // 10)
         work = await row(cluster)
         meter = Meter(cluster)
