@@ -87,10 +87,11 @@ FIRST = {
     "no_replay": 12,
     "no_revokes": 7,
     "replay_what_may_be_lost": 19,
-    "trust_torn_commits": 14,
+    "reuse_at_once": 3,
+    "trust_torn_commits": 23,
     "write_over_what_was_cut_off": 19,
 }
-BUSY_FIRST = {"cut_before_written": 110}
+BUSY_FIRST = {"cut_before_written": 22}
 RECORD_FIRST = {"believe_a_survivors_copy": 50, "void_all_after_a_death": 2, "write_over_an_unread_table": 9}
 
 
