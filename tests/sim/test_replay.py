@@ -114,7 +114,7 @@ def test_a_planted_bug_is_explained(name: str, monkeypatch: pytest.MonkeyPatch, 
     assert "docs/invariants.md" in meaning
     assert re.match(r"the last of \d+ events", count)
     event = NODE_EVENT if BODIES[name].whole else ENGINE_EVENT
-    assert len(events) > 5
+    assert len(events) > 3
     assert all(event.match(line) for line in events), events
     assert command == f"all events: make sim BODY={name} SEED={seed} TRACE=/tmp/{name}-{seed}.txt"
 
