@@ -344,6 +344,9 @@ class World(Protocol):
     def store(self, name: str) -> Store:
         """A named log in this process's state directory."""
 
+    def has_store(self, name: str) -> bool:
+        """Returns whether that log exists. Reading one that does not exist creates it."""
+
     async def disk(self, name: str) -> OpenedDisk:
         """Opens the image or device at path `name`."""
 

@@ -10,7 +10,17 @@ from typing import Any, Final, final
 from corral.api.group import NODE_DOWN, PROCESS_DOWN, REASONS, Departure, GroupChange, GroupMember
 from corral.base.ids import Incarnation, NodeId, NodeIncarnation
 from corral.group.change import ViewChange
-from corral.group.events import Change, Deliver, MemberEnded, SnapshotDue, StateExpected, StateMissing, ViewBegun
+from corral.group.events import (
+    RECIPES,
+    Change,
+    Deliver,
+    MemberEnded,
+    Moved,
+    SnapshotDue,
+    StateExpected,
+    StateMissing,
+    ViewBegun,
+)
 from corral.group.order import Order
 from corral.group.table import GroupMembers, Seat, same_view
 from corral.group.wire import JOINED, LEFT, MESSAGES, QUORUM, READY, SAFE, STATE, Entry, Row
@@ -158,6 +168,8 @@ class Delivery:
         it already, and sending it again would make every change expensive in a large group."""
         if self._lost:
             self._owed.add(group.name)
+        if (joined or left) and group.name.startswith(RECIPES):
+            self.out.append(Moved(group.name, joined, left))
         if group.local:
             members = () if newcomer is None else group.members()
             change = GroupChange(position, members, joined, left, quorate, transitional=bool(self._lost))

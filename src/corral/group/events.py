@@ -1,14 +1,16 @@
 """Inputs and outputs of the group engine. Messages between engines are in `wire.py`.
 
 In:  ViewInstalled, Join, Send, Leave, StateReceived, Slow; PeerUp, PeerDown (api.comm); Received (a peer's message)
-Out: ViewBegun, Deliver, Change, Confirm, MemberEnded, SnapshotDue, StateExpected, StateMissing
+Out: ViewBegun, Deliver, Change, Moved, Confirm, MemberEnded, SnapshotDue, StateExpected, StateMissing
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from corral.api.group import GroupChange, GroupMember
+from corral.api.group import Departure, GroupChange, GroupMember
 from corral.base.ids import MemberId, ViewId
 from corral.base.view import QuorumRecord
+
+RECIPES: Final = ("dict:", "jobs:")  # The names of the groups of replicated recipes begin with these.
 
 # --- in ------------------------------------------------------------------------------------------------------------
 
@@ -93,6 +95,14 @@ class Change(NamedTuple):
     receivers: tuple[int, ...]
     newcomer: int | None
     change: GroupChange
+
+
+class Moved(NamedTuple):
+    """The membership of the group of a recipe changes, whether or not it has a member at this node."""
+
+    group: str
+    joined: tuple[GroupMember, ...]
+    left: tuple[Departure, ...]
 
 
 class Confirm(NamedTuple):

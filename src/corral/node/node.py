@@ -68,6 +68,7 @@ from corral.node.events.service import EventService
 from corral.node.fencechanges import FenceChanges, names_of
 from corral.node.fencechecks import FenceChecks
 from corral.node.fencing import Fencing
+from corral.node.groups.absences import read_members
 from corral.node.groups.service import GroupService
 from corral.node.hostmounts import HostMounts
 from corral.node.keys.answer import describe_unit, without_units
@@ -220,6 +221,7 @@ class Node:
         self.config.node(self.node)  # raises if the configuration lacks this node
         # This comes first, because it takes the lock that keeps a second corrald out of this directory.
         stored = await read_state(self.world, self.roster, self._state_hangs)
+        members = await read_members(self.world, lambda sentence: self.event_log.note("group", sentence))
         has_memory = bool(stored.state.record)
         await self._earlier.end(self.config, self.paths.participants, self.paths.socket, has_memory=has_memory)
         stateful = bool(self._earlier.left_behind)
@@ -259,6 +261,7 @@ class Node:
         self.roster.agreeing = self.agreement
         self._make_claim()
         self._make_group_services()
+        self.groups.absences.restore(members)
         unit = (
             without_units if self._units is None else partial(describe_unit, self._units, self.keys, self.config.uuid)
         )
@@ -526,6 +529,7 @@ class Node:
             await self.fencing.close()
             self.network.close()
             self.comm.close()
+            await self.groups.absences.stored()
         if self.keys is not None:
             await self.keys.close()
         self.watchdog.close()

@@ -210,6 +210,9 @@ class RealWorld:
             store = self._stores[name] = RealStore(self._store_workers, self._state_directory, name)
         return store
 
+    def has_store(self, name: str) -> bool:
+        return os.path.exists(self.store(name).path)
+
     async def disk(self, name: str, *, shared: bool = False, alone: bool = False, read_only: bool = False) -> RealDisk:
         """Opens a disk. `shared`, `alone` and `read_only` have the same meaning as in `open_disk`."""
         disk = await open_disk(self._disk_workers, name, shared=shared, alone=alone, read_only=read_only)

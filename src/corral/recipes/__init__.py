@@ -12,6 +12,7 @@
     queue.py        Queue          bounded, first in first out, taken exactly once (on Register)
     ledger.py       the shared state of a recipe on a group, as pure code        (no recipe of its own)
     replica.py      one process's copy of it, which outlives its corrald         (no recipe of its own)
+    absent.py       the question for members that have lost their corrald        (no recipe of its own)
     log.py          the log of a recipe with `path=`, as blocking code           (no recipe of its own)
     stored.py       the calls of one process to that log                         (no recipe of its own)
     values.py       the encoding of values and jobs                              (no recipe of its own)

@@ -6,6 +6,8 @@ ledger, and offers it if no member has a live one.
 
   REPLICA-3  A read from the local copy is at most `max_age` old, or it raises an error.
   REPLICA-4  When the faults are over, the calls of every member return again.
+  REPLICA-10 A process begins with empty content only after `patience` for each member that has lost its corrald, and
+             that member gets ChangesLost when it is back.
 """
 
 import asyncio
@@ -16,6 +18,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext, suppress
 from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar, final
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -25,6 +28,8 @@ from corral.base.errors import ClusterError, NoQuorum, NotMember, OutcomeUnknown
 from corral.base.time import Seconds
 from corral.client.groups.group import Group
 from corral.client.groups.state import Restore, Snapshot
+from corral.ipc.absences import GROUP, Absent, Ask
+from corral.recipes.absent import ask_keepers
 from corral.recipes.ledger import (
     INVALID,
     MEMBERS_MAX,
@@ -57,8 +62,10 @@ SEATS_MAX: Final = 64  # Older memberships of this process count as missing, whi
 PAUSE_SECONDS: Final = 0.1  # before a message or a join is tried again
 JOINS_MAX: Final = 3  # that fail one after the other, before the waiting calls get their error
 LEAVE_SECONDS: Final = 10.0
+ASK_SECONDS: Final = 1.0  # between two questions for absent members
 
 log = logging.getLogger("corral.recipes")
+_opened: Final["WeakValueDictionary[int, Replica[Any]]"] = WeakValueDictionary()  # of all connections of this process
 
 
 class Joining(Protocol):
@@ -135,6 +142,7 @@ class Replica(Generic[C]):
         self._readers: dict[int, Callable[[], None]] = {}  # by the number of their Ping
         self._seats: deque[Seat] = deque(maxlen=SEATS_MAX)
         self._kept: Ledger[C] | None = None  # the newest live ledger
+        self._kept_seat: Seat = (0, 0, 0)  # at which it was live
         self._peers: set[Seat] = set()  # They may continue the kept ledger, beside its members.
         self._loss: ChangesLost | None = None  # not reported yet
         self._cause = "the first join"  # why there is no membership
@@ -156,6 +164,7 @@ class Replica(Generic[C]):
 
     async def open(self, until: float) -> None:
         self._check()
+        _opened[id(self)] = self
         self._task = self.spawn(self._run())
         self._task.add_done_callback(lambda _: self._end(self._cluster._ended or "its task was cancelled"))
         try:
@@ -429,6 +438,7 @@ class Replica(Generic[C]):
     def _keep_ledger(self) -> None:
         """Replaces the kept ledger by the present one, which has become live."""
         kept, self._kept = self._kept, self._ledger
+        self._kept_seat = self._seats[-1]
         self._peers = set()
         self._waits_for = ""
         if kept is not None and kept.books.line != self._ledger.books.line and self._loss is None:
@@ -492,15 +502,58 @@ class Replica(Generic[C]):
         if not is_best or (awaited and self._loop.time() < until):
             await self._nap(until if is_best else inf)
             return
-        if self._kept is None and not self._create:
-            self._end("no process has it open, and create=False forbids to begin empty; start a worker first")
+        try:
+            absent = await self._ask(begins=False)
+            if self._kept is None and not await self._may_begin(ledger, absent, until):
+                return
+        except (ClusterError, TimeoutError):
+            await asyncio.sleep(PAUSE_SECONDS)
             return
+        was_passed = any(each.passed and each.seat >= self._kept_seat and each.seat in self._seats for each in absent)
+        await self._adopt(group, ledger, was_passed=was_passed)
+
+    async def _ask(self, *, begins: bool) -> list[Absent]:
+        ask = Ask(self.name, self._seats[-1] if self._kept is None else None, begins)
+        return await ask_keepers(await self._cluster.group(GROUP), ask)
+
+    async def _may_begin(self, ledger: Ledger[C], absent: list[Absent], until: float) -> bool:
+        """Returns whether this process begins with empty content now. Decides REPLICA-10."""
+        if self._ledger is not ledger or ledger.best() != self._seats[-1]:
+            return False
+        back = {seat for offer in ledger.books.offers.values() for seat in offer.seats}
+        awaited = [each for each in absent if each.seat not in back and self._is_awaited(each)]
+        if awaited and self._loop.time() < until:
+            self._waits_for = f"process {awaited[0].pid} on node {awaited[0].seat[0]}, which may have the content"
+            await self._nap(min(until, self._loop.time() + ASK_SECONDS))
+            return False
+        if not self._create:
+            self._end("no process has it open, and create=False forbids to begin empty; start a member that keeps it")
+            return False
+        if awaited:
+            log.warning("%s begins empty after it has waited in vain for %s", self.name, self._waits_for)
+        if absent:
+            await self._ask(begins=True)
+        return True
+
+    def _is_awaited(self, member: Absent) -> bool:
+        if not member.awaited or member.seconds >= self._patience:
+            return False
+        if self._group is None or (member.seat[0], member.pid) != (self._group.me.node, self._group.me.pid):
+            return True
+        # It is this process, which may have closed that copy while corrald was away.
+        opened = filter(None, [reference() for reference in _opened.valuerefs()])
+        others = [each for each in opened if not each.is_ended and not each._loop.is_closed()]
+        return any(each.name == self.name and member.seat in each._seats.copy() for each in others)
+
+    async def _adopt(self, group: Group, ledger: Ledger[C], *, was_passed: bool) -> None:
+        """`was_passed`: another process has begun with empty content while this one was away."""
+        me = self._seats[-1]
         state = b"" if self._kept is None else self._kept.encoded()
         starts = range(0, len(state), PART_SIZE)
         for index, start in enumerate(starts):
             if not await self._order(group, Part(index, state[start : start + PART_SIZE])):
                 return
         if self._ledger is ledger and not ledger.is_live and ledger.best() == me:
-            doubtful = bool(ledger.missing(self._kept_peers()))
+            doubtful = was_passed or bool(ledger.missing(self._kept_peers()))
             self._peers |= self._present
             await self._order(group, Adopt(len(starts), doubtful, sorted(self._present)))

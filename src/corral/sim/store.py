@@ -40,6 +40,9 @@ class StateDirectory:
             self._files[name] = StoreFile()
         return SimStore(process, self, self._files[name], name)
 
+    def has_store(self, name: str) -> bool:
+        return name in self._files
+
     def delete(self) -> None:
         self._files = {}
 

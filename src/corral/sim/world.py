@@ -90,6 +90,9 @@ class SimWorld:
     def store(self, name: str) -> Store:
         return self._state.store(self._process, name)
 
+    def has_store(self, name: str) -> bool:
+        return self._state.has_store(name)
+
     async def disk(self, name: str) -> OpenedDisk:
         self._process.check_alive()
         device = self._disks.get(name)

@@ -5,6 +5,7 @@ from typing import get_args
 import msgspec
 import pytest
 
+from corral.ipc import absences
 from corral.recipes import jobs, ledger, log, shareddict, values
 from tests.unit.tables import Page
 
@@ -16,7 +17,16 @@ MAPS = {
 }
 PAGE = Page("replicas.md", {ledger.Seat: "seat", tuple[int, int]: "pair", **MAPS})
 TAGGED = [*get_args(ledger.Message), jobs.Put, jobs.Take, jobs.End, log.Change, log.Release]
-OTHERS = [shareddict.Store, ledger.Books, shareddict.Entries, jobs.Lists, jobs.Entry, log.Start]
+OTHERS = [
+    shareddict.Store,
+    ledger.Books,
+    shareddict.Entries,
+    jobs.Lists,
+    jobs.Entry,
+    log.Start,
+    absences.Ask,
+    absences.Absent,
+]
 
 
 @pytest.mark.parametrize("message", [*TAGGED, *OTHERS], ids=lambda message: message.__name__)

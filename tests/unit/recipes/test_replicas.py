@@ -9,6 +9,8 @@ import pytest
 import corral
 from corral.base.errors import Busy, LockLost, NotMember, OutcomeUnknown, TimedOut
 from corral.base.ids import NodeId
+from corral.base.time import SECOND
+from corral.node.groups.absences import Absences
 from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict, values
 from corral.testing.suite import eventually
 from tests.support.plants.beside import caught_by
@@ -322,6 +324,80 @@ def test_plant_calls_are_applied_again(patch: pytest.MonkeyPatch) -> None:
         enter(self, seat, hello)
 
     patch.setattr(ledger.Ledger, "_enter", _enter)
+
+
+# --- members that have lost their corrald -----------------------------------------------------------------------------
+
+
+async def lose_the_only_member(nodes: Nodes, three: Program) -> Jobs:
+    worker = await Jobs.open(three, "j")
+    await worker.put("old")
+    nodes.cut_off(3)
+    await eventually(lambda: all(nodes.services[node].absences.keeper for node in (1, 2)), "the others remember it")
+    return worker
+
+
+def test_a_newcomer_waits_for_a_member_that_has_lost_its_corrald() -> None:
+    async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        worker = await lose_the_only_member(nodes, three)
+        openings = [asyncio.create_task(Jobs.open(one, "j", create=create)) for create in (True, False)]
+
+        def waits() -> bool:
+            return any("on node 3, which may have" in each._waits_for for each in replica._opened.values())
+
+        await eventually(lambda: waits() or openings[0].done(), "the first one has asked")
+        assert not any(opening.done() for opening in openings), "REPLICA-10"
+        nodes.heal()
+        for opening in openings:
+            async with await opening as producer:
+                await producer.put("new")
+        assert await worker.length() == 3
+        await worker.close()
+        with pytest.raises(NotMember, match="create=False"):
+            await Jobs.open(one, "j", create=False)
+
+    run(story)
+
+
+def test_a_member_that_returns_too_late_is_notified_although_the_newcomer_has_left() -> None:
+    async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        worker = await lose_the_only_member(nodes, three)
+        for service in nodes.services.values():
+            for known in service.absences._absent.values():
+                known.lost_ns -= 100 * SECOND
+        with pytest.raises(NotMember, match="create=False"):
+            await Jobs.open(one, "j", create=False)
+        async with await Jobs.open(one, "j") as producer:
+            await producer.put("lost")
+        nodes.heal()
+        with pytest.raises(ChangesLost):
+            await worker.length()
+        three.stop()
+        three.start()
+        assert (await worker.take()).data == "old"
+
+    run(story)
+
+
+@caught_by("REPLICA-10", test_a_newcomer_waits_for_a_member_that_has_lost_its_corrald)
+def test_plant_absent_members_are_not_awaited(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Absences, "_may_return", lambda *_: False)
+
+
+@caught_by("REPLICA-10", test_a_member_that_returns_too_late_is_notified_although_the_newcomer_has_left)
+def test_plant_a_newcomer_begins_in_silence(patch: pytest.MonkeyPatch) -> None:
+    ask = replica.Replica._ask
+    patch.setattr(replica.Replica, "_ask", lambda self, begins: ask(self, begins=False))
+
+
+def test_a_member_that_was_killed_is_not_remembered() -> None:
+    async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        await (await Jobs.open(three, "j")).put("old")
+        three.stop()
+        await eventually(lambda: not nodes.services[1].absences._present, "it has left")
+        assert await (await Jobs.open(one, "j", patience=1000)).length() == 0
+
+    run(story)
 
 
 def test_threads_have_the_same_calls() -> None:

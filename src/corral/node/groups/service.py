@@ -28,6 +28,7 @@ from corral.group.table import seat
 from corral.group.wire import CODEC, Message, Ordered, StatePart, StateTaken
 from corral.ipc import groups as wire
 from corral.ipc.pipe import join
+from corral.node.groups.absences import Absences
 from corral.node.groups.caller import MEMBERS_MAX, NODE_FLOOD_BYTES, GroupCaller
 from corral.node.groups.transfers import StateTransfer, Transfers
 from corral.node.groups.watch import TICKS, StateSource
@@ -83,6 +84,7 @@ class GroupService:
         self._with_items: dict[GroupCaller, None] = {}
         self._peers: dict[NodeId, MemberId] = {}
         self.transfers: Final = Transfers(me.node, self._send_aside, self._state_part, self._state_taken)
+        self.absences: Final = Absences(world, self.engine, self.feed, log)
 
     def feed(self, *happened: GroupEvent) -> None:
         """Steps the engine, and sends each program its items in one message. Events that make much work wait for the
@@ -222,12 +224,17 @@ class GroupService:
     def _emitted(self, event: Any) -> None:
         if isinstance(event, events.ViewBegun):
             self.transfers.view_begun()
+            self.absences.view_begun()
             if self._view_begun is not None:
                 self._view_begun(event)
         elif isinstance(event, events.Deliver):
             own = event.sender.number if event.batch else 0
             for number in event.receivers:
                 self._give(number, _own_delivered if number == own else _delivered, event)
+            if self.absences.keeper and self.absences.keeper in event.receivers:
+                self.absences.asked(event)
+        elif isinstance(event, events.Moved):
+            self.absences.moved(event)
         elif isinstance(event, events.Change):
             for departure in event.change.left:
                 self.transfers.close(seat(departure.member))
