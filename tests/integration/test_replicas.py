@@ -93,11 +93,14 @@ async def story(directory: Path, sockets: list[Path]) -> None:
         dicts = [await stack.enter_async_context(await SharedDict.open(each, "d")) for each in clusters]
         queues = [await stack.enter_async_context(await Jobs.open(each, "j")) for each in clusters]
         await dicts[0].set("count", 0)
+        alone = await stack.enter_async_context(await Jobs.open(clusters[0], "alone"))
+        await alone.put("old")
         async with asyncio.TaskGroup() as tasks:
             users = [*(tasks.create_task(add(each)) for each in dicts), tasks.create_task(produce(queues[0]))]
             workers = [tasks.create_task(work(each)) for each in queues]
             for what, *numbers in (("stop", 1), ("restart", 2), ("stop", 3), ("kill", 1), ("stop", 1, 2, 3)):
                 await progress()
+                may_join = hold_back(alone) if len(numbers) == 3 else asyncio.Event()
                 await node(what, *numbers)
                 if what != "restart":
                     await node("start", *numbers)
@@ -111,17 +114,12 @@ async def story(directory: Path, sockets: list[Path]) -> None:
         assert (sorted(done), await queues[1].length()) == (put, 0)
 
         # The only member is slower than a newcomer on its own node, after every corrald has started again.
-        worker = await stack.enter_async_context(await Jobs.open(clusters[0], "alone"))
-        await worker.put("old")
-        may_join = hold_back(worker)
-        await node("stop", 1, 2, 3)
-        await node("start", 1, 2, 3)
-        opening = asyncio.create_task(Jobs.open(clusters[0], "alone"))
+        opening = asyncio.create_task(Jobs.open(clusters[0], "alone", patience=300))
         await until(lambda: opening.done() or any_waits())
         may_join.set()
         async with await opening as producer:
             await producer.put("new")
-        assert await worker.length() == 2, "REPLICA-10"
+        assert await alone.length() == 2, "REPLICA-10"
 
 
 def hold_back(jobs: Any) -> asyncio.Event:

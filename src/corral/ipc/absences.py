@@ -14,17 +14,18 @@ Seat = tuple[int, int, int]  # node, incarnation and number of a member
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """`newcomer`: the seat of the sender in that group, if it has never had the content. `begins`: it begins with empty
-    content now."""
+    """`newcomer`: the seat of the sender in that group, if it has never had the content. `passes`: the content goes on
+    without the absent members. `begins`: it begins empty now, so they are not awaited any more."""
 
     group: str
     newcomer: Seat | None
+    passes: bool
     begins: bool
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):
-    """A member that has lost its corrald `seconds` ago. `awaited`: it may come back. `passed`: another process has
-    begun with empty content since. The answer to an Ask is an array of these."""
+    """A member that has lost its corrald `seconds` ago. `awaited`: it may come back. `passed`: the content has gone
+    on without it. The answer to an Ask is an array of these."""
 
     seat: Seat
     pid: int

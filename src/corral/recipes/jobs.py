@@ -399,7 +399,7 @@ class Jobs:
 
     async def close(self) -> None:
         """Gives up this copy, and frees the jobs that are not done. Without `path`, the queue ends with its
-        last copy."""
+        last copy, so the last member waits as in `SharedDict.close`."""
         await self._replica.close()
 
     async def __aenter__(self) -> Self:

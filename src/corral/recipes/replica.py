@@ -8,6 +8,7 @@ ledger, and offers it if no member has a live one.
   REPLICA-4  When the faults are over, the calls of every member return again.
   REPLICA-10 A process begins with empty content only after `patience` for each member that has lost its corrald, and
              that member gets ChangesLost when it is back.
+  REPLICA-11 The last member that closes keeps the content for `patience` for a member that has lost its corrald.
 """
 
 import asyncio
@@ -144,6 +145,8 @@ class Replica(Generic[C]):
         self._kept: Ledger[C] | None = None  # the newest live ledger
         self._kept_seat: Seat = (0, 0, 0)  # at which it was live
         self._peers: set[Seat] = set()  # They may continue the kept ledger, beside its members.
+        self._closers: set[Seat] = set()  # These peers have closed the recipe, so they do not continue it.
+        self._gave_late = False  # It has given its state while it was closing, which the others do not expect.
         self._loss: ChangesLost | None = None  # not reported yet
         self._cause = "the first join"  # why there is no membership
         self._failed_joins = 0
@@ -178,20 +181,48 @@ class Replica(Generic[C]):
         return self._cluster._spawn(work, self.name)
 
     async def close(self) -> None:
-        """Leaves the group, after new members have the state that they are getting from this one. It does nothing in
-        the child of a fork."""
+        """Leaves the group, after new members have the state that they are getting from this one, and after
+        `_hand_over`. It does nothing in the child of a fork."""
         if os.getpid() != self._pid:
             return
         try:
-            if not self.is_ended and self._group is not None:
+            if not self.is_ended and (group := self._group) is not None:
                 self._ended = "it is closed"
+                self.wakeup.notify()
+                if self.is_member:
+                    with suppress(TimeoutError, ClusterError):
+                        await self._hand_over(group)
                 with suppress(TimeoutError, ClusterError):
                     async with asyncio.timeout(LEAVE_SECONDS):
-                        await self._group.leave()
+                        await group.leave()
+                if self._gave_late:
+                    with suppress(TimeoutError, ClusterError):
+                        async with asyncio.timeout(LEAVE_SECONDS):
+                            await self._ask(passes=True)
         finally:
             self._end("it is closed")
         if self._task is not None:
             await asyncio.wait([self._task])
+
+    async def _hand_over(self, group: Group) -> None:
+        """Keeps the content in the group while this is its last member and an absent one may come back. Decides
+        REPLICA-11."""
+        until = self._loop.time() + self._patience
+        async with asyncio.timeout(LEAVE_SECONDS):
+            # If several members close together, the last of these messages leaves no member in the ledger.
+            while self.is_member and not await self._order(group, Sweep([self._seats[-1]])):
+                pass
+
+        def is_last() -> bool:
+            return self._group is group and self._present.isdisjoint(self._ledger.books.members)
+
+        async with asyncio.timeout_at(None if until == inf else until):
+            while is_last():
+                with suppress(TimeoutError):
+                    if not any(map(self._is_awaited, await self._ask())):
+                        return
+                if is_last():
+                    await self._nap(self._loop.time() + ASK_SECONDS)
 
     def _end(self, reason: str) -> None:
         self._ended = self._ended or reason
@@ -419,6 +450,7 @@ class Replica(Generic[C]):
             self._keep_ledger()
         elif isinstance(message, Sweep) and was_live:
             self._peers -= set(message.gone) - self._present
+            self._closers = (self._closers | {sender}.intersection(message.gone)) & self._peers
         elif isinstance(message, Ping) and sender == me and self.is_member and message.number in self._readers:
             self._readers[message.number]()
         if not isinstance(message, Call | Ping):
@@ -426,6 +458,7 @@ class Replica(Generic[C]):
         return True
 
     def _snapshot(self) -> bytes:
+        self._gave_late = bool(self._ended)
         return self._ledger.encoded()
 
     async def _restore(self, parts: AsyncIterator[bytes]) -> None:
@@ -486,7 +519,7 @@ class Replica(Generic[C]):
         return Hello(self.client, self._called, version, list(self._seats), sorted(self._kept_peers()))
 
     def _kept_peers(self) -> set[Seat]:
-        return set() if self._kept is None else self._peers | self._kept.seats
+        return set() if self._kept is None else (self._peers - self._closers) | self._kept.seats
 
     async def _recover(self, group: Group) -> None:
         """Gives the kept ledger to the group if it is the best offer, once no better one is expected."""
@@ -503,7 +536,7 @@ class Replica(Generic[C]):
             await self._nap(until if is_best else inf)
             return
         try:
-            absent = await self._ask(begins=False)
+            absent = await self._ask()
             if self._kept is None and not await self._may_begin(ledger, absent, until):
                 return
         except (ClusterError, TimeoutError):
@@ -512,8 +545,8 @@ class Replica(Generic[C]):
         was_passed = any(each.passed and each.seat >= self._kept_seat and each.seat in self._seats for each in absent)
         await self._adopt(group, ledger, was_passed=was_passed)
 
-    async def _ask(self, *, begins: bool) -> list[Absent]:
-        ask = Ask(self.name, self._seats[-1] if self._kept is None else None, begins)
+    async def _ask(self, *, passes: bool = False, begins: bool = False) -> list[Absent]:
+        ask = Ask(self.name, self._seats[-1] if self._kept is None else None, passes, begins)
         return await ask_keepers(await self._cluster.group(GROUP), ask)
 
     async def _may_begin(self, ledger: Ledger[C], absent: list[Absent], until: float) -> bool:
@@ -532,7 +565,7 @@ class Replica(Generic[C]):
         if awaited:
             log.warning("%s begins empty after it has waited in vain for %s", self.name, self._waits_for)
         if absent:
-            await self._ask(begins=True)
+            await self._ask(passes=True, begins=True)
         return True
 
     def _is_awaited(self, member: Absent) -> bool:
@@ -546,7 +579,7 @@ class Replica(Generic[C]):
         return any(each.name == self.name and member.seat in each._seats.copy() for each in others)
 
     async def _adopt(self, group: Group, ledger: Ledger[C], *, was_passed: bool) -> None:
-        """`was_passed`: another process has begun with empty content while this one was away."""
+        """`was_passed`: the content has gone on while this process was away."""
         me = self._seats[-1]
         state = b"" if self._kept is None else self._kept.encoded()
         starts = range(0, len(state), PART_SIZE)

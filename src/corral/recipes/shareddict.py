@@ -166,7 +166,8 @@ class SharedDict:
         return result == CHANGED
 
     async def close(self) -> None:
-        """Gives up this copy. Without `path`, the content ends with the last one."""
+        """Gives up this copy. Without `path`, the content ends with the last one. So the last member first waits,
+        for at most `patience`, for a member that has lost its corrald."""
         await self._replica.close()
 
     async def __aenter__(self) -> Self:

@@ -329,7 +329,7 @@ def test_plant_calls_are_applied_again(patch: pytest.MonkeyPatch) -> None:
 # --- members that have lost their corrald -----------------------------------------------------------------------------
 
 
-async def lose_the_only_member(nodes: Nodes, three: Program) -> Jobs:
+async def lose_a_worker(nodes: Nodes, three: Program) -> Jobs:
     worker = await Jobs.open(three, "j")
     await worker.put("old")
     nodes.cut_off(3)
@@ -339,7 +339,7 @@ async def lose_the_only_member(nodes: Nodes, three: Program) -> Jobs:
 
 def test_a_newcomer_waits_for_a_member_that_has_lost_its_corrald() -> None:
     async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
-        worker = await lose_the_only_member(nodes, three)
+        worker = await lose_a_worker(nodes, three)
         openings = [asyncio.create_task(Jobs.open(one, "j", create=create)) for create in (True, False)]
 
         def waits() -> bool:
@@ -361,7 +361,7 @@ def test_a_newcomer_waits_for_a_member_that_has_lost_its_corrald() -> None:
 
 def test_a_member_that_returns_too_late_is_notified_although_the_newcomer_has_left() -> None:
     async def story(nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
-        worker = await lose_the_only_member(nodes, three)
+        worker = await lose_a_worker(nodes, three)
         for service in nodes.services.values():
             for known in service.absences._absent.values():
                 known.lost_ns -= 100 * SECOND
@@ -387,7 +387,61 @@ def test_plant_absent_members_are_not_awaited(patch: pytest.MonkeyPatch) -> None
 @caught_by("REPLICA-10", test_a_member_that_returns_too_late_is_notified_although_the_newcomer_has_left)
 def test_plant_a_newcomer_begins_in_silence(patch: pytest.MonkeyPatch) -> None:
     ask = replica.Replica._ask
-    patch.setattr(replica.Replica, "_ask", lambda self, begins: ask(self, begins=False))
+    patch.setattr(replica.Replica, "_ask", lambda self, **_: ask(self))
+
+
+def test_the_last_member_that_closes_waits_for_one_that_has_lost_its_corrald() -> None:
+    async def story(nodes: Nodes, one: Program, two: Program, three: Program) -> None:
+        producers = [await Jobs.open(program, "j") for program in (one, two)]
+        worker = await lose_a_worker(nodes, three)
+        for producer in producers:
+            await producer.put("new")
+        _, waiting = await asyncio.wait([asyncio.create_task(each.close()) for each in producers], timeout=0.3)
+        assert waiting, "REPLICA-11"
+        nodes.heal()
+        await asyncio.wait(waiting)
+        assert await worker.length() == 3
+
+    run(story)
+
+
+@caught_by("REPLICA-11", test_the_last_member_that_closes_waits_for_one_that_has_lost_its_corrald)
+def test_plant_the_last_member_leaves_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(replica.Replica, "_hand_over", lambda *_: asyncio.sleep(0))
+
+
+def test_a_member_that_has_closed_is_not_awaited_although_its_departure_was_missed() -> None:
+    async def story(_nodes: Nodes, one: Program, _two: Program, three: Program) -> None:
+        worker, producer = await Jobs.open(three, "j"), await Jobs.open(one, "j")
+        await producer.put("a")
+        closing = asyncio.create_task(producer.close())
+        while members(worker) > 1:
+            await worker._replica.wakeup.wait()
+        three.stop()
+        await closing
+        three.start()
+        assert await worker.length(timeout=20) == 1
+
+    run(story)
+
+
+def test_a_loss_is_reported_if_the_heir_of_a_closing_member_is_killed() -> None:
+    async def story(nodes: Nodes, one: Program, two: Program, three: Program) -> None:
+        producer = await Jobs.open(one, "j")
+        worker = await lose_a_worker(nodes, three)
+        worker._replica._closers.add(producer._replica._seats[-1])  # as if it had just seen the Sweep below
+        worker._replica._kept.books.members.pop(producer._replica._seats[-1])
+        closing = asyncio.create_task(producer.close())
+        await eventually(lambda: not producer._replica.is_member, "it is the last member")
+        await (await Jobs.open(two, "j")).put("lost")
+        await closing
+        two.stop()
+        await eventually(lambda: not nodes.services[1].absences._present, "both have left")
+        nodes.heal()
+        with pytest.raises(ChangesLost):
+            await worker.length(timeout=20)
+
+    run(story)
 
 
 def test_a_member_that_was_killed_is_not_remembered() -> None:

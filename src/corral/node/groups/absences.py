@@ -140,9 +140,9 @@ class Absences:
         if sender is not None and len(sender.queue) < ANSWERS_MAX:
             target = event.sender.node, event.sender.number
             self._feed(events.Send(self.keeper, 0, encode([encode(answer)]), target=target))
-        if ask.begins and absent:
+        if ask.passes and absent:
             for each in absent:
-                each.awaited, each.passed = False, True
+                each.awaited, each.passed = each.awaited and not ask.begins, True
             self._changed()
 
     def _may_return(self, known: Known) -> bool:
