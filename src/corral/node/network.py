@@ -21,7 +21,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.base.view import View
-from corral.base.world import Timer, World
+from corral.base.world import DEFAULT_TRANSPORT, Timer, World
 from corral.comm.contact import Contact, Route
 from corral.comm.links import DOWN, UP, LinkChanged, LinkChosen, LinkMonitor, LinkPlan, Ping
 from corral.comm.wire import FEATURE_LINKS
@@ -319,7 +319,10 @@ class NodeNetwork:
 
     @property
     def bound_hosts(self) -> list[str]:
-        """The hosts of the open listeners. A name with one address is replaced by that address."""
+        """The hosts of the open listeners. A name with one address is replaced by that address. Another transport
+        has none, because its addresses need not belong to an interface."""
+        if self._transport.provider != DEFAULT_TRANSPORT:
+            return []
         listeners = self._comm.listeners
         return [host_of(listeners.reached_at(address)) for address in listeners.addresses]
 
