@@ -24,7 +24,7 @@ def test_the_kernel_identifies_both_ends(tmp_path: Path) -> None:
         await bench.world().local.listen(path, acceptor)
         handler = Recorder()
         connection = await bench.world().local.connect(path, handler)
-        me = (os.getpid(), os.getuid(), os.getgid())
+        me = (os.getpid(), os.getuid(), os.getgid(), False)
         assert connection.credentials == me
         assert acceptor.connections[0].credentials == me
         assert connection.node is None

@@ -22,12 +22,12 @@ from corral.corrald import lockguests, lockservice
 from corral.dlm.modes import EAGAIN, ENOMEM, EPERM
 from corral.dlm.recovery import Recovery
 from corral.dlm.space import Space
+from corral.gfs.inodetable import InodeTable
 from corral.ipc.answers import FILE_USES, NODES_ASK
 from corral.node import control
 from corral.node.events import service as events
 from corral.node.groups import service as groups
 from corral.node.ports import service as ports
-from corral.participant.mountanswers import MountAnswers
 from corral.sim import harness
 from corral.sim.machine import Machine
 from corral.sim.simulation import Simulation
@@ -329,6 +329,9 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
             lower = await filesystem.mkdir(upper.ino, b"below", 0o755, CALLER)
             return (await filesystem.mknod(lower.ino, b"file", 0o100600, 0, CALLER)).ino
 
+        async def lose_pages(inode: Any) -> None:
+            filesystem.content.lost_pages.add(inode, OSError("the quota is full"))
+
         async def paths(user: int, node: NodeId) -> list[str]:
             program = await cluster.connect(user, node)
             if node == 1:
@@ -346,6 +349,11 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
             assert await paths(ROOT_USER, node) == [f"/{name.decode()}/below/file" for name, _ in directories]
         logged = [answers.name_lock(b"%8x%16x" % (2, filesystem.volume.kernel.number_of(file))) for file in files]
         assert ["/below/file" in text for text in logged] == [True, False, False], "ACCESS-6"
+        lost = filesystem.content.lost_pages
+        for file, text in zip(files, logged, strict=True):
+            inode = filesystem.volume.inodes.by_number[filesystem.volume.kernel.number_of(file)]
+            await cluster.on(1, lose_pages(inode))
+            assert text.endswith(lost.file), "ACCESS-6 in health"
         cluster.oracle.nodes[1].control.guest_questions.viewers = frozenset({WEB})
         assert await paths(WEB, 1) == await paths(ROOT_USER, 1)
 
@@ -354,4 +362,4 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
 
 @caught_by("ACCESS-6", test_a_guest_sees_only_the_paths_that_every_user_can_list)
 def test_plant_every_directory_is_listable(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(MountAnswers, "_is_listable", lambda _self, _ino: True)
+    patch.setattr(InodeTable, "is_listable", lambda _self, _ino: True)

@@ -15,6 +15,7 @@ from corral.gfs.restart.state import KnownFile
 
 INODES_MAX: Final = 20_000  # above this number, an inode stays only while it is in use
 DEPTH_MAX: Final = 64  # directories in a path
+LISTABLE: Final = 0o055  # The group and all others may read and enter a directory with these bits.
 SHED_STEP: Final = 4  # inodes examined for each new one above INODES_MAX
 
 
@@ -105,6 +106,24 @@ class InodeTable:
             ino, name = inode.view.last_name
             names.append(name)
         return b"/" + b"/".join(reversed(names))
+
+    def has_public_path(self, ino: int) -> bool:
+        """Returns whether every user could find the path of this file by listing directories (ACCESS-6)."""
+        inode = self._find(self._kernel.number_of(ino))
+        if inode is None or inode.view.last_name is None:
+            return ino == ROOT
+        return self.is_listable(inode.view.last_name[0])
+
+    def is_listable(self, ino: int) -> bool:
+        """Returns whether every user may list this directory and all above it. An ACL may exclude a user."""
+        for _ in range(DEPTH_MAX):
+            inode = self._find(self._kernel.number_of(ino))
+            if inode is None or inode.mode & LISTABLE != LISTABLE or inode.flags & fmt.ACCESS_ACL:
+                return False
+            if ino == ROOT or inode.view.last_name is None:
+                return ino == ROOT
+            ino = inode.view.last_name[0]
+        return False
 
     def add_new(self, number: int, formal: int) -> Inode:
         """The object for a file that is being created, whatever the block contained before."""

@@ -11,13 +11,11 @@ from typing import Annotated, Any, Final, final
 
 import msgspec
 
-from corral.api.gfs import ROOT, FileUse, FileWait, WaitingRequest
+from corral.api.gfs import FileUse, FileWait, WaitingRequest
 from corral.api.locknames import inode_of, name_file, name_glock
 from corral.base.errors import ClusterError
 from corral.base.text import shortened
-from corral.gfs.disk.format import ACCESS_ACL
 from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.inodetable import DEPTH_MAX
 from corral.gfs.locking.glock import INODE, PLOCK, SYNCING, Glock
 from corral.ipc.answers import plain
 from corral.ipc.freezes import Freeze
@@ -26,7 +24,6 @@ from corral.participant.freezefollower import FreezeFollower
 from corral.participant.recordwaits import RecordWaits
 
 PATH_MAX: Final = 1024  # characters of a path in an answer
-LISTABLE: Final = 0o055  # The group and all others may read and enter a directory with these bits.
 
 Inodes = Annotated[list[int], msgspec.Meta(max_length=LISTED_MAX)]
 
@@ -128,7 +125,7 @@ class MountAnswers:
         if not all(paths.values()):
             for node in {request.node for request in self.requests()}:
                 parent = table.by_number.get(self._volume.kernel.number_of(node))
-                if parent is None or parent.directory is None or (public and not self._is_listable(node)):
+                if parent is None or parent.directory is None or (public and not table.is_listable(node)):
                     continue
                 for name, found in parent.directory.seen.items():
                     if paths.get(found.number) == b"":
@@ -137,24 +134,8 @@ class MountAnswers:
         return {inode: shortened(_text(path), PATH_MAX) for inode, path in paths.items() if path}
 
     def _path_of(self, ino: int, *, public: bool) -> bytes:
-        path = self._volume.inodes.path_of(ino)
-        return b"" if public and ino != ROOT and not self._is_listable(self._parent_of(ino)) else path
-
-    def _parent_of(self, ino: int) -> int:
-        """Returns the directory in which the kernel has found a file last, or 0."""
-        inode = self._volume.inodes.by_number.get(self._volume.kernel.number_of(ino))
-        return 0 if inode is None or inode.view.last_name is None else inode.view.last_name[0]
-
-    def _is_listable(self, ino: int) -> bool:
-        """Returns whether every user may list this directory and all above it. An ACL may exclude a user."""
-        for _ in range(DEPTH_MAX):
-            inode = self._volume.inodes.by_number.get(self._volume.kernel.number_of(ino))
-            if inode is None or inode.mode & LISTABLE != LISTABLE or inode.flags & ACCESS_ACL:
-                return False
-            if ino == ROOT:
-                return True
-            ino = self._parent_of(ino)
-        return False
+        table = self._volume.inodes
+        return table.path_of(ino) if not public or table.has_public_path(ino) else b""
 
     def _uses(self, limit: int, *, public: bool) -> list[FileUse]:
         uses = self.file_uses(limit)

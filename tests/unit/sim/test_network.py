@@ -383,8 +383,8 @@ def test_local_streams_carry_credentials_and_see_the_death_of_the_server() -> No
         there = accepting.handlers[0]
         assert there.messages == [b"hello"]
         assert there.connection is not None
-        assert there.connection.credentials == (client.pid, 8, 8)
-        assert connection.credentials == (server.pid, 7, 7)
+        assert there.connection.credentials == (client.pid, 8, 8, True)
+        assert connection.credentials == (server.pid, 7, 7, False)
         assert connection.node is None
         server.kill()
         await asyncio.sleep(0.1)

@@ -39,11 +39,13 @@ class LostPages:
         volume = self._volume
         if volume.withdrawn is not None:
             return  # The failure of the whole mount is reported instead.
-        path = volume.inodes.path_of(volume.kernel.ino_of(inode.number)).decode(errors="replace")
-        self.file, self.reason = name_file(inode.number, path, numbered=True), error.strerror or str(error)
+        ino = volume.kernel.ino_of(inode.number)
+        named = name_file(inode.number, volume.inodes.path_of(ino).decode(errors="replace"), numbered=True)
+        self.file = named if volume.inodes.has_public_path(ino) else name_file(inode.number)  # Guests can read health.
+        self.reason = error.strerror or str(error)
         is_new = self.count_files() < FILES_MAX and inode.formal not in self._files
         self._until = volume.world.now() + REMEMBERED
         if is_new:
             self._files.add(inode.formal)
             if volume.options.pages_lost is not None:
-                volume.options.pages_lost(self.file, self.reason)
+                volume.options.pages_lost(named, self.reason)
