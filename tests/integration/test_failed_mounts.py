@@ -16,7 +16,7 @@ from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
-ATTEMPTS = 8
+ATTEMPTS = 4
 
 
 @pytest.fixture(scope="module")
@@ -166,7 +166,8 @@ def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
 
 
 def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
-    """A change can become durable at any moment, so each attempt is judged by what it has lost."""
+    """A periodic commit can come between the change and the crash, so there are several attempts."""
+    cluster.remount(1, "noidlecommit")
     other = cluster.puppet(2)
     for attempt in range(ATTEMPTS):
         script, earlier = cluster.puppet(1, "setsid"), cluster.puppet(1, "setsid")
