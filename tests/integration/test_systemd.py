@@ -1,5 +1,6 @@
 """corrald under a service manager: a test takes the place of systemd and of the journal."""
 
+import asyncio
 import os
 import signal
 import socket
@@ -9,11 +10,13 @@ import time
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from corral.base.time import SECOND
+from corral.corrald.reporting import report
 from corral.deploy.changing import change
 from corral.localcluster.layout import Layout, make
 
@@ -97,6 +100,16 @@ def test_the_limits_of_the_unit_follow_a_change_of_recover(manager: Manager, sta
     manager.wait_for("WATCHDOG_USEC=131000000")
     process.terminate()
     manager.wait_for("EXTEND_TIMEOUT_USEC=414000000")
+
+
+def test_a_restart_that_waits_shows_the_cause_and_extends_the_limit(manager: Manager, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    node = SimpleNamespace(world=SimpleNamespace(now=int), config=SimpleNamespace(recover_ns=9 * SECOND), view=None)
+    restart = SimpleNamespace(waits_for="node 2 restarts first", is_under_way=True)
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(report(node, restart, None), 0.01))  # type: ignore[arg-type]
+    manager.wait_for("STATUS=the restart waits: node 2 restarts first")
+    manager.wait_for("EXTEND_TIMEOUT_USEC=210000000")
 
 
 def test_the_first_node_of_a_cluster_does_not_wait_for_a_quorum(manager: Manager, start) -> None:

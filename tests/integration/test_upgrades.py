@@ -11,6 +11,7 @@ import sys
 import time
 import zipfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
@@ -170,6 +171,15 @@ def test_systemctl_keeps_the_mount_of_a_program_with_an_open_file(cluster: Clust
     assert cluster.state("beta", "corrald") == cluster.state("beta", "srv-data.mount") == "active"
     assert cluster.groups("beta") == {"srv-data.mount"}
     assert cluster.below("beta") == ""
+
+
+def test_a_restart_on_all_hosts_at_once_hurts_no_program(cluster: Cluster) -> None:
+    before = {name: cluster.incarnation(name) for name in NAMES}
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: cluster.run(name, "systemctl restart corrald"), NAMES))
+    cluster.goes_on(*NAMES)
+    assert all(cluster.incarnation(name) > before[name] for name in NAMES)
+    cluster.wait_healthy()
 
 
 def test_a_restart_leaves_a_service_running_that_declares_the_mount(cluster: Cluster) -> None:

@@ -49,7 +49,7 @@ class HandOver:
 
     async def _check(self, *, queues: bool) -> object:
         if queues:
-            self._restarting.turn.queue()
+            await self._restarting.turn.queue()
         if self._called_off is not None:
             delay: Delay | None = Delay("its last hand-over is not over yet")
         elif (delay := await self._restarting.check()) is None and self._session.runs_command:

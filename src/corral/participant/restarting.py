@@ -93,11 +93,12 @@ class Restarting:
             raise
 
     async def _take_turn(self) -> None:
+        self.step = "its turn"
         while True:
-            self.turn.queue()
-            if (delay := self.turn.delay()) is None:
+            await self.turn.queue()
+            if (delay := self.turn.delay()) is None and self.turn.is_granted:
                 return self.turn.begin()
-            self.step = f"its turn ({delay.sentence.partition(';')[0]})"
+            self.step = "its turn" if delay is None else f"its turn ({delay.sentence.partition(';')[0]})"
             await self._world.sleep_until(self._world.now() + POLL)
 
     def _call_off(self, grace: int) -> None:

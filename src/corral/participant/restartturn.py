@@ -6,6 +6,7 @@ its turn when it holds that lock and the restart before it is over.
   RESTART-23  The mounts of a filesystem hand over one after the other, and the wait for that harms no program.
 """
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, final
@@ -20,6 +21,7 @@ from corral.participant.freezefollower import FreezeFollower
 from corral.participant.gracekeeper import GraceKeeper
 
 TURN: Final = b"restart turn"
+GRANT_S: Final = 0.5
 
 
 @final
@@ -41,17 +43,24 @@ class Turn:
         self._follower: Final = follower
         self._may_act: Final = may_act
         self._handle = 0
-        self._is_granted = False
+        self.is_granted = False
 
-    def queue(self) -> None:
-        """Takes a place in the queue, unless this mount has one. Raises ClusterError if the lockspace is lost."""
-        if not self._handle:
-            (self._handle,) = self._backend.submit([Request("lock", TURN, EX, NODLCKWT)], self._completed)
+    async def queue(self) -> None:
+        """Takes a place in the queue, unless this mount has one. It waits a moment for the grant, so that `delay` does
+        not report a queue that is empty. Raises ClusterError if the lockspace is lost."""
+        if self._handle:
+            return
+        answered = self._filesystem.volume.world.future()
 
-    def _completed(self, handle: int, completion: Completion) -> None:
-        if handle == self._handle:
-            self._is_granted = not completion.status
-            self._handle *= self._is_granted  # After a refusal, the next call of `queue` asks again.
+        def completed(handle: int, completion: Completion) -> None:
+            if handle == self._handle and completion.status:
+                self._handle = 0  # The next call asks again.
+            elif handle == self._handle:
+                self.is_granted = True
+            answered.set_result(None)
+
+        (self._handle,) = self._backend.submit([Request("lock", TURN, EX, NODLCKWT)], completed)
+        await asyncio.wait((answered,), timeout=GRANT_S)
 
     def delay(self) -> Delay | None:
         """Returns why the hand-over cannot begin now. A mount that has not queued ignores the queue."""
@@ -63,7 +72,7 @@ class Turn:
             return Delay("its filesystem waits for a recovery; see `corral status`")
         if self._filesystem.pausing.is_frozen or not self._follower.is_idle:
             return Delay("its filesystem is frozen; wait for the thaw, or run `corral gfs thaw`")
-        if self._handle and not self._is_granted:
+        if self._handle and not self.is_granted:
             return Delay("the mount of another node restarts first", True)
         if self.is_settling or self._filesystem.volume.graces.kept:
             return Delay("its last restart is not over yet", True)
@@ -75,7 +84,7 @@ class Turn:
 
     def leave(self) -> None:
         """Gives up the turn, or the place in the queue."""
-        handle, self._handle, self._is_granted = self._handle, 0, False
+        handle, self._handle, self.is_granted = self._handle, 0, False
         self._follower.hold_off(on=False)
         if handle:
             with suppress(ClusterError):  # The lockspace is lost, and the lock with it.

@@ -475,6 +475,7 @@ async def call_off(cluster: RestartCluster) -> None:
     number, second = rng.sample(cluster.numbers, 2)
     point, server = cluster.points[number], cluster.points[number].kernel.server
     service, limit_s = server.hand_over_service, server.hand_over_service.limit_s
+    volume = server.native.filesystem.volume
 
     def freeze() -> None:
         other = cluster.points[second].kernel.server
@@ -487,6 +488,8 @@ async def call_off(cluster: RestartCluster) -> None:
             await service(BEGIN, {OUTCOME: True})
         except ClusterError:
             cluster.count("called off")
+            if volume.is_leaving or not volume.locks.table.grants_inodes:
+                raise Violation("RESTART-22 the mount is still paused after its hand-over was called off") from None
 
     for last in (False, False, False, False, True):
         point.stalls = not last
@@ -507,7 +510,7 @@ async def restart_all(cluster: RestartCluster) -> None:
     before = {number: point.kernel.server for number, point in cluster.points.items()}
 
     def delay(point: MountPoint) -> None:
-        point.starts_from = cluster.sim.now + RECOVER * 3 // 4
+        point.starts_from = point.world.now() + RECOVER // 2
 
     for number, (corrald, restart) in cluster.restarts.items():
         cluster.points[number].at_step["handed over"] = partial(delay, cluster.points[number])

@@ -97,6 +97,6 @@ PLANTS = (
     Plant(new_files_get_known_node_ids, ("FUSE-14",), restarts.faults, 1),
     Plant(the_backlog_is_refused, ("SIM-21",), restarts.calm),
     Plant(kept_files_stay, ("SIM-22",), restarts.calm, 1),
-    Plant(a_call_off_leaves_the_pause, ("SIM-4",), restarts.called_off),
+    Plant(a_call_off_leaves_the_pause, ("RESTART-22",), restarts.called_off),
     Plant(the_queue_is_no_reason_to_wait, ("RESTART-23",), restarts.together),
 )
