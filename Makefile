@@ -92,7 +92,7 @@ stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and 
 	$(BIN)/pytest tests/integration/test_stories.py tests/integration/test_partitions.py
 
 packages: $(STAMP)  ## build the wheels and the Debian package that tests install, unless dist/tested has them for these sources
-	$(BIN)/python -m tests.support.packages
+	$(BIN)/python -m tests.support.builds
 
 test-compiled: $(STAMP)  ## the whole test suite, or TESTS="tests/unit/...", against the wheel, whose engines are compiled
 	$(BIN)/python -m tests.compiled $(TESTS)

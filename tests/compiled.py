@@ -14,7 +14,7 @@ from pathlib import Path
 
 import corral_build
 
-from tests.support import packages
+from tests.support import builds
 
 ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
@@ -34,7 +34,7 @@ def build(directory: Path) -> Path:
     """The wheel of these sources, unpacked."""
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     unpacked = directory / "site"
-    subprocess.run([*pip, "install", "--no-deps", "--target", str(unpacked), str(packages.wheel())], check=True)
+    subprocess.run([*pip, "install", "--no-deps", "--target", str(unpacked), str(builds.wheel())], check=True)
     return unpacked
 
 

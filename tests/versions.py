@@ -12,7 +12,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-from tests.support import packages
+from tests.support import builds
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -48,7 +48,7 @@ def test(python: Path, versions: list[str], arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory:
         subprocess.run([python, "-m", "venv", directory], check=True)
         new = f"{directory}/bin/python"
-        corral = f"{packages.wheel(pure=True)}[dev]"
+        corral = f"{builds.wheel(pure=True)}[dev]"
         subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", corral, *versions], check=True)
         return subprocess.run(
             [new, "-m", "pytest", "-n", "2", "-p", "no:cacheprovider", *arguments], cwd=ROOT

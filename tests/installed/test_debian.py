@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import packages
+from tests.support import builds
 
 SECONDS = 1800  # a busy machine compiles the engines for minutes
 # What users have on a machine, so that removing corral can be compared with the state before it came.
@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.xdist_group("debian"),
     pytest.mark.timeout(SECONDS),
-    pytest.mark.skipif(not packages.can_build_debian(), reason=f"needs {', '.join(packages.DEBIAN_TOOLS)}"),
+    pytest.mark.skipif(not builds.can_build_debian(), reason=f"needs {', '.join(builds.DEBIAN_TOOLS)}"),
 ]
 
 
@@ -66,7 +66,7 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def package() -> Path:
-    return packages.debian()
+    return builds.debian()
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from zipfile import ZipFile
 import corral_build
 import pytest
 
-from tests.support import packages
+from tests.support import builds
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # A test may have to compile the wheel.
 
@@ -55,7 +55,7 @@ def test_from_a_git_url(tmp_path: Path) -> None:
 @pytest.mark.xdist_group("compiled")
 def test_from_a_wheel(tmp_path: Path) -> None:
     compiled = corral_build.may_compile()
-    check(install(tmp_path, packages.wheel()), tmp_path, compiled=compiled)
+    check(install(tmp_path, builds.wheel()), tmp_path, compiled=compiled)
     if not compiled:
         pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
 
@@ -93,7 +93,7 @@ def test_as_a_program_with_an_environment_of_its_own(tmp_path: Path, tool: str, 
         variable: str(tmp_path / variable)
         for variable in ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR", "UV_CACHE_DIR")
     }
-    run(install(tmp_path, tool) / tool, *command, packages.wheel(pure=True), cwd=tmp_path, **places)
+    run(install(tmp_path, tool) / tool, *command, builds.wheel(pure=True), cwd=tmp_path, **places)
     (corral,) = (place / "corral" for place in tmp_path.glob("*_BIN_DIR"))
     run(corral, "up", "--nodes", "1", "--dir", tmp_path / "cluster", cwd=tmp_path)
     run(corral, "down", "--dir", tmp_path / "cluster", cwd=tmp_path)
