@@ -3,7 +3,7 @@
 A value has a *plain* form, which is ordinary MessagePack and which earlier versions read. If that form loses a type,
 the value also has an *exact* form. Decoding calls only the constructors in `KINDS`, so data never names code.
 
-  REPLICA-6  A value comes back equal and with the same types, or it is refused when it is stored.
+  REPLICA-6  A value of the supported types comes back equal and with the same types.
 """
 
 import os
@@ -49,6 +49,10 @@ class Kind(NamedTuple):
     make: Callable[..., Any]
 
 
+class _Unsupported(Exception):
+    """A value has no exact form."""
+
+
 def _items(mapping: Any) -> Iterator[Any]:
     return chain.from_iterable(mapping.items())
 
@@ -64,13 +68,13 @@ def _in_order(members: Iterable[Any]) -> list[Any]:
 
 def _defaultdict(value: defaultdict[Any, Any]) -> Iterable[Any]:
     if value.default_factory not in FACTORIES:
-        raise TypeError("the function of this defaultdict is not supported")
+        raise _Unsupported
     return FACTORIES.index(value.default_factory), *_items(value)
 
 
 def _zone(zone: ZoneInfo) -> Iterable[Any]:
     if zone.key is None:
-        raise TypeError("a ZoneInfo without a key is not supported")
+        raise _Unsupported
     return (zone.key,)
 
 
@@ -124,11 +128,7 @@ TAGS: Final = {kind.type: tag for tag, kind in enumerate(KINDS)}
 def packed(value: object, argument: str) -> Packed:
     """Encodes a value of the program. Raises TypeError and OutOfRange, a ValueError. Decides REPLICA-6."""
     try:
-        if _is_plain(value):
-            forms = Packed(encode(value))
-        else:
-            exact = encode(_exact(value))  # first, because it refuses unknown types
-            forms = Packed(encode(_plain(value)), exact)
+        forms = _forms(value)
         decode(forms.plain)
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
         cause = "it contains itself, or is nested too deeply" if isinstance(error, RecursionError) else error
@@ -139,6 +139,15 @@ def packed(value: object, argument: str) -> Packed:
     if (size := max(map(len, forms))) > VALUE_MAX:
         raise OutOfRange(f"{argument} has at most {VALUE_MAX} bytes, not {size}; keep large data in a file")
     return forms
+
+
+def _forms(value: object) -> Packed:
+    """A value with a class of the program, such as a dataclass, has only the plain form, as in earlier versions."""
+    if not _is_plain(value):
+        with suppress(_Unsupported):
+            exact = encode(_exact(value))
+            return Packed(encode(_plain(value)), exact)
+    return Packed(encode(value))
 
 
 def unpacked(plain: bytes, exact: bytes) -> Any:
@@ -166,7 +175,7 @@ def _exact(value: Any) -> Any:
         return value
     tag = TAGS.get(type(value))
     if tag is None:
-        raise TypeError(f"the type {type(value).__qualname__} is not supported")
+        raise _Unsupported
     return [tag, *map(_exact, KINDS[tag].parts(value))]
 
 

@@ -69,15 +69,16 @@ def test_earlier_versions_get_the_bytes_that_they_made_themselves() -> None:
     assert [packed(value, "value").plain for value in KNOWN] == list(map(msgspec.msgpack.encode, KNOWN))
 
 
+def test_the_classes_of_a_program_are_converted_as_earlier_versions_did() -> None:
+    given = [{"a": Point(1)}, enum.Enum("Colour", "RED").RED, HTTPStatus.OK, Packed(b""), defaultdict(lambda: 1, a=2)]
+    assert [unpacked(*packed(value, "job")) for value in given] == [{"a": {"x": 1}}, 1, 200, [b"", b""], {"a": 2}]
+
+
 def test_other_values_are_refused_with_their_type() -> None:
     loop: list[Any] = []
     loop.append(loop)
     cases = [
-        ({"a": Point(1)}, "Point"),
-        (enum.Enum("Colour", "RED").RED, "Colour"),
-        (HTTPStatus.OK, "HTTPStatus"),
-        (Packed(b""), "Packed"),
-        (defaultdict(lambda: 1), "defaultdict"),
+        ({"a": object()}, "object"),
         (len, "builtin_function"),
         ("\ud800", "surrogates"),
         (loop, "contains itself"),
