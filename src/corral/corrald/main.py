@@ -39,6 +39,7 @@ from corral.corrald.records import RecordReader
 from corral.corrald.remounting import Remounting
 from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, report
 from corral.corrald.room import StateRoom
+from corral.corrald.stuckmounts import abort_stuck
 from corral.ipc.condition import Installation
 from corral.node.config import ClusterConfig, load
 from corral.node.earlier import StateNotKept
@@ -182,6 +183,7 @@ async def serve(
 ) -> NodeExit:
     """Runs one incarnation after another, until one ends for good. With `again`, the installed version is to follow."""
     world.spawn(keep_alive(), "the watchdog of systemd")
+    world.spawn(abort_stuck(Path(paths.participants)), "abort the mounts that cannot end")
     files = RealHostFiles()
     units = RealUnits()
     machine = RealMachine(Path(f"{paths.socket}.watchdog"))

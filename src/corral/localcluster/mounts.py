@@ -83,12 +83,13 @@ class Mounts:
     def kill(self, node: NodeId) -> None:
         """Kills all processes of the node's mount, as a power failure does. The dead mount stays in the mount table."""
         for _ in range(KILLS_MAX):
-            if not (chosen := self.processes(node)):
-                return
-            for process in chosen:
+            for process in (chosen := self.processes(node)):
                 processes.send(process, signal.SIGKILL)
+            # A thread may wait in the kernel for its own process, also for one that was killed before this call.
             if (mounted := mounted_at(str(self._layout.node(node).mount))) is not None:
-                abort_connection(mounted)  # Otherwise a thread may wait in the kernel for its own process.
+                abort_connection(mounted)
+            if not chosen:
+                return
             processes.wait_gone(chosen, processes.END_SECONDS)
 
     def were_there(self, node: NodeId) -> bool:
