@@ -3,6 +3,8 @@
 It is a separate process, so that heavy use of locks cannot delay a heartbeat. Clients connect to its Unix socket. Each
 lockspace that a client opens is joined here once and shared by all clients. A client that disconnects loses its locks
 at once, without a round. `lockguests.py` has the rules for clients that are not operators.
+
+  RESTART-25  A planned end of this process takes no lock from a client that unlocks within the time for finishing.
 """
 
 import argparse
@@ -14,14 +16,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
-from corral.api.dlm import IV, Completion, LockWaits, Request
+from corral.api.dlm import IV, Completion, LockWaits
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
 from corral.base.ids import NAME_MAX
 from corral.base.shares import Shares, crowded, guest_of
 from corral.base.text import printable
-from corral.base.time import from_seconds
+from corral.base.time import MILLISECOND, SECOND, Instant, from_seconds
 from corral.base.world import Connection, Timer, World
-from corral.corrald.lockguests import FilesystemNames, LockShares, is_filesystem
+from corral.corrald.lockguests import FilesystemNames, LockShares, Operation, is_filesystem
 from corral.dlm.events import UNAWAITED
 from corral.dlm.modes import EINVAL
 from corral.ipc.control import (
@@ -64,6 +66,8 @@ UNREAD_MAX: Final = 16 << 20  # bytes that a client may leave unread for longer 
 UNREAD_HARD: Final = 128 << 20  # at any time
 READING_S: Final = 5.0
 RELEASE_TIMEOUT_S: Final = 10.0  # for programs that do not react to a forced release
+FINISHING_NS: Final = 2 * SECOND  # Before a planned end, clients may keep their locks so long.
+LOOK_NS: Final = 20 * MILLISECOND
 
 log = logging.getLogger("corral.locks")
 
@@ -88,6 +92,7 @@ class HostedLockspace:
         # Dlm client number -> (connection, the connection's number for the space).
         self.users: dict[int, tuple[Client, int]] = {}
         self.releasing = False  # this node leaves, so requests of clients are ignored
+        self.dismissed: set[int] | None = None  # While clients may finish, these have received SpaceGone.
         self._unused: Final = asyncio.Event()
 
     async def _open(self, leaving: "asyncio.Future[None] | None") -> str:
@@ -107,6 +112,23 @@ class HostedLockspace:
         self.native.client_gone(user)
         if not self.users:
             self._unused.set()
+
+    async def let_clients_finish(self, world: World, deadline: Instant) -> None:
+        """Returns when no client holds a lock, or at the deadline. A thread cannot be stopped in the middle of its
+        work, so it would otherwise go on beside the next holder (RESTART-25)."""
+        self.dismissed = set()
+        while [user for user in sorted(self.users) if not self.dismiss_if_idle(user)] and world.now() < deadline:
+            await world.sleep_until(world.now() + LOOK_NS)
+
+    def dismiss_if_idle(self, user: int) -> bool:
+        """Ends the service for a client that holds no lock, so that it gets no further one. Returns whether it has
+        ended."""
+        assert self.dismissed is not None
+        if user not in self.dismissed and not self.native.engine.holds(user):
+            self.dismissed.add(user)
+            client, number = self.users[user]
+            client.send(SpaceGone(number, SERVICE_ENDS))
+        return user in self.dismissed
 
     async def evict_clients(self, reason: str) -> None:
         """Notifies all clients that the lockspace is gone. A client that still holds locks considers them valid until
@@ -324,12 +346,20 @@ class Client:
         space, user = found
         if space.releasing:
             return  # the client has not received SpaceGone yet
-        native, number, operations = space.native, message.space, message.requests
+        if space.dismissed is None:
+            self._begin(space, user, message.space, message.requests)
+            return
+        for operation in message.requests:  # A loop sends its unlock and its next request together.
+            if user in space.users and not space.dismiss_if_idle(user):
+                self._begin(space, user, message.space, [operation])
+
+    def _begin(self, space: HostedLockspace, user: int, number: int, operations: list[Operation]) -> None:
+        native = space.native
         if self.guest is not None:
             operations, refused = self._service.lock_shares.admit(self.guest, space.value_size, operations)
             self._fail(number, refused)
         # From the first request that cannot complete at once, because the order is kept.
-        waiting: list[tuple[int, int, Request]] = []
+        waiting: list[Operation] = []
         try:
             for operation in operations:
                 handle, cookie, request = operation
@@ -514,12 +544,17 @@ class LockService:
     async def end(self) -> None:
         """Leaves all lockspaces in good order, so that the other members keep the value blocks mastered here."""
         self._ending = True
-        await asyncio.gather(*(self._leave(space) for _, space in sorted(self.spaces.items())))
+        # corrald waits half of `recover` for this process.
+        deadline = self.world.now() + min(FINISHING_NS, self.participant.identity.recover_ns // 4)
+        await asyncio.gather(*(self._leave(space, deadline) for _, space in sorted(self.spaces.items())))
         if self.leaving:
             await asyncio.wait(self.leaving.values())
 
-    async def _leave(self, space: HostedLockspace) -> None:
-        if await asyncio.shield(space.opening) or space.releasing:
+    async def _leave(self, space: HostedLockspace, deadline: Instant) -> None:
+        if await asyncio.shield(space.opening):
+            return
+        await space.let_clients_finish(self.world, deadline)
+        if space.releasing:
             return
         await space.evict_clients(SERVICE_ENDS)
         with suppress(ClusterError):

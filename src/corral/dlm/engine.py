@@ -25,6 +25,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, final
 
 from corral.api.dlm import (
+    NL,
     VALUE_SIZE,
 )
 from corral.base.engine import Ready, Received, Tick
@@ -57,7 +58,7 @@ from corral.dlm.events import (
 from corral.dlm.operations import LEAVING, LOST, RECOVERING, RUNNING, STOPPED, Operations
 from corral.dlm.orphans import Orphans
 from corral.dlm.queries import Queries
-from corral.dlm.recovery import DONE, STAGE_NAMES, Recovery
+from corral.dlm.recovery import DONE, STAGE_NAMES, UNLOCK, Recovery
 from corral.dlm.requests import Requests
 from corral.dlm.resource import EMPTY, Effects, Resource
 from corral.dlm.space import FROZEN_MAX, TOSS_NS, LockspaceCounters
@@ -276,6 +277,14 @@ class LockspaceEngine:
     def uses(self, client: int) -> bool:
         """True if the client has locks or has requested some."""
         return bool(self.space.locks.of(client))
+
+    def holds(self, client: int) -> bool:
+        """True if the client has a lock above NL that it has not begun to unlock."""
+        for page in self.space.locks.pages_of(client):
+            for lock in page.values():
+                if lock.granted > NL and lock.pending != UNLOCK:
+                    return True
+        return False
 
     # --- time --------------------------------------------------------------------------------------------------------
 

@@ -88,8 +88,12 @@ class LockTable:
         pages = [self._pages[number] for number in sorted(self._clients.get(client, ()))]
         return [lock for page in pages for _, lock in sorted(page.items())]
 
+    def pages_of(self, client: int) -> list[dict[int, LockEntry]]:
+        """A client's locks, in no defined order and without a copy."""
+        return [self._pages[number] for number in self._clients.get(client, ())]
+
     def count(self, client: int) -> int:
-        return sum([len(self._pages[number]) for number in self._clients.get(client, ())])
+        return sum([len(page) for page in self.pages_of(client)])
 
     def in_order(self) -> list[LockEntry]:
         """All locks, sorted by address."""

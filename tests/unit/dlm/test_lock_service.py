@@ -38,6 +38,7 @@ class Space:
         self.submitted = []
         self.gone = []
         self.releasing = False
+        self.dismissed = None
 
     def done(self):
         return True
