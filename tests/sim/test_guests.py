@@ -1,6 +1,7 @@
 """Users without root share three simulated nodes with mounts and with the programs of root."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from corral.api.dlm import EX, NOQUEUE, ORPHAN, PERSISTENT, Request
+from corral.api.dlm import EX, NOQUEUE, ORPHAN, PERSISTENT, QUERY_ALL, QUERY_QUEUES, Request
 from corral.api.gfs import ROOT, FileUse
 from corral.base import shares
 from corral.base.errors import Busy, ClusterError, LockLost
@@ -20,6 +21,7 @@ from corral.cman import group_table
 from corral.cman.coordinator import RecoveryCoordinator
 from corral.corrald import lockguests, lockservice
 from corral.dlm.modes import EAGAIN, ENOMEM, EPERM
+from corral.dlm.queries import Queries
 from corral.dlm.recovery import Recovery
 from corral.dlm.space import Space
 from corral.gfs.inodetable import InodeTable
@@ -363,3 +365,52 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
 @caught_by("ACCESS-6", test_a_guest_sees_only_the_paths_that_every_user_can_list)
 def test_plant_every_directory_is_listable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(InodeTable, "is_listable", lambda _self, _ino: True)
+
+
+async def flood_with_queries(cluster: Shared, count: int) -> tuple[list[int], int]:
+    """A guest of each node sends queries, and then a lock. Returns all statuses of the guest on node 1, and the most
+    queries that one engine has begun in one step or has had under way."""
+    root, *guests = [await cluster.space(user, node) for user, node in ((ROOT_USER, 2), (WEB, 1), (WEB, 2))]
+    held, most = await root.lock("crowded", EX), 0
+    begin, stepping = Queries.begin, Counter()
+
+    def counted(queries: Queries, now: int, *request: Any) -> int:
+        nonlocal most
+        stepping[queries] += 1
+        asyncio.get_running_loop().call_soon(stepping.subtract, [queries])
+        most = max(most, stepping[queries], len(queries._queries) + 1)
+        return begin(queries, now, *request)
+
+    requests = [Request("query", b"crowded", flags=QUERY_ALL | QUERY_QUEUES)] * count + [
+        Request("lock", b"last", EX, NOQUEUE)
+    ]
+    statuses: list[list[int]] = [[], []]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Queries, "begin", counted)
+        for guest, found in zip(guests, statuses, strict=True):
+            guest.submit(requests, lambda _handle, completion, found=found: found.append(completion.status))
+        await cluster.until(lambda: all(len(found) == len(requests) for found in statuses), "the answers")
+    assert held.valid
+    assert sorted(found.pop() for found in statuses) == [EAGAIN, 0]
+    return statuses[0], most
+
+
+def test_the_queries_of_guests_run_one_at_a_time() -> None:
+    async def body(cluster: Shared) -> None:
+        assert await flood_with_queries(cluster, 50) == ([0] * 50, 1), "ACCESS-7"
+
+    run(body)
+
+
+@caught_by("ACCESS-7", test_the_queries_of_guests_run_one_at_a_time)
+def test_plant_queries_are_not_paced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lockguests.QueryQueue, "add", lambda queue, operations: queue._begin(operations))
+
+
+def test_a_full_queue_refuses_the_queries_and_keeps_the_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lockguests, "QUEUED_MAX", 10)
+
+    async def body(cluster: Shared) -> None:
+        assert await flood_with_queries(cluster, 50) == ([ENOMEM] * 50, 0)
+
+    run(body)

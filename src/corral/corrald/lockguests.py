@@ -1,11 +1,13 @@
-"""The limits of the lock service for guests: the names of filesystems, and the memory for locks.
+"""The limits of the lock service for guests: the names of filesystems, the memory for locks, and the time for queries.
 
 Invariants:
   ACCESS-2  A lock service that has served a guest in a lockspace finishes no round of it with a mount.
   ACCESS-3  No request of a guest ends a lock of another user.
+  ACCESS-7  The guests of a node have one query at a time in a lockspace, and other work goes on between two of them.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
@@ -13,6 +15,7 @@ from corral.api.cman import FILESYSTEM_PREFIX
 from corral.api.dlm import ORPHAN, Request
 from corral.base.errors import ClusterError
 from corral.base.shares import Shares
+from corral.base.time import MILLISECOND
 from corral.base.world import World
 from corral.client.corrald import CorraldClient
 from corral.dlm.modes import EINVAL, ENOMEM
@@ -24,6 +27,8 @@ from corral.node.access import LOCK_OPERATIONS
 MEMORY_MAX: Final = 2 << 30  # The guests of a node share these bytes for their locks.
 LOCK_BYTES: Final = 512  # A lock and its resource count this much, besides a value block for each of the two.
 CREDIT_BYTES: Final = 16 << 20  # The locks of a guest are counted again when it has requested this much.
+QUEUED_MAX: Final = 16384  # So many requests of one client can wait behind its queries.
+LOOK_NS: Final = MILLISECOND
 
 Operation = tuple[int, int, Request]
 
@@ -104,6 +109,62 @@ class LockShares:
             for client, user in space.guests.items():
                 shares.add(user, space.locks.count(client) * _cost(space.value_size))
         return shares.room(guest)
+
+
+@final
+class QueryQueue:
+    """Paces the queries of one guest in one lockspace. A query examines all locks of its resource, on any node, so
+    many of them at once could stall a lock service until corrald ends it with all its locks (ACCESS-7).
+
+    All guests of the lockspace share `turn`. `begin` carries requests out, `refuse` fails them with ENOMEM, and
+    `is_asking` returns whether a query has no answer yet."""
+
+    def __init__(
+        self,
+        world: World,
+        turn: asyncio.Lock,
+        begin: Callable[[list[Operation]], None],
+        refuse: Callable[[list[Operation]], None],
+        is_asking: Callable[[], bool],
+    ) -> None:
+        self._world: Final = world
+        self._turn: Final = turn
+        self._begin: Final = begin
+        self._refuse: Final = refuse
+        self._is_asking: Final = is_asking
+        self._waiting: Final[deque[Operation]] = deque()  # The first is a query. The others keep their order.
+        self._working: asyncio.Task[None] | None = None
+
+    def add(self, operations: list[Operation]) -> None:
+        self._waiting.extend(operations)
+        self._begin_others()
+        if len(self._waiting) > QUEUED_MAX:
+            self.refuse_queries()
+        if self._waiting and (self._working is None or self._working.done()):
+            self._working = self._world.spawn(self._work(), "the queries of a guest")
+
+    def refuse_queries(self) -> None:
+        """Empties the queue. The requests behind the queries still take effect, because they may write values."""
+        waiting = list(self._waiting)
+        self._waiting.clear()
+        self._refuse([each for each in waiting if each[2].op == "query"])
+        self._begin([each for each in waiting if each[2].op != "query"])
+
+    def _begin_others(self) -> None:
+        others = []
+        while self._waiting and self._waiting[0][2].op != "query":
+            others.append(self._waiting.popleft())
+        self._begin(others)
+
+    async def _work(self) -> None:
+        while self._waiting:
+            async with self._turn:
+                if self._waiting:
+                    self._begin([self._waiting.popleft()])
+                    self._begin_others()
+                await asyncio.sleep(0)
+                while self._is_asking():
+                    await self._world.sleep_until(self._world.now() + LOOK_NS)
 
 
 def _cost(value_size: int) -> int:

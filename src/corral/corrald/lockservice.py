@@ -23,9 +23,9 @@ from corral.base.shares import Shares, crowded, guest_of
 from corral.base.text import printable
 from corral.base.time import MILLISECOND, SECOND, Instant, from_seconds
 from corral.base.world import Connection, Timer, World
-from corral.corrald.lockguests import FilesystemNames, LockShares, Operation, is_filesystem
+from corral.corrald.lockguests import FilesystemNames, LockShares, Operation, QueryQueue, is_filesystem
 from corral.dlm.events import UNAWAITED
-from corral.dlm.modes import EINVAL
+from corral.dlm.modes import EINVAL, ENOMEM
 from corral.ipc.control import (
     FROM_LOCK_SERVICE,
     LOCK_SERVICE,
@@ -93,6 +93,7 @@ class HostedLockspace:
         self.users: dict[int, tuple[Client, int]] = {}
         self.releasing = False  # this node leaves, so requests of clients are ignored
         self.dismissed: set[int] | None = None  # While clients may finish, these have received SpaceGone.
+        self.query_turn: Final = asyncio.Lock()
         self._unused: Final = asyncio.Event()
 
     async def _open(self, leaving: "asyncio.Future[None] | None") -> str:
@@ -204,6 +205,7 @@ class Client:
         self._reading: Timer | None = None  # while it has much to read
         self._expelled = False
         self._checked: set[int] = set()  # The names of these lockspaces of a guest are being checked.
+        self._queues: dict[int, QueryQueue] = {}  # A guest has one for each lockspace in which it has made a query.
         self.guest: Final = guest_of(connection)
         handle = guarded(connection, self._handle, self._deny)
         self._end = SocketEnd(
@@ -343,17 +345,31 @@ class Client:
         if found is None or not found[0].opening.done() or len(message.requests) > BATCH_MAX:
             self._expel("it sent too many requests at once, or one for a lockspace that it has not opened")
             return
-        space, user = found
-        if space.releasing:
-            return  # the client has not received SpaceGone yet
-        if space.dismissed is None:
-            self._begin(space, user, message.space, message.requests)
-            return
-        for operation in message.requests:  # A loop sends its unlock and its next request together.
-            if user in space.users and not space.dismiss_if_idle(user):
-                self._begin(space, user, message.space, [operation])
+        (space, user), number, operations = found, message.space, message.requests
+        if self.guest is not None and number not in self._queues and any(each[2].op == "query" for each in operations):
+            self._queues[number] = QueryQueue(
+                self._service.world,
+                space.query_turn,
+                partial(self._begin, space, user, number),
+                lambda queries: self._fail(number, [(handle, cookie, ENOMEM) for handle, cookie, _ in queries]),
+                partial(space.native.engine.is_asking, user),
+            )
+        if number in self._queues:
+            self._queues[number].add(operations)
+        else:
+            self._begin(space, user, number, operations)
 
     def _begin(self, space: HostedLockspace, user: int, number: int, operations: list[Operation]) -> None:
+        if space.releasing or user not in space.users or not operations:
+            return  # the client has not received SpaceGone yet
+        if space.dismissed is None:
+            self._carry_out(space, user, number, operations)
+            return
+        for operation in operations:  # A loop sends its unlock and its next request together.
+            if not space.dismiss_if_idle(user):
+                self._carry_out(space, user, number, [operation])
+
+    def _carry_out(self, space: HostedLockspace, user: int, number: int, operations: list[Operation]) -> None:
         native = space.native
         if self.guest is not None:
             operations, refused = self._service.lock_shares.admit(self.guest, space.value_size, operations)
@@ -373,13 +389,19 @@ class Client:
         except ClusterError as error:
             self.send(SpaceGone(number, str(error)))
 
+    def _end_queue(self, number: int) -> None:
+        if (queue := self._queues.pop(number, None)) is not None:
+            queue.refuse_queries()
+
     def _close_space(self, number: int) -> None:
+        self._end_queue(number)
         found = self._spaces.pop(number, None)
         if found is not None:
             space, user = found
             space.leave(user)
 
     async def _release(self, number: int, force: int) -> None:
+        self._end_queue(number)
         found = self._spaces.get(number)
         if found is None or not found[0].opening.done():
             self.send(Released(number, "this connection has no such lockspace open"))

@@ -278,6 +278,10 @@ class LockspaceEngine:
         """True if the client has locks or has requested some."""
         return bool(self.space.locks.of(client))
 
+    def is_asking(self, client: int) -> bool:
+        """True if a query of the client has no answer yet."""
+        return self._queries.is_asking(client)
+
     def holds(self, client: int) -> bool:
         """True if the client has a lock above NL that it has not begun to unlock."""
         for page in self.space.locks.pages_of(client):

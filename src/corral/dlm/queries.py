@@ -411,6 +411,9 @@ class Queries:
         waits = LockWaits(query.handle, query.name, query.mode, now - query.since, blockers, query.others)
         self._operations.give(now, Waiting(query.client, query.cookie, waits))
 
+    def is_asking(self, client: int) -> bool:
+        return client in [query.client for query in self._queries.values()]
+
     def client_gone(self, client: int) -> None:
         for number in [number for number, query in self._queries.items() if query.client == client]:
             del self._queries[number]

@@ -33,7 +33,7 @@ class Space:
     def __init__(self, size=0):
         self.native = self
         self.opening = self
-        self.users = {}
+        self.users = {USER: None}
         self.size = size
         self.submitted = []
         self.gone = []
