@@ -96,7 +96,8 @@ def test_values_at_the_ends_of_their_ranges_end_no_mount(opcode: int) -> None:
                 body = (*body, name or next(names))
         in_directory = tail not in (p.NO_TAIL, p.DATA) or opcode in (p.OPENDIR, p.READDIR, p.READDIRPLUS)
         try:
-            m.run(handler(ROOT if in_directory else m.ino("file"), ROOT_HEAD if opcode == p.IOCTL else HEAD, body))
+            head = (0, opcode, *(ROOT_HEAD if opcode == p.IOCTL else HEAD)[2:])
+            m.run(handler(ROOT if in_directory else m.ino("file"), head, body))
         except OSError as error:
             if error.errno not in REFUSED:
                 raise
