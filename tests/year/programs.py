@@ -226,11 +226,12 @@ class Program:
     def _count(self, name: str, counter: int) -> None:
         since, key = time.time(), f"counters/{name}"
         found = os.pread(counter, 64, 0).decode().strip()
-        self.recorder.note("read", key, found or ABSENT, since)
         time.sleep(self.rng.random() / 20)
         with self._writing(key, str(int(found or 0) + 1)) as value:
             os.pwrite(counter, content(value, 64), 0)
             os.fsync(counter)
+        # The kernel keeps the pages of a dead mount readable, so the read counts only now that the mount has answered.
+        self.recorder.note("read", key, found or ABSENT, since)
         self.recorder.note("counted", key, value)
 
     def _count_under(self, name: str, lock: Callable[[int, bool], object]) -> Iterator[None]:
