@@ -4,9 +4,10 @@ YEAR-1  A read returns the value of a write that had begun, and that no later co
 YEAR-2  No two holders of a lock confirm the same value of its counter.
 YEAR-3  A directory never has more than its quota.
 YEAR-4  A job whose `put` has returned is taken, and it is not taken again after a `done` that has returned.
-YEAR-5  A program gets an error only from a failure of its own node.
+YEAR-5  A program gets an error only from a failure of its own node. After that, one sync of each file may fail.
 """
 
+import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -15,6 +16,8 @@ from math import inf
 from typing import NamedTuple
 
 from tests.year.history import ABSENT, LIMIT, TORN, Event
+
+FAILED_SYNC = re.compile("error syncing '(.*)': Input/output error")
 
 
 class Write(NamedTuple):
@@ -108,11 +111,13 @@ def wrong_jobs(events: list[Event]) -> Iterator[str]:
 def needless_errors(events: list[Event]) -> Iterator[str]:
     """A process is named after its node and program, as in `node2-flock-17`. A trouble names a prefix of that."""
     troubles = [event for event in events if event.kind == "hurt"]
-    for event in events:
-        if event.kind == "failed" and not any(
-            f"{event.key}-".startswith(f"{each.key}-") and each.since <= event.at and event.since <= each.at
-            for each in troubles
-        ):
+    reported: dict[str, float] = {}  # This is the time at which a sync of each path has failed last.
+    for event in (each for each in events if each.kind == "failed"):
+        since = event.since
+        if found := FAILED_SYNC.search(event.value):  # It may report the loss of an earlier process.
+            since, reported[found[1]] = min(since, reported.get(found[1], 0)), event.at
+        own = [each for each in troubles if f"{event.key}-".startswith(f"{each.key}-")]
+        if not any(each.since <= event.at and since <= each.at for each in own):
             yield f"YEAR-5 {event.key} has failed at {event.at} without a failure of its node: {event.value}"
 
 

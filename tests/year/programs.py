@@ -53,9 +53,13 @@ def opened(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 
 def sync(*paths: Path) -> None:
+    """Ends the program after an error, with the message of sync(1)."""
     for path in paths:
         with opened(path) as descriptor:
-            os.fsync(descriptor)
+            try:
+                os.fsync(descriptor)
+            except OSError as error:
+                sys.exit(f"error syncing '{path}': {error.strerror}")
 
 
 def prepare(top: Path) -> None:
@@ -195,7 +199,7 @@ class Program:
         with opened(self.top / "direct") as source, opened(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
             while os.copy_file_range(source, target, BLOCKS * BLOCK):
                 pass
-            os.fsync(target)
+        sync(new)
         data = new.read_bytes()
         for block in range(USED):
             self.recorder.note("read", f"direct:{block}", value_of(data[block * BLOCK :][:BLOCK]), since)

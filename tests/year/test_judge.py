@@ -116,6 +116,12 @@ def test_a_planted_error_without_a_failure_is_noticed():
     assert story(failed, ("site", "hurt", "node1-dlm"), ("site", "hurt", "node11")) == ["YEAR-5"]
 
 
+def test_a_planted_second_report_of_a_loss_is_noticed():
+    hurt, error = ("site", "hurt", "node1"), "error syncing '/mnt/file': Input/output error"
+    first, second = (("site", "failed", f"node1-files-{since}", error, since) for since in (1.5, 2.5))
+    assert [story(hurt, first), story(first), story(hurt, first, second)] == [[], ["YEAR-5"], ["YEAR-5"]]
+
+
 def test_the_judge_imports_nothing_of_corral():
     check = "import sys, tests.year.judge; sys.exit(any(name.startswith('corral') for name in sys.modules))"
     subprocess.run([sys.executable, "-c", check], cwd=ROOT, check=True)
