@@ -27,8 +27,9 @@ SEATS = 4
 BLOCKS = 256  # An image has this many, and so is large enough to be cloned.
 USED = 32  # Programs write so many blocks of an image, so that each is often replaced.
 FILES = 3  # Each seat has so many files, attributes and clones.
-COUNTERS = ("flock", "lockf", "ofd", "dlm", "script")
+COUNTERS = ("flock", "lockf", "ofd", "script")
 PUNCH_HOLE = 3
+FINISHING_S = 1  # A planned restart lets work under the lock of a lockspace go on for at least so long.
 PAUSE_S = 0.3  # This is the longest pause between two steps.
 
 
@@ -67,7 +68,7 @@ def prepare(top: Path) -> None:
         (top / name).mkdir(parents=True)
     for name in ("direct", "mapped"):
         (top / name).write_bytes(bytes(BLOCKS * BLOCK))
-    for name in ("attributes", "limited.lock", "script.lock", *(f"counters/{each}" for each in COUNTERS)):
+    for name in ("attributes", "limited.lock", "script.lock", "dlm", *(f"counters/{each}" for each in COUNTERS)):
         (top / name).touch()
     sync(top.parent, top, *top.rglob("*"))
 
@@ -260,13 +261,21 @@ class Program:
         return self._count_under("ofd", lock)
 
     def dlm(self) -> Iterator[None]:
+        """Counts under the lock of a lockspace. Slow work can lose that lock in a planned restart, and write late. So
+        each seat has its own place in the file, the largest value is the counter, and slow work does not count."""
         import corral.sync
 
-        with corral.sync.connect(self.socket) as cluster, opened(self.top / "counters/dlm", os.O_RDWR) as counter:
+        with corral.sync.connect(self.socket) as cluster, opened(self.top / "dlm", os.O_RDWR) as counter:
             space = cluster.lockspace("year")
             while True:
                 with space.lock("counter", corral.EX):
-                    self._count("dlm", counter)
+                    since = time.time()
+                    value = max(map(int, os.pread(counter, BLOCK, 0).replace(b"\0", b" ").split()), default=0) + 1
+                    time.sleep(self.rng.random() / 20)
+                    os.pwrite(counter, content(str(value), 64), 64 * self.seat)
+                    os.fsync(counter)
+                    if time.time() < since + FINISHING_S:
+                        self.recorder.note("counted", "dlm", value)
                 yield
 
     # --- jobs ---
