@@ -58,7 +58,7 @@ def main() -> int:
             )
         reports = [shared / part for part in parts]
         failed = [report.name for report in reports if not report.with_suffix(".passed").exists()]
-        for path in [*reports, *([*sorted(shared.rglob("*.log")), shared / "console"] if failed else [])]:
+        for path in [*reports, *([*sorted(shared.rglob("*log")), shared / "console"] if failed else [])]:
             if path.exists():
                 print(f"== {path.relative_to(shared)}", path.read_text(errors="replace"), sep="\n")
     print(f"failed: {', '.join(failed)}" if failed else f"passed: {', '.join(parts)}")
