@@ -46,7 +46,7 @@ class Family:
         self.root = self._started()
         self.ledger = Ledger()
         self.stakes = Stakes(self.ledger)
-        self.stakes.watch(mock.Mock(Durability, pending=lambda: 5))
+        self.stakes.watch(mock.Mock(Durability, watch=lambda *_: None, pending=lambda: 5))
 
     def _started(self):
         pid = int(self._process.stdout.readline())
