@@ -395,6 +395,7 @@ async def flood_with_queries(cluster: Shared, count: int) -> tuple[list[int], in
     return statuses[0], most
 
 
+@pytest.mark.interpreted
 def test_the_queries_of_guests_run_one_at_a_time() -> None:
     async def body(cluster: Shared) -> None:
         assert await flood_with_queries(cluster, 50) == ([0] * 50, 1), "ACCESS-7"
@@ -407,6 +408,7 @@ def test_plant_queries_are_not_paced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lockguests.QueryQueue, "add", lambda queue, operations: queue._begin(operations))
 
 
+@pytest.mark.interpreted
 def test_a_full_queue_refuses_the_queries_and_keeps_the_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lockguests, "QUEUED_MAX", 10)
 
