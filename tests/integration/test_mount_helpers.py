@@ -74,13 +74,11 @@ def run(cluster: Local, tmp_path: Path) -> Iterator[Run]:
 
 @pytest.fixture
 def without_quorum(cluster: Local) -> Iterator[None]:
-    """Pauses nodes 2 and 3. After an earlier pause they may be fenced or restarting, and so could not be paused."""
-    command("up", cluster.dir)
+    """Stops nodes 2 and 3. If they were paused, one could be fenced and start again before the other is paused."""
     for node in "23":
-        command("node", "pause", node, cluster.dir)
+        command("node", "stop", node, cluster.dir)
     yield
-    for node in "23":
-        command("node", "resume", node, cluster.dir)
+    command("up", cluster.dir)
 
 
 def test_only_the_last_unmount_of_a_filesystem_waits_for_its_end(run: Run, tmp_path: Path) -> None:
@@ -276,7 +274,7 @@ def test_a_start_that_is_evicted_is_repeated(run: Run, cluster: Local, without_q
         grep "is not mounted: its process .* was killed" waits
         evict
         says "starts again"
-        for node in 2 3; do "$PYTHON" -m corral.cli.main node resume $node "{cluster.dir}"; done
+        "$PYTHON" -m corral.cli.main up "{cluster.dir}"
         wait $start
         touch mnt/file
         umount "$PWD/mnt"
