@@ -352,16 +352,22 @@ class WatchedDisk:
         request.error = error.errno or errno.EIO
         if request.failed is None:
             request.failed = world.now()
+        was_silent = self._is_silent()
         await world.sleep_until(world.now() + (identity.recover_ns if in_transport and writes else soon))
         if not may_repeat:
             raise error
+        if was_silent and not self._is_silent() and not request.writes:
+            return  # The disk has come back since this attempt.
         if world.now() - request.failed >= self._identity().disk_timeout_ns:
             seconds = to_seconds(self._identity().disk_timeout_ns)
             failure = f"a request has failed for {seconds:g} s, which is disk_timeout ({error.strerror or error})"
             # While the disk answers other requests, a failed read may have met one bad sector.
-            if in_transport and (request.writes or world.now() - self._answered_at > identity.recover_ns):
+            if in_transport and (request.writes or self._is_silent()):
                 self._break(f"{failure}. Repair the disk or the paths to it")
-            raise OSError(error.errno, failure)
+            raise OSError(errno.EIO if in_transport else error.errno, failure)
+
+    def _is_silent(self) -> bool:
+        return self._world.now() - self._answered_at > self._identity().recover_ns
 
     def _break(self, cause: str, removal: str = Removal.DISK) -> None:
         if not self._broken:
