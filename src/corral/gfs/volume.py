@@ -36,7 +36,20 @@ from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
 from corral.gfs.kernel.caches import KernelCaches
 from corral.gfs.locking.features import Features
-from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IO, IOPEN, NONDISK, NONDISK_SIZE, RGRP, SH, SYNCING, Glock
+from corral.gfs.locking.glock import (
+    EX,
+    INODE,
+    INVALIDATING,
+    IO,
+    IOPEN,
+    NONDISK,
+    NONDISK_SIZE,
+    READ,
+    RGRP,
+    SH,
+    SYNCING,
+    Glock,
+)
 from corral.gfs.locking.glocks import Glocks
 from corral.gfs.pace import NODE_STEPS, Pace
 from corral.gfs.restart.graces import Graces
@@ -352,7 +365,7 @@ class Volume:
         if not locks.try_hold(glock, state) and not await locks.hold(glock, state, flags):
             raise OSError(EAGAIN, "another node holds it")
         if not inode.loaded:
-            await self.load_held(inode, state)
+            await self.load_held(inode, EX if glock.holders < 0 else SH)  # A read may have been lowered to SH.
 
     async def show_use(self, inode: Inode) -> None:
         """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
@@ -382,12 +395,12 @@ class Volume:
         await self.hold(inode, EX, flags)
         return EX
 
-    async def hold_for_pages(self, inode: Inode, flags: int = IO) -> int:
+    async def hold_for_pages(self, inode: Inode, flags: int = IO | READ) -> int:
         """Holds the inode for a read that the kernel caches. Returns the state: EX if the file is open for writing
         here, also if it was opened while this call waited."""
         while True:
-            state = EX if inode.write_opens else SH
-            await self.hold(inode, state, flags)
+            await self.hold(inode, EX if inode.write_opens else SH, flags)
+            state = EX if inode.glock.holders < 0 else SH
             if inode.glock.state == EX or not inode.write_opens:
                 return state
             self.drop(inode, state)

@@ -16,6 +16,7 @@ from corral.gfs.locking.glock import (
     IOPEN,
     KEEP,
     NOEXP,
+    READ,
     SH,
     TRY,
     TRY_CALLBACK,
@@ -423,6 +424,16 @@ def test_a_write_that_waited_before_the_invalidation_is_served_in_it() -> None:
     stepped.release(EX)
     assert stepped.glock.io_served == 2
     assert stepped.syncs() == [UN]
+
+
+def test_a_read_that_waits_for_ex_is_served_under_sh_after_the_last_writer_has_closed(s: Stepped) -> None:
+    s.cached(SH)
+    s.blocking(DLM_EX)
+    read, write = s.want(EX, IO | READ), s.want(EX, IO)
+    assert s.glock.phase == INVALIDATING
+    assert not read.granted
+    s.table.lower_reads(s.now, s.glock)
+    assert (read.granted, write.granted, s.glock.holders) == (True, False, 1)
 
 
 def test_a_write_is_not_served_under_a_gated_lock_that_is_asked_back() -> None:

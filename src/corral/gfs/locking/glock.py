@@ -63,6 +63,7 @@ TRY: Final = 0x1  # fail instead of waiting for another node
 NOEXP: Final = 0x2  # part of recovery: passes the gate
 TRY_CALLBACK: Final = 0x8  # with TRY: holders on other nodes get a blocking callback (TRY_1CB)
 IO: Final = 0x10  # a read or write of the kernel, which keeps pages locked until the reply
+READ: Final = 0x20  # with IO: a read, which needs EX only while the file is open for writing on this node
 
 MODE_OF_STATE: Final = (NL, PR, CW, DLM_EX)
 COVERS: Final = (  # COVERS[held][wanted]
@@ -287,6 +288,14 @@ class GlockTable:
         if glock.phase in (INVALIDATING, SYNCING):
             glock.reused = True  # this node needs the lock again already, so it should keep it longer next time
         glock.queue.append(holder)
+        self.run(now, glock)
+
+    def lower_reads(self, now: Instant, glock: Glock) -> None:
+        """Lets the waiting reads do with SH, because the last writer has closed the file. The kernel may cache it under
+        SH again, and the invalidation of that would wait for the pages of a read that waits for EX."""
+        for holder in glock.queue:
+            if holder.flags & READ:
+                holder.state = SH
         self.run(now, glock)
 
     def cancel(self, now: Instant, glock: Glock, holder: GlockHolder) -> None:

@@ -109,7 +109,7 @@ class Glocks:
             await holder.future
         except BaseException:
             if holder.granted:
-                self.drop(glock, state)  # a demotion may wait for it
+                self.drop(glock, holder.state)  # a demotion may wait for it
             else:
                 table.cancel(self.world.now(), glock, holder)
                 self.pump()
@@ -154,6 +154,10 @@ class Glocks:
             drained = self._drained.pop((glock.kind, glock.number), None)
             if drained is not None and not drained.done():
                 drained.set_result(None)
+        self.pump()
+
+    def lower_reads(self, glock: Glock) -> None:
+        self.table.lower_reads(self.world.now(), glock)
         self.pump()
 
     def share(self, glock: Glock) -> None:

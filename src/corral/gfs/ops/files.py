@@ -150,6 +150,8 @@ class FileOperations:
         if inode is not None:
             if inode.uses_shown:
                 self.executables.closed(inode)
+            if inode.glock.queue and not inode.write_opens:
+                self.volume.locks.lower_reads(inode.glock)
             await self.references.close_one(inode)
 
     async def opendir(self, ino: int, flags: int, caller: Caller) -> Opened:
