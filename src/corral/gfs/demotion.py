@@ -103,7 +103,7 @@ class Demotion:
             placed = bytes(await volume.read_block(inode.number))
         except OSError:
             return  # A commit needs no read.
-        change = sector_change(inode, placed, times_only=times_only)
+        change = sector_change(inode, placed, journal.fsid, times_only=times_only)
         if change is not None:
             await journal.bypass(change)
 

@@ -126,7 +126,7 @@ class HandOvers:
         visits.reads_value = False
         glock.images = {}
         if completion.value_valid:
-            value = values.unpack(completion.value, BLOCK_TYPES[glock.kind], glock.number)
+            value = values.unpack(completion.value, BLOCK_TYPES[glock.kind], glock.number, self.journal.fsid)
             if value is not None and self._is_current(value, completion.token):
                 self._take(glock, visits, value)
 
@@ -214,7 +214,7 @@ class HandOvers:
         `chosen` is the result of `choose_data`."""
         if self.post is None or glock.kind not in BLOCK_TYPES or glock.drop:
             return
-        image = _own_block(glock)
+        image = _own_block(glock, self.journal.fsid)
         visits = None if image is None else self._visits_of(glock)
         if image is None or visits is None:
             return
@@ -229,15 +229,14 @@ class HandOvers:
                 self.post.send(glock.kind, glock.number, serial, Parcel(images, data))
 
 
-def _own_block(glock: Glock) -> bytes | None:
+def _own_block(glock: Glock, fsid: int) -> bytes | None:
     """Returns the dinode or the header of a group as the device has it, or None if that is not known."""
     if glock.images is not None and glock.number in glock.images:
         return glock.images[glock.number]
     if glock.cached is None or not glock.cached.loaded:
         return None
     meta: Meta = glock.cached
-    image = fmt.seal(meta.pack(), meta.kind, meta.number, meta.generation)
-    return image if fmt.checksum_of(image) == meta.checksum else None
+    return values.sealed_as(meta.checksum, meta.pack(), meta.kind, meta.number, meta.generation, fsid)
 
 
 def _positions(masks: dict[int, int]) -> list[int]:

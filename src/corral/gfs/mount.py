@@ -151,4 +151,5 @@ def make_journal(filesystem: GfsFilesystem, ring: Ring, state: JournalState) -> 
         data=volume.data,
         begun=filesystem.commits.begun,
         failed=volume.withdraw,
+        fsid=volume.superblock.fsid,
     )

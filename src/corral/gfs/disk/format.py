@@ -1,8 +1,9 @@
 """Bytes on the shared disk: the constants and layouts of docs/format/disk.md (normative), and the seal on every block.
 
 A `StructLayout` names the fields of one structure in order; a unit test compares each with its table in the document.
-Everything that is journaled starts with the 32-byte block header: magic, type, checksum, own address, generation.
-`seal` fills it, `check` verifies it and raises `BlockDamaged` with a reason that can be counted and shown.
+Everything that is journaled starts with the 32-byte block header: magic, type, checksum, fsid, own address,
+generation. `seal` fills it, `check` verifies it and raises `BlockDamaged` with a reason that can be counted and
+shown.
 """
 
 import zlib
@@ -105,6 +106,7 @@ SHARED: Final = 0x2
 
 # Features. A mount refuses unknown INCOMPATIBLE bits, and refuses to write with unknown READ_ONLY_COMPATIBLE bits.
 FEATURES_COMPATIBLE: Final = 0
+DAMAGED: Final = 0x1  # COMPATIBLE: a mount has found damage, and no repair has followed
 FEATURES_READ_ONLY: Final = 0
 FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of version 1
 UNDER_REPAIR: Final = 0x2  # INCOMPATIBLE: fsck changes the filesystem, so only fsck may use it
@@ -142,10 +144,10 @@ class BlockDamaged(Exception):
 class StructLayout:
     """One fixed structure: fields (name, struct code) in order, little-endian, no implicit padding.
 
-    A field named `reserved` has a pad code ("8x"): zero on write, ignored on read.
+    A field with a pad code ("8x") is packed as zeros, and is not unpacked.
     """
 
-    __slots__ = ("fields", "name", "pack", "pack_into", "size", "unpack_from")
+    __slots__ = ("_names", "fields", "name", "pack", "pack_into", "size", "unpack_from")
 
     def __init__(self, name: str, *fields: tuple[str, str]) -> None:
         form = Struct("<" + "".join(code for _, code in fields))
@@ -160,9 +162,10 @@ class StructLayout:
             table.append((offset, calcsize("<" + code), field))
             offset += calcsize("<" + code)
         self.fields: Final = tuple(table)
+        self._names: Final = [field for field, code in fields if not code.endswith("x")]
 
     def names(self) -> list[str]:
-        return [name for _, _, name in self.fields if name != "reserved"]
+        return list(self._names)
 
     def read(self, block: Any, offset: int = 0) -> dict[str, Any]:
         """Returns the fields by name, for tools and tests. Hot paths use `unpack_from`."""
@@ -175,13 +178,14 @@ HEADER: Final = StructLayout(
     ("type", "H"),
     ("reserved", "2x"),
     ("checksum", "I"),
-    ("reserved", "4x"),
+    ("fsid", "4x"),  # `seal` and `fsid_of` access it.
     ("number", "Q"),
     ("generation", "Q"),
 )
 HEADER_SIZE: Final = 32
 _CHECKSUM: Final = Struct("<I")
 _CHECKSUM_AT: Final = 8
+_FSID_AT: Final = 12
 
 SUPER: Final = StructLayout(
     "superblock",
@@ -456,9 +460,10 @@ LAYOUTS: Final = (
 ZERO_BLOCK: Final = bytes(BLOCK)
 
 
-def seal(block: bytearray, kind: int, number: int, generation: int) -> bytes:
+def seal(block: bytearray, kind: int, number: int, generation: int, fsid: int = 0) -> bytes:
     """Fills the header and returns the finished image, which is logged and later written in place."""
     HEADER.pack_into(block, 0, MAGIC, kind, 0, number, generation)
+    _CHECKSUM.pack_into(block, _FSID_AT, fsid)
     _CHECKSUM.pack_into(block, _CHECKSUM_AT, google_crc32c.value(bytes(block)))
     return bytes(block)
 
@@ -466,6 +471,16 @@ def seal(block: bytearray, kind: int, number: int, generation: int) -> bytes:
 def checksum_of(image: bytes) -> int:
     """The checksum an image carries (not recomputed)."""
     return int(_CHECKSUM.unpack_from(image, _CHECKSUM_AT)[0])
+
+
+def fsid_at(created_ns: int) -> int:
+    """Returns the fsid of the filesystem that mkfs has made at this time. It is never 0."""
+    return int(google_crc32c.value(created_ns.to_bytes(8, "little"))) or 1
+
+
+def fsid_of(image: bytes | bytearray) -> int:
+    """Returns the fsid of a block. Versions up to 0.2.0 write 0, which is valid in every filesystem."""
+    return int(_CHECKSUM.unpack_from(image, _FSID_AT)[0])
 
 
 def verified(image: bytes) -> bool:

@@ -33,9 +33,9 @@ class Meta:
         """The block without its header. May return the buffer in use, because `seal` copies it."""
         raise NotImplementedError
 
-    def seal(self) -> bytes:
+    def seal(self, fsid: int = 0) -> bytes:
         self.generation += 1
-        image = seal(self.pack(), self.kind, self.number, self.generation)
+        image = seal(self.pack(), self.kind, self.number, self.generation, fsid)
         self.checksum = checksum_of(image)
         return image
 

@@ -52,6 +52,11 @@ class Superblock(msgspec.Struct, frozen=True):
         return bool(self.incompatible & fmt.LARGE_GROUPS)
 
     @property
+    def fsid(self) -> int:
+        """The mark of this filesystem in its blocks. It does not depend on the uuid, because `tune` changes that."""
+        return fmt.fsid_at(self.created_ns)
+
+    @property
     def blocks_at_mkfs(self) -> int:
         return self.made_blocks or self.blocks
 

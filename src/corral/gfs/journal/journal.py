@@ -178,12 +178,14 @@ class Journal:
         data: DirtyData,
         begun: Callable[[], None],
         failed: Callable[[str], None],
+        fsid: int = 0,
     ) -> None:
         self.world = world
         self.device = device
         self.ring = ring
         self.slot = slot
         self.uuid = uuid
+        self.fsid = fsid
         self.sequence = sequence  # the sequence number of the next commit
         self.position = position  # the place of the next commit in the ring
         self.durable = 0  # number of the newest durable transaction
@@ -465,7 +467,7 @@ class Journal:
             if meta.freed:
                 freed.append((meta.number, meta.glock))  # otherwise another node could find the file until then
             else:
-                images.append((meta, meta.seal()))
+                images.append((meta, meta.seal(self.fsid)))
                 # Entered now, not when it is written, so that a block that is freed in between is revoked.
                 self.logged[meta.number] = (IN_FLIGHT, meta.glock)
         self.in_flight = {meta.number: image for meta, image in images}

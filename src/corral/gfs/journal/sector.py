@@ -33,10 +33,10 @@ class SectorChange:
         self.times_only = times_only
 
 
-def sector_change(dinode: Meta, placed: bytes, *, times_only: bool) -> SectorChange | None:
+def sector_change(dinode: Meta, placed: bytes, fsid: int, *, times_only: bool) -> SectorChange | None:
     """Compares a changed dinode with the block in its place. Returns None if more than the first sector differs.
     `times_only` states that the operations have changed only times, which the bytes must confirm."""
-    image = fmt.seal(dinode.pack(), dinode.kind, dinode.number, dinode.generation + 1)
+    image = fmt.seal(dinode.pack(), dinode.kind, dinode.number, dinode.generation + 1, fsid)
     if fmt.checksum_of(placed) != dinode.checksum or image[SECTOR:] != placed[SECTOR:]:
         return None
     before, behind = slice(fmt.HEADER_SIZE, _TIMES_AT), slice(_TIMES_END, SECTOR)

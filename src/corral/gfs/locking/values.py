@@ -43,10 +43,18 @@ class Value:
         return stamp + self.image[fmt.HEADER_SIZE :]
 
 
-def unpack(value: bytes, kind: int, number: int) -> Value | None:
+def unpack(value: bytes, kind: int, number: int, fsid: int = 0) -> Value | None:
     """Returns None unless `value` has a sound block of this type and number."""
     if len(value) != fmt.BLOCK or value[0] != VERSION:
         return None
     _, _, slot, serial, checksum, lock_round, round, generation = STAMP.unpack_from(value)
-    image = fmt.seal(bytearray(value), kind, number, generation)
-    return Value(image, slot, serial, round, lock_round) if fmt.checksum_of(image) == checksum else None
+    image = sealed_as(checksum, bytearray(value), kind, number, generation, fsid)
+    return None if image is None else Value(image, slot, serial, round, lock_round)
+
+
+def sealed_as(checksum: int, block: bytearray, kind: int, number: int, generation: int, fsid: int) -> bytes | None:
+    """Returns the image of a block that has this checksum. An earlier version has written it without an fsid."""
+    image = fmt.seal(block, kind, number, generation, fsid)
+    if fmt.checksum_of(image) != checksum:
+        image = fmt.seal(block, kind, number, generation)
+    return image if fmt.checksum_of(image) == checksum else None

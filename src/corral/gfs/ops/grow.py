@@ -186,7 +186,7 @@ class Grower:
             address, data0, blocks = area.entry(index)
             rgrp = Rgrp(address, data0, blocks, self.volume.rgrps.made + index, Glock(RGRP, address))
             rgrp.make_empty()
-            yield address, rgrp.seal()
+            yield address, rgrp.seal(self.volume.superblock.fsid)
 
     async def _commit(self, blocks: int, round: int) -> bool:
         """Carries out step 4. Returns False if the mounts are no longer those of `round`. A mount that joins later

@@ -320,7 +320,7 @@ def _rindex_blocks(builder: _Builder, runs: list[tuple[int, int, int]]) -> list[
         for rgrp in map(builder.rgrps.empty, part):
             fmt.RINDEX_ENTRY.pack_into(block, at, rgrp.number, rgrp.data0, rgrp.blocks, 0)
             at += fmt.RINDEX_ENTRY.size
-        out.append((number, fmt.seal(block, fmt.RINDEX, number, 1)))
+        out.append((number, fmt.seal(block, fmt.RINDEX, number, 1, fmt.fsid_at(builder.now_ns))))
     return out
 
 
@@ -343,14 +343,15 @@ async def _write(device: Device, builder: _Builder, superblock: Superblock, ring
     await device.write(SUPERBLOCK_AT, [fmt.ZERO_BLOCK])
     await device.write(device.blocks - 1, [fmt.ZERO_BLOCK])
     await device.flush()
-    blocks = {meta.number: meta.seal() for meta in builder.metas}
-    blocks.update({meta.number: meta.seal() for rgrp in builder.rgrps.used.values() for meta in rgrp.changes()})
+    fsid = superblock.fsid
+    blocks = {meta.number: meta.seal(fsid) for meta in builder.metas}
+    blocks.update({meta.number: meta.seal(fsid) for rgrp in builder.rgrps.used.values() for meta in rgrp.changes()})
     blocks.update(dict(rings.rindex))
     for slot, ring in enumerate(rings.rings):
         blocks[ring.address(0)] = clean_header(ring, slot, superblock.uuid, 0, 1, builder.now_ns)
     await device.write_runs(sorted(blocks.items()))
     for first in range(0, len(builder.rgrps), STEP):
-        await device.write_runs(_empty_groups(builder.rgrps, first, min(first + STEP, len(builder.rgrps))))
+        await device.write_runs(_empty_groups(builder.rgrps, first, min(first + STEP, len(builder.rgrps)), fsid))
     if unused:
         # Other programs, also on other nodes, would still find the filesystem that was here before by its signature.
         await device.write(0, [fmt.ZERO_BLOCK] * unused)
@@ -360,9 +361,9 @@ async def _write(device: Device, builder: _Builder, superblock: Superblock, ring
     await device.flush()
 
 
-def _empty_groups(rgrps: NewGroups, first: int, end: int) -> Iterator[tuple[int, bytes]]:
+def _empty_groups(rgrps: NewGroups, first: int, end: int, fsid: int) -> Iterator[tuple[int, bytes]]:
     for index in range(first, end):
         if index not in rgrps.used:
             rgrp = rgrps.empty(index)
             rgrp.make_empty()
-            yield rgrp.number, rgrp.seal()
+            yield rgrp.number, rgrp.seal(fsid)
