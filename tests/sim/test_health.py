@@ -11,7 +11,7 @@ from corral.deploy.changing import change_in
 from corral.deploy.nodelist import with_standby
 from corral.ipc import answers
 from corral.ipc.condition import MOUNT_REPORT, MountState, Removal
-from corral.ipc.control import DAMAGED, WITHDRAWN, MountRequest, ParticipantKind
+from corral.ipc.control import WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import WaitingMount, WaitKind
 from corral.node.causes import cause_of_node
 from corral.node.condition import config_digests
@@ -499,15 +499,12 @@ async def test_a_successor_of_a_detached_mount_is_detached(cluster):
     assert await cluster.states() == ["detached"]
 
 
-@pytest.mark.parametrize("case", ["killed", "stalled", "damaged", "option", "namespace", "released"])
+@pytest.mark.parametrize("case", ["killed", "stalled", "option", "namespace", "released"])
 def test_a_mount_that_stays_dead(case):
     async def body(cluster):
         cluster.options += ",noautoremount" * (case == "option")
         cluster.kernel.namespace = int(case == "namespace")
         await cluster.mount("released" if case == "released" else "mounts")
-        if case == "damaged":
-            cluster.participant.notice(DAMAGED, "a block")
-            await cluster.passes(0.1)
         if case == "killed":
             cluster.process.kill()
         else:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
 from corral.gfs.executables import Executables
 from corral.gfs.journal.sector import sector_change
@@ -101,7 +102,7 @@ class Demotion:
             return
         try:
             placed = bytes(await volume.read_block(inode.number))
-        except OSError:
+        except (OSError, BlockDamaged):
             return  # A commit needs no read.
         change = sector_change(inode, placed, journal.fsid, times_only=times_only)
         if change is not None:

@@ -27,6 +27,7 @@ Which part does what:
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
     journals     the journals of all slots, and new ones
     grower       enlarges the filesystem; it and `journals` change the superblock through `superblocks`
+    verdict      records in the superblock that this mount has found damage
     discards     discards free blocks on the device
     recovery     replays the journals of failed nodes
     freezing     stops and resumes all changes, for a snapshot
@@ -87,6 +88,7 @@ from corral.gfs.recovery import JournalRecovery
 from corral.gfs.restart.pausing import Pausing
 from corral.gfs.restart.resuming import Resuming
 from corral.gfs.totals import Totals
+from corral.gfs.verdict import Verdict
 from corral.gfs.volume import Volume, VolumeOptions
 
 
@@ -133,11 +135,13 @@ class GfsFilesystem:
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
         self.quotas = QuotaCommands(self.renames, self.superblocks)
         self.grower = Grower(self.superblocks)
+        self.verdict = Verdict(self.superblocks)
         self.discards = Discards(volume, self.allocation)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)
         self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery, self.executables)
+        volume.report_damage = self._give_verdict
         volume.graces.changed = self._grace_ended
         volume.locks.demote = Demotion(volume, self.records, self.executables, self.references.reclaim_quietly).demote
         volume.locks.withdraw = volume.withdraw
@@ -254,6 +258,7 @@ class GfsFilesystem:
         await self.totals.load()
         await self.creation.load_range()
         self._live = True
+        self._give_verdict()
         self._tidy_up()
 
     def _grace_ended(self) -> None:
@@ -263,7 +268,12 @@ class GfsFilesystem:
 
     def _resume(self) -> None:
         self.references.begin_reclaims()
+        self._give_verdict()
         self._tidy_up()
+
+    def _give_verdict(self) -> None:
+        if self._live and not self._destroyed:
+            self.verdict.give()
 
     def _tidy_up(self) -> None:
         """Starts the part of recovery that needs ordinary locks, in the background."""
@@ -318,6 +328,8 @@ class GfsFilesystem:
         await self.discards.stop()
         if volume.withdrawn is None:
             await self._stop_tidying()
+            if self.verdict.task is not None and not self.verdict.task.done():
+                await self._ended(self.verdict.task)
             await self.superblocks.stop()
             if not volume.locks.table.gate_closed and volume.changes.level == OPEN:
                 await self._ended(volume.world.spawn(self._let_go(), "gfs: free what was open"))

@@ -50,6 +50,7 @@ class JournalRecovery:
         self.scan_wanted = False  # a failed node, or an earlier mount, may have left unlinked inodes
         self.unmerged: set[int] = set()  # slots recovered here whose statfs changes are not in the totals yet
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
+        self.damage = ""  # the reason why no node can replay a journal, until a round has replayed all
         self.replaying: int | None = None  # the slot whose journal is being replayed, or waited for
         self.permit: Callable[[], Awaitable[None]] | None = None  # as for `replay_slot`
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
@@ -68,14 +69,14 @@ class JournalRecovery:
             try:
                 await self._recover(slot)
             except (JournalDamaged, BlockDamaged) as error:
-                self.failed[slot] = str(error)
+                self.failed[slot] = self.damage = str(error)
                 raise
             except OSError as error:
                 self.failed[slot] = error.strerror or str(error)
                 raise
             finally:
                 self.replaying = None
-        self.started = identity
+        self.started, self.damage = identity, ""
 
     async def _count_journals(self) -> None:
         """Reads the superblock again, because other nodes may have added journals, and used them, since this node read
@@ -158,7 +159,7 @@ class JournalRecovery:
 
         async def read(number: int) -> bytearray:
             image = state.images.get(number)
-            return await volume.device.read(number) if image is None else bytearray(image)
+            return await volume.device.read_metadata(number, volume.fsid) if image is None else bytearray(image)
 
         for number in sorted(state.revoked_numbers):
             try:

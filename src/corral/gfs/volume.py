@@ -9,7 +9,7 @@ the tallies of quotas, resource groups, the glock of the size.
 """
 
 from collections.abc import Callable, Sequence
-from errno import EAGAIN, EIO, EROFS, ESTALE
+from errno import EAGAIN, EIO, ENODATA, EROFS, ESTALE
 from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
@@ -17,6 +17,7 @@ from corral.api.gfs import Notifier
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.changes import ChangeGate
+from corral.gfs.damage import Damaged
 from corral.gfs.data import DataCache, FileData
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
@@ -127,6 +128,8 @@ class Volume:
         self.options = options
         self.slot = slot
         self.root = superblock.root
+        self.fsid = superblock.fsid
+        self.report_damage: Callable[[], None] = lambda: None  # See verdict.py.
         self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         self.report_change: Callable[[Inode], None] = lambda _inode: None  # See durability.py.
@@ -240,13 +243,16 @@ class Volume:
             await self.world.sleep_until(self.world.now() + DRAIN_PAUSE)
 
     def damage(self, error: BlockDamaged, what: str) -> OSError:
-        """The error for an operation that needs a damaged block. The block is counted, and named in the statistics."""
+        """Returns the error for an operation that needs a damaged block. The block is counted and named in the
+        statistics, and the filesystem is marked as damaged (verdict.py). So the caller must have read the block under
+        its glock, and twice if it was wrong, as `read_block` does (GFS-91)."""
         self.counts["damaged"] += 1
         if len(self.damaged) < DAMAGED_MAX and error.number not in self.damaged:
             self.damaged[error.number] = f"{what}: {error}"
             if self.options.damaged is not None:
                 self.options.damaged(f"{what}: {error}")
-        return OSError(EIO, f"{what}: {error}")
+        self.report_damage()
+        return Damaged(EIO, f"{what}: {error}")
 
     # --- the size ----------------------------------------------------------------------------------------------------
 
@@ -279,12 +285,14 @@ class Volume:
             if isinstance(error, DeviceTooSmall):
                 self.withdraw(str(error))
             raise OSError(EIO, str(error)) from None
+        if not superblock.is_of(known):
+            raise OSError(EIO, "the device has the superblock of another filesystem now")
         self.adopt(superblock)
 
     def adopt(self, superblock: Superblock) -> None:
         """Uses this superblock from now on, unless a newer one was adopted while it was being read."""
         if not superblock.is_older_than(self.superblock):
-            self.superblock = superblock
+            self.superblock = superblock.marked() if self.superblock.is_damaged else superblock
             self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)
             self.rgrps.grown = superblock.grown
             self.inodes.blocks = max(self.inodes.blocks, superblock.blocks)
@@ -292,23 +300,29 @@ class Volume:
     # --- blocks ------------------------------------------------------------------------------------------------------
 
     async def read_block(self, number: int) -> bytearray:
-        """The newest committed content, from memory or from its place on the device."""
+        """Returns the newest committed metadata, from memory or from its place on the device. Raises BlockDamaged as
+        `Device.read_metadata` does."""
         image = self.journal.newest_image(number)
         if image is not None:
             return bytearray(image)
-        return await self._confirmed(number, await self.device.read(number))
-
-    async def _confirmed(self, number: int, block: bytearray) -> bytearray:
-        """Reads a block again if its checksum is wrong, so that one bad transfer is not taken for damage (GFS-91)."""
-        return block if fmt.verified(bytes(block)) else await self.device.read(number)
+        return await self.device.read_metadata(number, self.fsid)
 
     async def read_blocks(self, numbers: Sequence[int]) -> list[bytearray]:
         """Returns the result of `read_block` for each of these blocks, which are read at the same time."""
+        device = self.device
         images = [self.journal.newest_image(number) for number in numbers]
-        read = iter(await self.device.read_blocks([n for at, n in enumerate(numbers) if images[at] is None]))
+        try:
+            read = iter(await device.read_blocks([n for at, n in enumerate(numbers) if images[at] is None]))
+        except OSError as error:
+            if error.errno != ENODATA:
+                raise
+            return [await self.read_block(number) for number in numbers]
         blocks: list[bytearray] = []
         for number, image in zip(numbers, images, strict=True):
-            blocks.append(await self._confirmed(number, next(read)) if image is None else bytearray(image))
+            block = next(read) if image is None else bytearray(image)
+            if image is None and not fmt.belongs(block, number, self.fsid):
+                block = await device.read_metadata(number, self.fsid)
+            blocks.append(block)
         return blocks
 
     def reader(self, glock: Glock) -> Read:
@@ -452,7 +466,7 @@ class Volume:
         except BlockDamaged as error:
             # Only the root and unlinked inodes are looked for without a formal number. Another node may have freed an
             # unlinked inode since its bitmap was read, and may use the block for something else.
-            is_reused = not inode.formal and kind != fmt.DINODE
+            is_reused = inode.freed or (not inode.formal and kind != fmt.DINODE)
             if inode.number != self.root and (is_reused or not await self._is_dinode(inode.number)):
                 raise OSError(ESTALE, "stale file handle") from None
             raise self.damage(error, f"inode {inode.number}") from None

@@ -132,6 +132,8 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     nfsd_barred: bool = False  # The NFS server of the kernel gets errors until it is restarted.
     dead_loops: tuple[DeadLoop, ...] = ()
     lost_pages: PageLoss | None = None
+    marked_damaged: bool = False  # The superblock records that a mount has found damage since the last repair.
+    damaged_journal: str = ""  # The mount waits, because no node can replay a journal for this reason.
 
     @property
     def shown_state(self) -> str:
@@ -139,6 +141,10 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
         if self.waiting is None:
             return self.state
         return "restarting" if self.waiting.kind is WaitKind.RESTART else "waiting"
+
+    @property
+    def knows_damage(self) -> bool:
+        return bool(self.damaged_blocks or self.marked_damaged or self.damaged_journal)
 
     @property
     def served(self) -> bool:
@@ -166,6 +172,8 @@ class MountReport(msgspec.Struct, frozen=True):
     nfsd_barred: bool = False
     dead_loops: tuple[DeadLoop, ...] = ()
     lost_pages: PageLoss | None = None
+    marked_damaged: bool = False
+    damaged_journal: str = ""
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -23,7 +23,6 @@ CLIENT: Final = "client"
 MOUNT: Final = "mount "  # the beginning of the purpose of each participant that serves a mount
 LOCK_SERVICE: Final = "lock service"  # the purpose of the one that runs the lockspaces of light clients
 WITHDRAWN: Final = "withdrawn"  # the topic of the notice with which a mount gives up
-DAMAGED: Final = "damaged"  # the topic of the notice with which a mount reports its first damaged block
 # Reasons in Opened and SpaceGone by which a client decides whether to open the lockspace again. They never change.
 SERVICE_ENDS: Final = "the lock service of this node ends"
 SPACE_RELEASED: Final = "lockspace {} was released on this node"

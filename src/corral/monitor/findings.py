@@ -501,13 +501,19 @@ class Damage(HealthFinding, frozen=True):
 
     def cause(self, site: Site, node: NodeId) -> str:
         mount = self.mount
+        damaged, where = f"filesystem {mount.filesystem} is damaged", f"{mount.mountpoint} on {site.node(node)}"
+        if mount.damaged_journal:
+            reason = mount.damaged_journal.partition("; ")[0]
+            return f"{damaged}: no node can replay a journal ({reason}), so programs wait in the mount {where}"
+        if not mount.damaged_blocks:
+            return f"{damaged}: a mount has found damage, and no repair has followed; it is mounted at {where}"
         return (
-            f"filesystem {mount.filesystem} is damaged: the mount {mount.mountpoint} on {site.node(node)} has read "
-            f"{count(mount.damaged_blocks, 'damaged block')}, and programs get errors for the files that need them"
+            f"{damaged}: the mount {where} has read {count(mount.damaged_blocks, 'damaged block')}, and programs get "
+            "errors for the files that need them"
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        text = "check it after you have unmounted it on every node, and then repair it with --repair"
+        text = "unmount it on every node, copy the LUN, and run `corral gfs fsck --repair` after this preview"
         return site.step(node, text, f"corral gfs fsck {shell_word(self.mount.device)}")
 
 

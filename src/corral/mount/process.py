@@ -35,7 +35,7 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
 from corral.ipc.condition import MOUNT_REPORT, MOUNT_SYNC
-from corral.ipc.control import DAMAGED, MOUNT, WITHDRAWN, MountRequest, ParticipantKind
+from corral.ipc.control import MOUNT, WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import RESTART
 from corral.mount import callers, standalone
 from corral.mount.guard import Guard
@@ -83,11 +83,10 @@ class Succession(Protocol):
 
 
 class InCluster(NamedTuple):
-    """The parts that only a mount of a cluster has. `damage` completes when it has found a damaged block."""
+    """The parts that only a mount of a cluster has."""
 
     participant: Participant
     socket: str
-    damage: "asyncio.Future[None]"
     succession: Succession | None
 
 
@@ -128,19 +127,11 @@ async def serve(
     withdrawn.add_done_callback(lambda why: participant.notice(WITHDRAWN, excerpt(why.result(), NOTICE_MAX)))
     disk = await world.disk(device, shared=shared)
     participant.disk = mounted_disk(device)
-    damage: asyncio.Future[None] = world.future()
-    damage.add_done_callback(lambda _: participant.notice(DAMAGED, f"the mount {request.mountpoint} has found damage"))
-
-    def damaged(description: str) -> None:
-        log_damage(description)
-        if not damage.done():
-            damage.set_result(None)
-
-    volume_options = _volume_options(options, withdrawn, damaged)
+    volume_options = _volume_options(options, withdrawn)
     native = NativeMount(
         world, participant, disk, volume_options, succeeds=succession is not None, lockproto=options.lockproto
     )
-    cluster = InCluster(participant, socket, damage, succession)
+    cluster = InCluster(participant, socket, succession)
     try:
         return await _serve(world, native, disk, cluster, device, mountpoint, options, withdrawn)
     finally:
@@ -161,9 +152,7 @@ async def serve_standalone(world: RealWorld, device: str, mountpoint: str, optio
         raise
 
 
-def _volume_options(
-    options: MountOptions, withdrawn: "asyncio.Future[str]", damaged: Callable[[str], None] = log_damage
-) -> VolumeOptions:
+def _volume_options(options: MountOptions, withdrawn: "asyncio.Future[str]") -> VolumeOptions:
     def withdraw(reason: str) -> None:
         if not withdrawn.done():
             withdrawn.set_result(reason)
@@ -177,7 +166,7 @@ def _volume_options(
     return VolumeOptions(
         pages_lost=pages_lost,
         withdrawn=withdraw,
-        damaged=damaged,
+        damaged=log_damage,
         read_only=options.read_only,
         keep_names=options.keep_names,
         relatime=options.relatime,
@@ -305,8 +294,6 @@ def _guard(
     guard = Guard(mounted.session, facts)
     if cluster is None or not options.returns:
         guard.make_final()
-    else:
-        cluster.damage.add_done_callback(lambda _: guard.make_final())
     return guard
 
 
@@ -358,6 +345,8 @@ def _report(
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
     reporter.lost_pages = native.filesystem.content.lost_pages
+    volume, recovery = native.filesystem.volume, native.filesystem.recovery
+    reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage
     reporter.kept_for = native.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

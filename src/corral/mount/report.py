@@ -49,6 +49,8 @@ class MountReporter:
         self._spare_bytes: int | None = None
         self.freeze: Callable[[], Freeze | None] = lambda: None
         self.direct_off: Callable[[], str] = str
+        self.marked_damaged: Callable[[], bool] = bool
+        self.damaged_journal: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
         self.dead_loops: Callable[[], Iterable[LoopDevice]] = tuple
         self.kernel_lack: Callable[[], str] = str
@@ -83,6 +85,7 @@ class MountReporter:
             nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
             kept_for=tuple(sorted(set(self.kept_for()))), lost_pages=self._page_loss(),
             is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
+            marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(),
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

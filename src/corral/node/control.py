@@ -17,7 +17,6 @@ from corral.base.time import SECOND, Instant
 from corral.base.world import DEFAULT_TRANSPORT, Connection, World
 from corral.ipc.control import (
     CLIENT,
-    DAMAGED,
     FROM_CORRALD,
     IPC_VERSION,
     PARTICIPANT,
@@ -276,7 +275,6 @@ class ControlCaller:
     def _notice(self, local: Local, message: Notice) -> None:
         """Logs at most NOTICES in NOTICES_NS and then only the number of the others, so that notices cannot displace
         all other entries of the log."""
-        local.damaged |= message.topic == DAMAGED
         if message.topic == WITHDRAWN:
             local.withdrawn = excerpt(message.text, NOTICE_MAX)
         now = self._control.world.now()

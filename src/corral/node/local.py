@@ -104,7 +104,6 @@ class Local:
         self.end_reason = ""  # once it has disconnected or is evicted
         self.withdrawn = ""  # the reason that a mount has reported for giving up
         self.removal: Removal | None = None  # if it is set at its end, a mount comes back by itself
-        self.damaged = False  # a mount has reported a damaged block
         self.watches_disk = attach.watches_disk
         self.disks: list[MountedDisk] = []  # It has registered with these disks.
         self.disk_state: DiskState | None = None  # the newest report

@@ -132,7 +132,7 @@ class MountWatch:
     def notes(self) -> list[KnownMount]:
         """The dead mounts, and the living ones as the next corrald would find them after a crash of this one."""
         lost = [
-            _ended(known, MountState.DEAD, "corrald of its node has ended", 0, None if local.damaged else Removal.NODE)
+            _ended(known, MountState.DEAD, "corrald of its node has ended", 0, Removal.NODE)
             for local, known in self._living.values()
             if known.shown or known.place not in self._ended
         ]
@@ -170,9 +170,8 @@ class MountWatch:
         if not known.shown and known.place in self._ended:
             return  # It has failed to replace a dead mount, or to take a waiting one over.
         state = MountState.WITHDRAWN if local.withdrawn else MountState.DEAD
-        removal = None if local.damaged or was_detached else local.removal
+        removal = None if was_detached else local.removal
         ended = _ended(known, state, local.withdrawn or local.end_reason, self._world.wall_seconds(), removal)
-        ended.repeatable = None if local.damaged else ended.repeatable
         ended.shown = local.dying and known.shown and not was_detached
         self._ended[ended.place] = ended
         if len(self._ended) > ENDED_MAX:

@@ -481,7 +481,7 @@ class NativeMount:
                     raise StartFailed(sentence(error)) from None
                 if not isinstance(error, OSError):
                     self._needs = (
-                        f"a repair ({error}): unmount it on every node, run `corral gfs fsck --repair`, mount again"
+                        f"a repair ({error}): unmount it on every node, copy the LUN, run `corral gfs fsck --repair`"
                     )
                 elif self._world.now() - begun > self._recover_ns():
                     filesystem.withdraw(f"a failed node cannot be recovered here: {sentence(error)}")

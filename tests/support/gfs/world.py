@@ -5,6 +5,7 @@
 
 import heapq
 from collections.abc import Callable, Coroutine, Generator, Sequence
+from errno import ENODATA
 from random import Random
 from typing import Any
 
@@ -193,6 +194,7 @@ class MemoryDisk:
         self.content = content if content is not None else bytearray(blocks * BLOCK)
         self.log: list[tuple[str, int, bytes]] | None = None
         self.fail_writes: Callable[[int], bool] | None = None
+        self.unreadable: set[int] = set()  # These blocks give a medium error until they are written.
         self.discards = 0
         self.after_discard = b"\0"
 
@@ -210,6 +212,8 @@ class MemoryDisk:
         assert length % BLOCK == 0
         assert offset + length <= self.size, "read beyond the end of the disk"
         await self._later()
+        if any(offset <= number * BLOCK < offset + length for number in self.unreadable):
+            raise OSError(ENODATA, "No data available")
         return self.content[offset : offset + length]
 
     async def write(self, offset: int, buffers: Sequence[Any], *, flush: bool = False) -> None:
@@ -221,6 +225,7 @@ class MemoryDisk:
         if self.fail_writes is not None and self.fail_writes(offset):
             raise OSError(5, "planted write error")
         self.content[offset : offset + len(data)] = data
+        self.unreadable = {number for number in self.unreadable if not offset <= number * BLOCK < offset + len(data)}
         if self.log is not None:
             self.log.append(("write", offset, data))
         await self._later()

@@ -6,11 +6,12 @@ which asks `may_write` between two of them. `unflushed` is true if a write has n
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from errno import ENODATA
 from typing import Final, TypeVar, final
 
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Buffer, Disk, World, Write, always
-from corral.gfs.disk.format import BLOCK, BlockDamaged
+from corral.gfs.disk.format import BLOCK, BlockDamaged, belongs, fsid_of, verified
 
 GATHER_MAX: Final = 2 << 20  # bytes in one gathered write
 PARALLEL: Final = 4  # transfers in flight for one caller
@@ -110,6 +111,41 @@ class Device:
                 image = self.unplaced.get(number + at)
                 if image is not None:
                     content[at * BLOCK : (at + 1) * BLOCK] = image
+        return content
+
+    async def read_metadata(self, number: int, fsid: int) -> bytearray:
+        """Reads a block of metadata. A wrong one is read again, so that one bad transfer is not taken for damage
+        (GFS-91). Raises BlockDamaged for an unreadable sector, and for a block of another filesystem (GFS-112). The
+        decoder of the block finds all other damage."""
+        try:
+            block = await self.read(number)
+            if belongs(block, number, fsid):
+                return block
+        except OSError as error:
+            if error.errno != ENODATA:
+                raise
+        try:
+            block = await self.read(number)
+        except OSError as again:
+            if again.errno != ENODATA:
+                raise
+            raise BlockDamaged(number, "cannot be read (the disk reports a medium error)") from None
+        if fsid_of(block) not in (0, fsid) and verified(bytes(block)):
+            raise BlockDamaged(number, "belongs to another filesystem")
+        return block
+
+    async def read_readable(self, number: int, count: int = 1) -> bytearray:
+        """Reads as `read` does, and returns zeros for each block that has an unreadable sector."""
+        try:
+            return await self.read(number, count)
+        except OSError as error:
+            if error.errno != ENODATA:
+                raise
+        if count == 1:
+            return bytearray(BLOCK)
+        half = count // 2
+        content = await self.read_readable(number, half)
+        content += await self.read_readable(number + half, count - half)
         return content
 
     async def read_runs(self, runs: Sequence[tuple[int, int]]) -> list[bytearray]:

@@ -186,6 +186,7 @@ HEADER_SIZE: Final = 32
 _CHECKSUM: Final = Struct("<I")
 _CHECKSUM_AT: Final = 8
 _FSID_AT: Final = 12
+_IDENTITY: Final = Struct("<I4xIIQ")  # magic, checksum, fsid and number
 
 SUPER: Final = StructLayout(
     "superblock",
@@ -490,6 +491,16 @@ def verified(image: bytes) -> bool:
     plain = bytearray(image)
     _CHECKSUM.pack_into(plain, _CHECKSUM_AT, 0)
     return bool(google_crc32c.value(bytes(plain)) == checksum_of(image))
+
+
+def belongs(block: bytearray, number: int, fsid: int) -> bool:
+    """Returns whether a block has a right checksum, and was written to this place by this filesystem."""
+    magic, checksum, found, address = _IDENTITY.unpack_from(block)
+    if magic != MAGIC or address != number or (found and found != fsid):
+        return False
+    plain = bytearray(block)
+    _CHECKSUM.pack_into(plain, _CHECKSUM_AT, 0)
+    return bool(google_crc32c.value(bytes(plain)) == checksum)
 
 
 def check(block: bytes | bytearray, kind: int, number: int) -> int:

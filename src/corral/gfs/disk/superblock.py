@@ -82,6 +82,18 @@ class Superblock(msgspec.Struct, frozen=True):
     def is_under_repair(self) -> bool:
         return bool(self.incompatible & fmt.UNDER_REPAIR)
 
+    @property
+    def is_damaged(self) -> bool:
+        return bool(self.compatible & fmt.DAMAGED)
+
+    def marked(self) -> "Superblock":
+        """Returns this superblock with the bit DAMAGED."""
+        return msgspec.structs.replace(self, compatible=self.compatible | fmt.DAMAGED)
+
+    def is_of(self, other: "Superblock") -> bool:
+        """Returns whether both are versions of one superblock."""
+        return self.uuid == other.uuid and self.created_ns == other.created_ns
+
     def is_older_than(self, other: "Superblock") -> bool:
         """Returns whether `other` has a change that this one lacks. Under a mount, all fields only grow."""
         features = other.incompatible & ~self.incompatible & ~fmt.UNDER_REPAIR
@@ -150,7 +162,7 @@ async def read(device: Device, *, repair: bool = False, copy: int = 0) -> tuple[
         if number <= 0 or number >= device.blocks:
             continue
         try:
-            superblock = parse(await device.read(number), number, device.blocks, repair=repair)
+            superblock = parse(await device.read_metadata(number, 0), number, device.blocks, repair=repair)
             if number != SUPERBLOCK_AT and await _is_left_over(device, superblock):
                 raise BlockDamaged(number, "belongs to an earlier filesystem")
             return superblock, problems
@@ -166,7 +178,7 @@ async def read(device: Device, *, repair: bool = False, copy: int = 0) -> tuple[
 async def _is_left_over(device: Device, copy: Superblock) -> bool:
     """Returns whether a later mkfs has written the master directory. The new end of an enlarged device may contain the
     copy of any earlier filesystem."""
-    block = await device.read(copy.master)
+    block = await device.read_readable(copy.master)
     try:
         fmt.check(block, fmt.DINODE, copy.master)
     except BlockDamaged:

@@ -15,6 +15,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.meta import Read
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.journal.ring import Ring
@@ -23,16 +24,20 @@ from corral.gfs.locking.glock import INODE, Glock
 JOURNALS_MAX: Final = 128
 
 
+def _reader(device: Device, superblock: Superblock) -> Read:
+    return lambda number: device.read_metadata(number, superblock.fsid)
+
+
 async def read_system_inode(device: Device, superblock: Superblock, number: int) -> Inode:
     """Reads the inode of a system file. Raises BlockDamaged."""
     if not fmt.SUPERBLOCK_AT < number < superblock.blocks:
         raise BlockDamaged(number, "lies outside the filesystem")
-    return await _load(device, superblock, number, await device.read(number))
+    return await _load(device, superblock, number, await device.read_metadata(number, superblock.fsid))
 
 
 async def _load(device: Device, superblock: Superblock, number: int, block: bytearray) -> Inode:
     inode = Inode(number, Glock(INODE, number))
-    await inode.load(block, device.read, superblock.blocks)
+    await inode.load(block, _reader(device, superblock), superblock.blocks)
     if not inode.flags & fmt.SYSTEM:
         raise BlockDamaged(number, "is not a system file")
     return inode
@@ -41,8 +46,8 @@ async def _load(device: Device, superblock: Superblock, number: int, block: byte
 async def saved_master(device: Device, superblock: Superblock) -> bytearray | None:
     """The master directory's block as it was before the names of a new journal were added to it. None if no journal is
     being added."""
-    block = await device.read(superblock.copy_2)
     try:
+        block = await device.read_metadata(superblock.copy_2, superblock.fsid)
         fmt.check(block, fmt.DINODE, superblock.master)
     except BlockDamaged:
         return None
@@ -52,10 +57,11 @@ async def saved_master(device: Device, superblock: Superblock) -> bytearray | No
 async def system_directories(device: Device, superblock: Superblock, *, partial: bool = False) -> list[Inode]:
     """Returns the master directory, and then the slot directories, the newest first. With `partial`, the list ends
     before a damaged slot directory. Raises BlockDamaged."""
+    read = _reader(device, superblock)
     with suppress(BlockDamaged):
-        return await read_chain(device, superblock, await device.read(superblock.master))
+        return await read_chain(device, superblock, await read(superblock.master))
     # A journal is being added, or was added completely since the first read.
-    block = await saved_master(device, superblock) or await device.read(superblock.master)
+    block = await saved_master(device, superblock) or await read(superblock.master)
     return await read_chain(device, superblock, block, partial=partial)
 
 
@@ -78,13 +84,13 @@ async def read_chain(
     return chain
 
 
-async def names_in(device: Device, inode: Inode) -> dict[bytes, tuple[int, int]]:
+async def names_in(device: Device, inode: Inode, read: Read | None = None) -> dict[bytes, tuple[int, int]]:
     """Returns the entries of one directory of system files as name -> (formal, number). Raises BlockDamaged."""
     assert inode.directory is not None
     names: dict[bytes, tuple[int, int]] = {}
     cookie = 3
     while cookie:
-        listing, cookie = await inode.directory.listing_at(cookie, device.read)
+        listing, cookie = await inode.directory.listing_at(cookie, read or device.read)
         names.update({entry.name: (entry.formal, entry.number) for entry in listing})
     return names
 
@@ -93,7 +99,7 @@ async def read_master(device: Device, superblock: Superblock, *, partial: bool =
     """Returns the names of all system files. `partial` is passed to `system_directories`. Raises BlockDamaged."""
     names: dict[bytes, tuple[int, int]] = {}
     for inode in await system_directories(device, superblock, partial=partial):
-        names |= await names_in(device, inode)
+        names |= await names_in(device, inode, _reader(device, superblock))
     for name in (b"rindex", b"statfs", b"inum"):
         if name not in names:
             raise BlockDamaged(superblock.master, f"the master directory has no {name.decode()}")
@@ -129,7 +135,8 @@ async def read_rindex_entries(
     numbers = (number for _, first, count in extents for number in range(first, first + count))
     out: list[tuple[int, int, int]] = []
     for index, number in enumerate(numbers):
-        out += _parse_rindex(await device.read(number), number, index, out[-1] if out else None, superblock)
+        block = await device.read_metadata(number, superblock.fsid)
+        out += _parse_rindex(block, number, index, out[-1] if out else None, superblock)
     if not out:
         raise BlockDamaged(inode.number, "the rindex is empty")
     return out

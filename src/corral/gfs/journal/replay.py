@@ -5,6 +5,7 @@ checked. The newest commit may be incomplete; any other damage raises JournalDam
 """
 
 from collections.abc import Awaitable, Callable
+from errno import ENODATA
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
@@ -100,11 +101,13 @@ async def replay_slot(
 
 
 async def read_headers(device: Device, ring: Ring, slot: int, uuid: bytes) -> list[LogHeader]:
-    """Every valid log header in the ring, newest first."""
+    """Every valid log header in the ring that can be read, newest first."""
     headers: list[LogHeader] = []
     for position in range(0, ring.blocks, SCAN):
         count = min(SCAN, ring.blocks - position)
-        content = await _read_ring(device, ring, position, count)
+        content = bytearray()
+        for number, length in ring.runs(position, count):
+            content += await device.read_readable(number, length)
         for index in range(count):
             at = index * fmt.BLOCK
             magic, kind, *_ = fmt.HEADER.unpack_from(content, at)
@@ -122,13 +125,33 @@ async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalSta
     # the replay, no image of it may be in its place without the commit (GFS-4).
     await device.flush()
     headers = await read_headers(device, ring, slot, uuid)
-    for header in headers[:2]:
-        if await _read_commit(device, ring, header) is not None:
-            state = JournalState(header, headers[0].sequence + 1, ring.blocks)
-            if not state.clean:
-                await _collect(device, ring, slot, uuid, state)
-            return state
+    try:
+        for header in headers[:2]:
+            if await _read_commit(device, ring, header) is not None:
+                state = JournalState(header, headers[0].sequence + 1, ring.blocks)
+                await _confirm_head(device, ring, state)
+                if not state.clean:
+                    await _collect(device, ring, slot, uuid, state)
+                return state
+    except OSError as error:
+        if error.errno != ENODATA:
+            raise
+        raise JournalDamaged(f"journal {slot}: a block that its replay needs cannot be read; run fsck") from None
     raise JournalDamaged(f"journal {slot}: no whole commit at its head; run fsck, which can discard the journal")
+
+
+async def _confirm_head(device: Device, ring: Ring, state: JournalState) -> None:
+    """Raises ENODATA if an unreadable block may be the header of a newer commit (GFS-113). Such a header would lie
+    directly behind the head. Behind a clean head it matters only if the commit has a list of blocks."""
+    try:
+        await _read_ring(device, ring, state.next_position, 1)
+    except OSError:
+        if not state.clean:
+            raise
+        block = await _read_ring(device, ring, (state.next_position + 1) % ring.blocks, 1)
+        is_list = fmt.HEADER.unpack_from(block)[1] in (fmt.LOG_DESCRIPTOR, fmt.LOG_REVOKES)
+        if is_list and fmt.LOG_LIST.unpack_from(block, fmt.HEADER_SIZE)[0] > state.head.sequence:
+            raise
 
 
 def _header(block: bytearray, ring: Ring, position: int, slot: int, uuid: bytes) -> LogHeader | None:

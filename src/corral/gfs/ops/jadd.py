@@ -273,7 +273,10 @@ class Journals:
 
     async def _save(self, master: Inode) -> None:
         volume = self.volume
-        image = await volume.read_block(master.number)
+        try:
+            image = await volume.read_block(master.number)
+        except fmt.BlockDamaged as error:
+            raise volume.damage(error, "master directory") from None
         await volume.device.write(volume.superblock.copy_2, [image])
         await volume.device.flush()
 

@@ -140,7 +140,9 @@ class Prefetch:
             ):
                 upto += 1
             count = inodes[upto - 1].number - first + 1
-            content = await self.volume.device.read(first, count) if count > 1 else bytearray()
+            if inodes[upto - 1].number >= self.volume.superblock.blocks:
+                return  # `Volume.load` finds out whether the filesystem has grown, or the entry is damaged.
+            content = await self.volume.device.read_readable(first, count) if count > 1 else bytearray()
             for inode in inodes[at:upto]:
                 if count > 1 and not inode.loaded and not self._is_in_memory(inode):
                     begin = (inode.number - first) * fmt.BLOCK
@@ -150,6 +152,8 @@ class Prefetch:
     def _load_from(self, inode: Inode, block: bytearray) -> None:
         """Loads an inode as `Volume.load` does, but raises nothing. An inode that cannot be loaded stays as it is, and
         `Volume.load` finds the error again when an operation needs the inode."""
+        if fmt.fsid_of(block) not in (0, self.volume.fsid):
+            return
         with suppress(BlockDamaged, OSError):
             if self.volume.knows_size and fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
                 self.volume.take_content(inode, block)

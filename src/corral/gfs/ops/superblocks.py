@@ -1,7 +1,7 @@
 """Changes of the superblock while the filesystem is mounted, for `grow`, `jadd` and new features. The writer holds the
 glock of the master directory in EX, so one mount changes it at a time."""
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from errno import EIO, EOPNOTSUPP
 from typing import Final, NamedTuple, Protocol, TypeVar, final
@@ -111,18 +111,20 @@ class Superblocks:
         """Returns whether both copies equal the superblock, so that no change was interrupted."""
         superblock = self.volume.superblock
         for number in (superblock.copy_2, superblock.copy_1):
-            if bytes(await self.volume.device.read(number)) != superblock.image(number):
+            if bytes(await self.volume.device.read_readable(number)) != superblock.image(number):
                 return False
         return True
 
-    async def publish(self, superblock: Superblock) -> None:
+    async def publish(self, superblock: Superblock, copies: Sequence[int] | None = None) -> None:
         """Writes the superblock, and then its copies. All its fields lie in one sector, so the first write commits the
         change. The second copy comes last, because its place may hold the saved block of the master directory. After an
-        error the mount withdraws, because it cannot know which superblock is on the disk."""
+        error the mount withdraws, because it cannot know which superblock is on the disk. `copies` selects some of the
+        copies."""
         volume = self.volume
+        copies = (superblock.copy_1, superblock.copy_2) if copies is None else copies
         with self.writing():
             try:
-                for number in (SUPERBLOCK_AT, superblock.copy_1, superblock.copy_2):
+                for number in (SUPERBLOCK_AT, *copies):
                     await volume.device.write(number, [superblock.image(number)], flush=True)
             except OSError as error:
                 volume.withdraw(f"the superblock cannot be written: {error.strerror or error}")
