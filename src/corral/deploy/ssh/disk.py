@@ -16,6 +16,7 @@ import msgspec
 from corral.base.ids import NodeId
 from corral.gfs.disk import superblock
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.tools.label import has_label
 
 MARK_AT: Final = SUPERBLOCK_AT - 1
 _MARK: Final = b"corral init "
@@ -53,7 +54,8 @@ class DiskReport(msgspec.Struct, frozen=True):
             return "of another version"
 
     def is_claimed_for(self, table: str) -> bool:
-        return not self.content and self.block(MARK_AT).startswith(_MARK + table.encode() + b" ")
+        only_label = self.content == "PMBR" and has_label(self.block(0) + self.block(1))
+        return (only_label or not self.content) and self.block(MARK_AT).startswith(_MARK + table.encode() + b" ")
 
 
 class Written(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentTree
-from corral.gfs.disk.format import BLOCK, CLAIM_AT, SECTOR, SUPERBLOCK_AT
+from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.grown import bitmaps_for
 from corral.gfs.disk.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.disk.meta import Meta
@@ -20,6 +20,7 @@ from corral.gfs.journal.replay import clean_header
 from corral.gfs.journal.ring import Ring
 from corral.gfs.locking.glock import INODE, RGRP, Glock
 from corral.gfs.tools.claim import Claim
+from corral.gfs.tools.label import FIRST_BLOCKS, first_blocks
 
 JOURNAL_LEAST: Final = 64  # blocks
 JOURNAL_MIN: Final = 256  # blocks: 1 MiB, unless asked for less
@@ -32,8 +33,8 @@ STEP: Final = 1024  # empty resource groups in memory at a time: 4 MiB
 
 
 class Made(NamedTuple):
-    """The result of mkfs. `partitions`: the device has a partition table, which was left there. `large_groups`: the
-    filesystem has the feature LARGE_GROUPS."""
+    """The result of mkfs. `partitions`: the device has a partition table, which was left there in place of the
+    label. `large_groups`: the filesystem has the feature LARGE_GROUPS."""
 
     blocks: int
     rgrps: int
@@ -42,17 +43,6 @@ class Made(NamedTuple):
     uuid: bytes
     partitions: bool
     large_groups: bool = False
-
-
-def has_partitions(head: bytes | bytearray) -> bool:
-    """Returns whether the first two blocks of a device contain a partition table, GPT or DOS. The boot sectors of FAT
-    and NTFS end with the same two bytes as a DOS table."""
-    if b"EFI PART" in (head[SECTOR : SECTOR + 8], head[BLOCK : BLOCK + 8]):
-        return True
-    if head[510:512] != b"\x55\xaa" or head[3:8] in (b"NTFS ", b"EXFAT") or b"FAT" in (head[54:57], head[82:85]):
-        return False
-    entries = [head[at : at + 16] for at in range(446, 510, 16)]
-    return not any(entry[0] & 0x7F for entry in entries) and any(entry[4] and any(entry[12:]) for entry in entries)
 
 
 @final
@@ -202,10 +192,12 @@ async def format(
     _finish_counts(builder, rings)
     if claim is not None:
         await claim.take()
-    partitions = has_partitions(await device.read(0, 2))
-    unused = 0 if partitions else SUPERBLOCK_AT if claim is None else CLAIM_AT  # the claim writes zeros at its end
-    await _write(device, builder, superblock, rings, unused)
-    return Made(total, len(rgrps), journals, log, uuid, partitions, bitmaps > 1)
+    head = first_blocks(await device.read(0, FIRST_BLOCKS))
+    if head is not None:
+        end = SUPERBLOCK_AT if claim is None else CLAIM_AT  # the claim writes zeros at its end
+        head += [fmt.ZERO_BLOCK] * (end - FIRST_BLOCKS)
+    await _write(device, builder, superblock, rings, head)
+    return Made(total, len(rgrps), journals, log, uuid, head is None, bitmaps > 1)
 
 
 def _group_size(total: int, log: int, size: int | None, bitmaps: int | None) -> tuple[int, int]:
@@ -338,7 +330,9 @@ def _finish_counts(builder: _Builder, rings: _Rings) -> None:
     fmt.INUM.pack_into(rings.inum.payload, 0, builder.formal)
 
 
-async def _write(device: Device, builder: _Builder, superblock: Superblock, rings: _Rings, unused: int) -> None:
+async def _write(
+    device: Device, builder: _Builder, superblock: Superblock, rings: _Rings, head: list[bytes] | None
+) -> None:
     # A superblock that was here before must not outlive its filesystem.
     await device.write(SUPERBLOCK_AT, [fmt.ZERO_BLOCK])
     await device.write(device.blocks - 1, [fmt.ZERO_BLOCK])
@@ -352,9 +346,9 @@ async def _write(device: Device, builder: _Builder, superblock: Superblock, ring
     await device.write_runs(sorted(blocks.items()))
     for first in range(0, len(builder.rgrps), STEP):
         await device.write_runs(_empty_groups(builder.rgrps, first, min(first + STEP, len(builder.rgrps)), fsid))
-    if unused:
+    if head is not None:
         # Other programs, also on other nodes, would still find the filesystem that was here before by its signature.
-        await device.write(0, [fmt.ZERO_BLOCK] * unused)
+        await device.write(0, head)
     await device.flush()
     for copy in (superblock.copy_1, superblock.copy_2, SUPERBLOCK_AT):
         await device.write(copy, [superblock.image(copy)])

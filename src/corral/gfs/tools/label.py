@@ -1,0 +1,52 @@
+"""The label in block 0, by which other programs see that the device is in use.
+
+libblkid does not know corral, so the label is a protective partition table without a GPT. blkid reports it as PMBR, and
+the programs that ask libblkid or look for partitions refuse the device. Linux and kpartx make no partition of it.
+
+The label is the same on every device. Its one entry has the largest possible length, which stands for the whole device,
+so it depends neither on the size of a sector nor on a later grow. No mount reads or writes these blocks.
+"""
+
+import struct
+from typing import Final
+
+from corral.gfs.disk.format import BLOCK, PROOF_AT, SECTOR, ZERO_BLOCK
+
+FIRST_BLOCKS: Final = PROOF_AT  # the number of blocks before the first one that the filesystem uses
+
+_SIGNATURE_AT: Final = 440  # Windows writes a number of its own here when it first sees a disk.
+_TABLE_AT: Final = 446
+_BOOT_CODE: Final = b"\xcd\x18\xf4\xeb\xfd"  # int 18h makes a BIOS try its next disk; if that returns, halt
+_TEXT: Final = b"\nThis disk holds a corral gfs filesystem. Do not format it.\n"
+_ENTRY: Final = struct.pack("<B3sB3sII", 0, b"\x00\x02\x00", 0xEE, b"\xff\xff\xff", 1, 0xFFFFFFFF)
+_TABLE: Final = _ENTRY.ljust(64, b"\0") + b"\x55\xaa"
+LABEL: Final = ((_BOOT_CODE + _TEXT).ljust(_TABLE_AT, b"\0") + _TABLE).ljust(BLOCK, b"\0")
+
+
+def has_label(head: bytes | bytearray) -> bool:
+    """Returns whether the first two blocks of a device contain the label, and no program has added partitions to it."""
+    same = head[:_SIGNATURE_AT] == LABEL[:_SIGNATURE_AT] and head[_TABLE_AT:SECTOR] == _TABLE
+    return same and not _has_gpt(head)
+
+
+def has_partitions(head: bytes | bytearray) -> bool:
+    """Returns whether the first two blocks of a device contain a partition table of another program, GPT or DOS. The
+    boot sectors of FAT and NTFS end with the same two bytes as a DOS table."""
+    if _has_gpt(head):
+        return True
+    if head[510:512] != b"\x55\xaa" or head[3:8] in (b"NTFS ", b"EXFAT") or b"FAT" in (head[54:57], head[82:85]):
+        return False
+    entries = [head[at : at + 16] for at in range(_TABLE_AT, 510, 16)]
+    valid = not any(entry[0] & 0x7F for entry in entries) and any(entry[4] and any(entry[12:]) for entry in entries)
+    return valid and not has_label(head)
+
+
+def first_blocks(head: bytes | bytearray) -> list[bytes] | None:
+    """Returns the FIRST_BLOCKS blocks that belong at the start of a filesystem: the label, and zeros over the
+    signatures of other programs. `head` is their present content. Returns None if it contains a partition table of
+    another program, which must stay as it is (GFS-130)."""
+    return None if has_partitions(head) else [LABEL] + [ZERO_BLOCK] * (FIRST_BLOCKS - 1)
+
+
+def _has_gpt(head: bytes | bytearray) -> bool:
+    return b"EFI PART" in (head[SECTOR : SECTOR + 8], head[BLOCK : BLOCK + 8])
