@@ -86,6 +86,7 @@ nav:
           - Faults, measured: docs/guide/san-faults.md
           - Grow a filesystem: docs/guide/grow.md
       - Quotas: docs/guide/quotas.md
+      - Scrub: docs/guide/scrub.md
       - Start and stop: docs/guide/start-and-stop.md
       - Upgrade: docs/guide/upgrade.md
       - When a mount restarts or fails: docs/guide/mount-restarts.md
@@ -152,6 +153,7 @@ nav:
           - A silent disk: docs/design/disk-health.md
           - The freeze: docs/design/freeze.md
           - Quotas: docs/design/quotas.md
+          - The scrub: docs/design/scrub.md
           - The mount point stays: docs/design/restart.md
       - Formats:
           - Wire: docs/format/wire.md

@@ -32,7 +32,7 @@ from corral.ipc import groups as group_wire
 from corral.node import config, relaywire
 from corral.node.agents.metadata import parse_metadata
 from corral.node.keys import wire as keys_wire
-from corral.participant import directwriters
+from corral.participant import directwriters, scrubpeers
 from corral.real import address, identity, store
 from corral.wire import frame
 from corral.wire.codec import Codec
@@ -320,6 +320,7 @@ def targets() -> list[Target]:
         decoder("dlm-batches", dlm_batch, dlm_wire.BATCHES.decode, peer),
         messages("mount-messages", gfs_wire.CODEC),
         messages("mount-glimpses", directwriters.CODEC),
+        messages("mount-scrubs", scrubpeers.CODEC),
         messages("ipc-to-corrald", ipc_wire.TO_CORRALD),
         messages("ipc-from-corrald", ipc_wire.FROM_CORRALD),
         messages("ipc-to-locks", ipc_wire.TO_LOCK_SERVICE),

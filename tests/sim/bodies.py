@@ -146,6 +146,7 @@ ENGINES: Final = {
     "gfs_quotas": _gfs_nodes,
     "gfs_ranges": _gfs_records,
     "gfs_records": _gfs_records,
+    "gfs_scrubs": _gfs_nodes,
     "gfs_thin": _gfs,
 }
 FORMER_NAMES: Final = {"lift": "recovery"}  # of bodies, in commands and in the record of the campaign
@@ -171,6 +172,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "gfs.clones": Body("gfs_clones:run", 300, 5, False),
     "gfs.nodes": Body("gfs_nodes:run", 300, 10, False),
     "gfs.quotas": Body("gfs_quotas:run", 300, 10, False),
+    "gfs.scrubs": Body("gfs_scrubs:run", 100, 2, False),
     "gfs.records": Body("gfs_records:run", 300, 10, False),
     "gfs.ranges": Body("gfs_ranges:run", 300, 10, False),
     "gfs.deadlocks": Body("gfs_deadlocks:run", 300, 10, False),

@@ -31,6 +31,7 @@ _STATES: Final = {
     3: "the lock for renames between directories",
     16: "the size of the filesystem",
     17: "the lock of `corral gfs grow`",
+    18: "the lock of `corral gfs scrub`",
 }
 _NAMES: Final = {
     2: "the contents of {}",

@@ -19,6 +19,7 @@ from corral.cli.local import Size
 from corral.cli.openers import openers
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.cli.quota import quota
+from corral.cli.scrub import scrub
 from corral.cli.signals import killed_by_ctrl_c
 from corral.cli.trim import trim
 from corral.cli.tune import tune
@@ -38,6 +39,7 @@ gfs.add_command(check_device)
 gfs.add_command(clone)
 gfs.add_command(grow)
 gfs.add_command(trim)
+gfs.add_command(scrub)
 gfs.add_command(quota)
 gfs.add_command(openers)
 gfs.add_command(tune)

@@ -31,7 +31,7 @@ from corral.api.gfs import (
     is_direct,
 )
 from corral.base.world import Buffer
-from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, trimming
+from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, scrubbing, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import DIRECTORY, FLAGS, Ledger
@@ -372,7 +372,13 @@ class FuseOperations:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
         if command == quotas.COMMAND:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
-        if command not in (p.IOCTL_ADD_JOURNALS, growing.COMMAND, freezing.COMMAND, trimming.COMMAND):
+        if command not in (
+            p.IOCTL_ADD_JOURNALS,
+            growing.COMMAND,
+            freezing.COMMAND,
+            trimming.COMMAND,
+            scrubbing.COMMAND,
+        ):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:
             raise OSError(errno.EPERM, "only root may change the filesystem")
@@ -380,6 +386,8 @@ class FuseOperations:
             return replies.ioctl_out(0) + await freezing.serve(self.freezes, handle, request)
         if command == trimming.COMMAND:
             return replies.ioctl_out(0) + await trimming.serve(self.filesystem, request)
+        if command == scrubbing.COMMAND:
+            return replies.ioctl_out(0) + scrubbing.serve(self.filesystem, node, handle, request)
         if command == growing.COMMAND:
             return replies.ioctl_out(0) + await growing.serve(self.filesystem, request)
         return replies.ioctl_out(await self.filesystem.add_journals(argument))

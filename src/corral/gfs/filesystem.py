@@ -29,6 +29,7 @@ Which part does what:
     grower       enlarges the filesystem; it and `journals` change the superblock through `superblocks`
     verdict      records in the superblock that this mount has found damage
     discards     discards free blocks on the device
+    scrubs       checks all metadata on the device
     recovery     replays the journals of failed nodes
     freezing     stops and resumes all changes, for a snapshot
     pausing      brings the mount to rest for a restart; `resuming` continues it in the next process
@@ -87,6 +88,7 @@ from corral.gfs.quota.commands import QuotaCommands
 from corral.gfs.recovery import JournalRecovery
 from corral.gfs.restart.pausing import Pausing
 from corral.gfs.restart.resuming import Resuming
+from corral.gfs.scrub.scrubs import Scrubs
 from corral.gfs.totals import Totals
 from corral.gfs.verdict import Verdict
 from corral.gfs.volume import Volume, VolumeOptions
@@ -137,6 +139,7 @@ class GfsFilesystem:
         self.grower = Grower(self.superblocks)
         self.verdict = Verdict(self.superblocks)
         self.discards = Discards(volume, self.allocation)
+        self.scrubs = Scrubs(self.superblocks, self.handles, self.totals, self.allocation.quotas.table)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)
@@ -193,6 +196,7 @@ class GfsFilesystem:
         self.add_journals = self.journals.add
         self.grow = self.grower.grow
         self.trim = self.discards.trim
+        self.scrub = self.scrubs.scrub
         self.fallocate = self.files.fallocate
         self.clone = self.clones.clone
         self.enable_clones = self.clones.enable

@@ -49,7 +49,7 @@ class Groups:
         """Returns a group for one visit, which ends with `end_loan`. It enters `used` only if others need it too."""
         rgrp = self.used.get(index) or self._lent.get(index)
         if rgrp is None:
-            address, data0, blocks = self._entry(index)
+            address, data0, blocks = self.entry(index)
             rgrp = self._lent[index] = Rgrp(address, data0, blocks, index, self._table.get(RGRP, address))
             rgrp.glock.cached = rgrp
         return rgrp
@@ -64,12 +64,13 @@ class Groups:
         rgrp.glock.cached = None
         return True
 
-    def _entry(self, index: int) -> Entry:
+    def entry(self, index: int) -> Entry:
+        """Returns the header, the first data block and the number of data blocks of a group."""
         return self._entries[index] if index < self.made else self.grown.entry(index - self.made)
 
     def largest(self) -> int:
         """Returns the number of data blocks of the largest group. Among the added groups, that is the last one."""
-        return max(blocks for _, _, blocks in (*self._entries, self._entry(len(self) - 1)))
+        return max(blocks for _, _, blocks in (*self._entries, self.entry(len(self) - 1)))
 
     def between(self, first: int, end: int) -> range:
         """Returns the indexes of the groups that may have data blocks in [first, end)."""
@@ -78,7 +79,7 @@ class Groups:
         return indexes[max(0, after - 1) : bisect_right(indexes, end - 1, key=self._entry_start)]
 
     def _entry_start(self, index: int) -> int:
-        return self._entry(index)[1]
+        return self.entry(index)[1]
 
     def containing(self, number: int) -> Rgrp | None:
         """Returns the group that has this data block, or None."""

@@ -350,7 +350,7 @@ class Volume:
             raise BlockDamaged(number, "lies in no resource group")
         return rgrp
 
-    async def _is_dinode(self, number: int) -> bool:
+    async def is_dinode(self, number: int) -> bool:
         """Returns whether the bitmap shows a dinode in a block whose glock is held, or cannot tell. It is read under
         its own glock, because the newest bitmap may be in the journal of another node (GFS-91)."""
         rgrp = self.rgrps.containing(number)
@@ -459,7 +459,7 @@ class Volume:
             if inode.formal and (kind != fmt.DINODE or formal != inode.formal) and fmt.verified(bytes(block)):
                 raise OSError(ESTALE, "stale file handle")
             if inode.number in self.inodes.doubted:
-                if not await self._is_dinode(inode.number):
+                if not await self.is_dinode(inode.number):
                     raise OSError(ESTALE, "stale file handle")
                 self.inodes.doubted.discard(inode.number)
             self.take_content(inode, block)
@@ -467,7 +467,7 @@ class Volume:
             # Only the root and unlinked inodes are looked for without a formal number. Another node may have freed an
             # unlinked inode since its bitmap was read, and may use the block for something else.
             is_reused = inode.freed or (not inode.formal and kind != fmt.DINODE)
-            if inode.number != self.root and (is_reused or not await self._is_dinode(inode.number)):
+            if inode.number != self.root and (is_reused or not await self.is_dinode(inode.number)):
                 raise OSError(ESTALE, "stale file handle") from None
             raise self.damage(error, f"inode {inode.number}") from None
 

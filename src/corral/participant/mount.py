@@ -71,6 +71,7 @@ from corral.participant.participant import Participant
 from corral.participant.recordwaits import RecordWaits
 from corral.participant.restarting import Restarting
 from corral.participant.restartturn import Turn
+from corral.participant.scrubpeers import ScrubPeers
 from corral.participant.service import StartFailed
 from corral.participant.watcheddisk import WatchedDisk
 
@@ -147,6 +148,7 @@ class NativeMount:
         self._sights: DeviceSights
         self._writers: DirectWriters
         self._parcels: Parcels
+        self._scrubs: ScrubPeers
         self._lockspace: FileSpace
         self._ownership: Ownership
         self._proof: DiskProof | None = None
@@ -193,6 +195,7 @@ class NativeMount:
         )
         self._writers = DirectWriters(self._participant.me, send, self._detect_ns)
         self._parcels = Parcels(send, self._participant.queued_bytes)
+        self._scrubs = ScrubPeers(self._participant.me, send)
         self.keeper = GraceKeeper(self._world, self._participant.me, self._features, send)
         try:
             await self._admit()
@@ -378,6 +381,7 @@ class NativeMount:
 
     async def _leave(self, group: str) -> None:
         self._sights.close()
+        self._scrubs.close()
         with suppress(ClusterError):
             await self._participant.leave(group)
             await self._choice.close()
@@ -412,6 +416,7 @@ class NativeMount:
 
     def stop(self) -> None:
         self._sights.stop()
+        self._scrubs.stop()
         self.keeper.stop()
         self._writers.stop()
         self._parcels.stop()
@@ -454,6 +459,7 @@ class NativeMount:
             )
             self._attached.volume.features = self._features
             self._attached.superblocks.peers = self._sights
+            self._scrubs.attach(self._attached.scrubs)
             self._writers.attach(self._attached.glimpses)
             if BLOCKS in features_with(self._choice.gives):
                 self._parcels.attach(self._attached.volume)
@@ -492,16 +498,18 @@ class NativeMount:
         assert self.filesystem is not None
         self._joined = True
         self._sights.finish(round)
+        self._scrubs.finish(round)
         self._writers.finish(round)
         self._parcels.finish(round)
         self.keeper.finish()
         self.filesystem.finish(round)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        """Receives the messages about parcels, glimpses, devices, graces and record locks. Glocks communicate all
-        else."""
+        """Receives the messages about parcels, glimpses, devices, graces, scrubs and record locks. Glocks communicate
+        all else."""
         payloads = self._parcels.deliver(peer, payloads)
         payloads = self.keeper.deliver(peer, self._sights.deliver(peer, self._writers.deliver(peer, payloads)))
+        payloads = self._scrubs.deliver(peer, payloads)
         if self._waits is not None:
             self._waits.deliver(peer, payloads)
 

@@ -10,7 +10,8 @@ import pytest
 from corral.base.ids import MemberId
 from corral.gfs.locking.posix import wire
 from corral.gfs.restart.state import KeptRange
-from corral.participant import devicesights, directwriters, gracekeeper, parcels
+from corral.gfs.scrub.parts import Outcome, Part
+from corral.participant import devicesights, directwriters, gracekeeper, parcels, scrubpeers
 from corral.wire.codec import Codec
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
@@ -19,8 +20,10 @@ TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of Record
 TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
 TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange", list[bytes]: "array of bytes"}
 TYPES |= {list[bytes] | None: "array of bytes or nil"}
+TYPES |= {list[Part]: "array of Part", Part | None: "Part or nil", list[Outcome | None]: "array of Outcome or nil"}
+TYPES |= {dict[int, str]: "map of int to str", bytes: "bytes"}
 
-MODULES = (wire, devicesights, directwriters, gracekeeper, parcels)
+MODULES = (wire, devicesights, directwriters, gracekeeper, parcels, scrubpeers)
 CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
@@ -40,6 +43,8 @@ VERSION_1 = [
     (gracekeeper.AllKept(), "910c"),
     (parcels.WantBlocks(2, 3), "930d 0203"),
     (parcels.Blocks(2, 3, 4, [], [5], [bytes(4096)]), "970e 020304 90 9105 91c51000" + "00" * 4096),
+    (scrubpeers.CheckHeld(1, [Part(2, 3, 4, 5)], True), "940f 01 91 9402030405 c3"),
+    (scrubpeers.HeldChecked(1, [None, Outcome(2, 3, {4: "x"})]), "9310 01 92 c0 96 0203 8104a178 80 c0 c400"),
 ]
 
 
@@ -52,7 +57,7 @@ def test_the_page_describes_the_messages() -> None:
         elif row := re.match(r"\| (\d+) \| (\w+) \| ([^|]+) \|", line):
             fields.append((int(row[1]), row[2], row[3]))
     coded = {}
-    for kind in (*CODEC.types, KeptRange, wire.RecordWait, wire.RecordHolder):
+    for kind in (*CODEC.types, KeptRange, Part, Outcome, wire.RecordWait, wire.RecordHolder):
         tag = kind.__struct_config__.tag
         hints = typing.get_type_hints(kind)
         numbered = enumerate(kind.__struct_fields__, 0 if tag is None else 1)

@@ -127,7 +127,7 @@ def test_plant_the_bitmap_is_read_without_its_lock(patch):
     async def is_dinode(volume, number):
         return await volume.rgrp_of(number).recorded_state(number, volume.read_block) != fmt.FREE
 
-    patch.setattr(Volume, "_is_dinode", is_dinode)
+    patch.setattr(Volume, "is_dinode", is_dinode)
 
 
 @pytest.mark.parametrize("bad_reads", [1, 2])

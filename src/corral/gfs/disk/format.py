@@ -361,6 +361,18 @@ OWNER_HEAD: Final = StructLayout(
 )
 
 STATFS: Final = StructLayout("statfs", ("total", "q"), ("free", "q"), ("dinodes", "q"))
+SCRUB: Final = StructLayout(
+    "scrub record",
+    ("finished_ns", "q"),
+    ("damaged", "Q"),
+    ("rewritten", "Q"),
+    ("unchecked", "Q"),
+    ("position", "Q"),
+    ("position_files", "Q"),
+    ("position_rewritten", "Q"),
+    ("suspects", "I"),
+    ("reserved", "4x"),
+)
 INUM: Final = StructLayout("inum", ("next", "Q"))
 INUM_RANGE: Final = StructLayout("inum range", ("next", "Q"), ("end", "Q"))
 INUM_RANGE_LENGTH: Final = 1 << 20
@@ -447,6 +459,7 @@ LAYOUTS: Final = (
     WRITER,
     OWNER_HEAD,
     STATFS,
+    SCRUB,
     INUM,
     INUM_RANGE,
     QUOTA_HEAD,

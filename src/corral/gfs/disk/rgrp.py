@@ -292,6 +292,10 @@ class Rgrp(Meta):
             bitmap = self._further[part] = Bitmap(self.number + part, self)
         return bitmap
 
+    def stored_bitmaps(self) -> list[Bitmap]:
+        """Returns the further bitmaps of a loaded group that have their own blocks."""
+        return [self._bitmap(part) for part in range(1, self.bitmaps) if self._summary[part] == STORED]
+
     async def recorded_state(self, number: int, read: Read) -> int:
         """Returns the state of one block in the blocks that `read` returns, and loads nothing. Raises BlockDamaged."""
         part, index = divmod(number - self.data0, self._each)

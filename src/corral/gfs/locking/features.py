@@ -31,10 +31,24 @@ PROTECTION: Final = "protection"
 QUOTAS: Final = "quotas"
 RANGES: Final = "ranges"
 RESTART: Final = "restart"
+SCRUB: Final = "scrub"
 UNWRITTEN: Final = "unwritten"
 XATTRS: Final = "xattrs"
 # This version supports these features. A name is never reused for anything else.
-SUPPORTED: Final = (BLOCKS, CLONES, FREEZE, GLIMPSE, GROW, PROTECTION, QUOTAS, RANGES, RESTART, UNWRITTEN, XATTRS)
+SUPPORTED: Final = (
+    BLOCKS,
+    CLONES,
+    FREEZE,
+    GLIMPSE,
+    GROW,
+    PROTECTION,
+    QUOTAS,
+    RANGES,
+    RESTART,
+    SCRUB,
+    UNWRITTEN,
+    XATTRS,
+)
 
 POLL: Final = 50 * MILLISECOND
 RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.
@@ -114,7 +128,7 @@ class Features:
         """Returns the nodes with a mount that lacks the feature. An empty result is valid at the moment of return."""
         end = self._world.now() + self._patience_ns()
         while True:
-            supporting = await self._supporting(feature)
+            supporting = await self.supporting(feature)
             nodes = sorted({mount.node for mount in self._mounts - supporting})
             if not nodes or self._world.now() >= end:
                 return nodes
@@ -124,7 +138,7 @@ class Features:
         """Returns whether the feature may begin without an operator's request. All mounts must support it, and no node
         may be expected back with an earlier version, for example after a reboot. It does not wait for a new mount to
         take its locks."""
-        supporting = await self._supporting(feature)
+        supporting = await self.supporting(feature)
         self._note(feature, supporting, self._mounts - supporting)
         return all(self._world.now() >= seen + RETURN_TIME for seen in self._earlier[feature].values())
 
@@ -148,9 +162,10 @@ class Features:
 
     async def supporting_in_round(self, feature: str) -> set[MemberId]:
         """Returns the mounts with the feature, for the start of a round, which reports this wait."""
-        return await self._delay("the lock manager", self._supporting(feature))
+        return await self._delay("the lock manager", self.supporting(feature))
 
-    async def _supporting(self, feature: str) -> set[MemberId]:
+    async def supporting(self, feature: str) -> set[MemberId]:
+        """Returns the mounts that have the feature now."""
         return set() if self._holders is None else await self._holders(lock_of(feature))
 
     # --- rounds ------------------------------------------------------------------------------------------------------

@@ -57,6 +57,7 @@ WRITING: Final = 14
 NONDISK_RENAME: Final = 3
 NONDISK_SIZE: Final = 16
 NONDISK_GROW: Final = 17
+NONDISK_SCRUB: Final = 18
 
 # Flags of a holder.
 TRY: Final = 0x1  # fail instead of waiting for another node

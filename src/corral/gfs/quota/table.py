@@ -74,6 +74,10 @@ class Table:
     def drop(self, state: int) -> None:
         self._volume.drop(self.head.inode, state)
 
+    def blocks_of(self, inode: Inode) -> list[QuotaBlock]:
+        """Returns the blocks of the table that are in memory, if this loaded inode is its system file."""
+        return list(self._blocks.values()) if self._head is not None and self._head.payload is inode.payload else []
+
     async def hold_tally(self, slot: int, state: int) -> Tally:
         """Holds the tally of a slot. The caller drops its inode."""
         inode = await self._hold_file(b"quota_change%d" % slot, state)

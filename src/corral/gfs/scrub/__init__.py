@@ -1,0 +1,1 @@
+"""The check of all metadata while the filesystem is in use (docs/design/scrub.md)."""
