@@ -1,4 +1,4 @@
-"""The command `corral gfs tune` changes the owner or the identity of a filesystem that no node has mounted."""
+"""The command `corral gfs tune` changes the owner or the identity of a filesystem, or adds its label."""
 
 from pathlib import Path
 from uuid import UUID
@@ -20,19 +20,27 @@ from corral.gfs.disk.superblock import lock_table
 @click.option(
     "--owner-is-off", is_flag=True, help="Confirm that the cluster or host that did not unmount it is switched off."
 )
-def tune(device: Path, new_identity: bool, table: str | None, owner_is_off: bool) -> None:
-    """Make a copy a filesystem of its own, or release a disk that its owner did not unmount.
+@click.option("--label", is_flag=True, help="Show blkid and other programs that DEVICE is in use. It may be mounted.")
+@click.option("--yes", is_flag=True, help="With --label: erase what another program has left in the first blocks.")
+def tune(device: Path, table: str | None, *, new_identity: bool, owner_is_off: bool, label: bool, yes: bool) -> None:
+    """Make a copy a filesystem of its own, release a disk that its owner did not unmount, or label a disk.
 
-    Both replay the journals of DEVICE, which must be mounted on NO node."""
+    The first two replay the journals of DEVICE, which must be mounted on NO node."""
     from corral.mount import images
 
-    if not new_identity and (table is not None or not owner_is_off):
-        raise click.UsageError("give --new-identity, with or without --table, or give --owner-is-off")
+    if not new_identity and (table is not None or not (owner_is_off or label)):
+        raise click.UsageError("give --new-identity, with or without --table, or give --owner-is-off or --label")
+    if yes and not label:
+        raise click.UsageError("--yes is only for --label")
     if table is not None:
         lock_table(table)  # raises an error before the disk is opened
-    superblock, replayed = images.tune(device, new_identity=new_identity, table=table, tell=tell)
-    journals = f"; {len(replayed)} of its journals were replayed" if replayed else ""
-    if new_identity:
-        print_lines(f"{device} is now {superblock.table}, with the uuid {UUID(bytes=superblock.uuid)}{journals}")
-    else:
-        print_lines(f"{device} ({superblock.table}) has no owner now{journals}")
+    if new_identity or owner_is_off:
+        superblock, replayed = images.tune(device, new_identity=new_identity, table=table, tell=tell)
+        journals = f"; {len(replayed)} of its journals were replayed" if replayed else ""
+        if new_identity:
+            print_lines(f"{device} is now {superblock.table}, with the uuid {UUID(bytes=superblock.uuid)}{journals}")
+        else:
+            print_lines(f"{device} ({superblock.table}) has no owner now{journals}")
+    if label:
+        written = images.add_label(device, overwrite=yes)
+        print_lines(f"{device} has the label {'now' if written else 'already'}: other programs see that it is in use")

@@ -172,6 +172,27 @@ def tune(path: Path, *, new_identity: bool, table: str | None, tell: Tell) -> tu
         raise ClusterError(f"{path} cannot be changed: {error.strerror or error}") from None
 
 
+def add_label(path: Path, *, overwrite: bool) -> bool:
+    """Labels a filesystem, which may be mounted. Returns False if it has the label already. Raises ClusterError."""
+
+    async def body() -> bool:
+        world = RealWorld("/nonexistent")
+        try:
+            return await tuning.add_label(world, await world.disk(str(path)), overwrite=overwrite)
+        finally:
+            await world.close()
+
+    try:
+        return asyncio.run(body())
+    except MountRefused as error:
+        raise ClusterError(f"{path}: {error}") from None
+    except OSError as error:
+        reason = error.strerror or str(error)
+        if error.errno == EBADE:
+            reason = "a reservation refuses the write; run this command on a node that has it mounted"
+        raise ClusterError(f"{path} gets no label: {reason}") from None
+
+
 def grow(path: Path, size: int | None, *, dry_run: bool, tell: Tell) -> Growth:
     """Enlarges a filesystem that is not mounted on any node. Raises ClusterError."""
 

@@ -30,6 +30,7 @@ from tests.support.real.arrays import ALL_REGISTRANTS, Host, Lun, processes  # n
 
 TAG = 0x12345
 OWN, OTHER = Key(TAG, 2, 9, True).number, Key(7, 1, 1, False).number
+
 PAGE = (Path(__file__).parents[3] / "docs/guide/check-device.md").read_text()
 
 
@@ -54,7 +55,7 @@ class Site:
             monkeypatch.setattr(module, "device_number", lambda _: self.number)
             monkeypatch.setattr(module, "view_of", view_of)
         monkeypatch.setattr(users, "_volumes", volumes)
-        monkeypatch.setattr(check, "read_and_flush", lambda *_: None)
+        monkeypatch.setattr(check, "read_and_flush", lambda _, size: self.image.read_bytes()[:size])
         monkeypatch.setattr(check, "check", partial(check.check, sysfs=self.host.sysfs))
         monkeypatch.setattr("corral.real.reservations.RealUnits", self.host.units)
         monkeypatch.setattr(host, "ask_multipathd", self._multipathd)
@@ -105,6 +106,17 @@ def test_a_mirror_and_separate_keys_are_errors(site):
     other = site.host.paths["/dev/sdzzzb"].lun = Lun()
     other.keys["node"] = OTHER
     assert site.complaints() == {"LAYERS": "error", "SAME_KEYS": "error"}
+
+
+def test_a_filesystem_without_the_label_is_a_warning(site):
+    site.image.unlink()
+    images.mkfs(site.image, 16 << 20, cluster="a", name="b", journals=1, tell=print)
+    assert [level for level, _ in site.found("LABEL")] == ["ok"]
+    for head, text in ((bytes(512), "has no label"), (bytes(512) + b"EFI PART", "below a partition table")):
+        with site.image.open("r+b") as file:
+            file.write(head)
+        assert site.complaints() == {"LABEL": "warning"}
+        assert text in site.found("LABEL")[0][1]
 
 
 def test_a_good_device_has_no_complaints_and_is_not_changed(site):

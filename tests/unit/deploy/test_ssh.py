@@ -21,6 +21,7 @@ from corral.deploy.ssh.probe import Meeting
 from corral.deploy.ssh.wheels import Platform, Wheel
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from corral.gfs.disk.superblock import Superblock
+from corral.gfs.tools.label import LABEL
 from corral.localcluster.layout import free_port
 from corral.node.config import ClusterConfig, load
 
@@ -173,6 +174,13 @@ def test_only_an_empty_disk_is_taken_without_a_question() -> None:
     assert "holds ext4" in problems(*2 * [holding(disk.MARK_AT, mine, content="ext4")]), "it was used meanwhile"
     assert "holds a filesystem of corral (work:shared)" in problems(*2 * [made("work:shared")])
     assert problems(*2 * [holding(3, b"x", content="ext4")], override="") == ""
+
+
+def test_the_label_of_an_interrupted_call_is_no_foreign_partition_table() -> None:
+    mark = disk.mark("home:shared", b"1")
+    for table, expected in ((LABEL, False), (bytes(446) + LABEL[446:], True)):
+        report = holding(0, table.ljust(disk.MARK_AT * BLOCK, b"\0") + mark, content="PMBR")
+        assert ("holds PMBR" in problems(report, report)) == expected
 
 
 def test_a_disk_in_use_is_never_taken() -> None:

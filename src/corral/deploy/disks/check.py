@@ -19,7 +19,9 @@ from corral.deploy.disks.findings import Finding, Level, judge, worst
 from corral.deploy.disks.host import DeviceSettings, read_and_flush, settings_of
 from corral.deploy.disks.keys import PATH_LIMIT_S, decoded, reason_of, tag_in
 from corral.deploy.disks.users import possible_user
-from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.format import check as check_block
+from corral.gfs.tools.label import has_label, has_partitions
 from corral.ipc.answers import DiskOfNode
 from corral.node.config import DISK_TIMEOUT_NS
 from corral.real.blockdevices import SYSFS, device_at, device_number
@@ -28,6 +30,7 @@ from corral.real.reservations import RealUnit, RealUnits, trial
 from corral.real.workers import Workers
 
 TRIAL_LIMIT_S: Final = 120.0
+HEAD: Final = 32 * BLOCK  # It contains the superblock, and is a multiple of every size of a sector.
 OTHER_FENCING: Final = "fence with a power device or a watchdog, or use an array with persistent reservations"
 
 
@@ -62,7 +65,7 @@ async def check(request: Request, finder: RealUnits, sysfs: Path = SYSFS) -> Rep
     if not (number := device_number(request.device)):
         raise ClusterError(f"{request.device} is not a block device; name the shared disk, such as /dev/mapper/mpatha")
     settings = await asyncio.to_thread(settings_of, sysfs, device_at(sysfs, number))
-    access = await _access(request.device, settings)
+    access, head = await _access(request.device)
     findings, units, timeout_s = [], [], request.disk_timeout_s
     try:
         units = list(await finder.below(number))
@@ -77,7 +80,8 @@ async def check(request: Request, finder: RealUnits, sysfs: Path = SYSFS) -> Rep
         timeout_s = timeout_s or (view.disk_timeout_s if view else None)
         findings += [*same, *await _unit_findings(request, unit, settings, view)]
     timeout_s = timeout_s or to_seconds(DISK_TIMEOUT_NS)
-    findings = [access, await asyncio.to_thread(_layers, sysfs, number), *findings, *judge(settings, timeout_s)]
+    layers = await asyncio.to_thread(_layers, sysfs, number)
+    findings = [access, layers, *_label(request, head), *findings, *judge(settings, timeout_s)]
     return Report(request.device, settings.size, [unit.name for unit in units], timeout_s, worst(findings), findings)
 
 
@@ -91,20 +95,41 @@ def _layers(sysfs: Path, number: int) -> Finding:
     return Finding("LAYERS", Level.OK, "no mirror, cache or thin volume of this host lies above the disk")
 
 
-async def _access(device: str, settings: DeviceSettings) -> Finding:
+def _label(request: Request, head: bytes) -> list[Finding]:
+    """Returns no finding for a device without a filesystem of corral."""
+    try:
+        check_block(head[SUPERBLOCK_AT * BLOCK :][:BLOCK].ljust(BLOCK, b"\0"), SUPERBLOCK, SUPERBLOCK_AT)
+    except BlockDamaged:
+        return []
+    if has_label(head):
+        return [Finding("LABEL", Level.OK, "the label shows other programs that the device is in use")]
+    step = f"run {request.command('gfs tune --label')} on one node"
+    if has_partitions(head):
+        text = "the filesystem lies below a partition table, so other programs may write to its partitions"
+        return [Finding("LABEL", Level.WARNING, text, f"remove the table with wipefs, and {step}")]
+    text = "the filesystem has no label, so blkid, mkfs and pvcreate take the device for empty"
+    return [Finding("LABEL", Level.WARNING, text, step)]
+
+
+async def _access(device: str) -> tuple[Finding, bytes]:
+    """Returns also the first bytes of the device, or none after an error."""
     # This thread does not keep the process from ending.
     thread = Workers(asyncio.get_running_loop(), "check a device", 1)
     try:
-        await asyncio.wait_for(thread.submit(read_and_flush, device, max(BLOCK, settings.logical_sector)), PATH_LIMIT_S)
-    except PermissionError:
-        return Finding("FLUSH", Level.UNKNOWN, "this user may not read the device", "run this command as root")
+        head = await asyncio.wait_for(thread.submit(read_and_flush, device, HEAD), PATH_LIMIT_S)
     except OSError as error:
-        if error.errno == EBADE:
-            text = "a reservation refuses a read or a flush of this host"
-            return Finding("FLUSH", Level.UNKNOWN, text, "run this command on a node that has the disk mounted")
-        text = f"a direct read or a flush has failed: {reason_of(device, error)}"
-        return Finding("FLUSH", Level.ERROR, text, "check the paths to the array, and the kernel's log (dmesg)")
-    return Finding("FLUSH", Level.OK, "a direct read and a flush have succeeded")
+        return _no_access(device, error), b""
+    return Finding("FLUSH", Level.OK, "a direct read and a flush have succeeded"), head
+
+
+def _no_access(device: str, error: OSError) -> Finding:
+    if isinstance(error, PermissionError):
+        return Finding("FLUSH", Level.UNKNOWN, "this user may not read the device", "run this command as root")
+    if error.errno == EBADE:
+        text = "a reservation refuses a read or a flush of this host"
+        return Finding("FLUSH", Level.UNKNOWN, text, "run this command on a node that has the disk mounted")
+    text = f"a direct read or a flush has failed: {reason_of(device, error)}"
+    return Finding("FLUSH", Level.ERROR, text, "check the paths to the array, and the kernel's log (dmesg)")
 
 
 async def _same_disk(request: Request, unit: RealUnit) -> tuple[ClusterView | None, list[Finding]]:

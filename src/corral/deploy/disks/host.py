@@ -84,13 +84,14 @@ def settings_of(sysfs: Path, device: Path) -> DeviceSettings:
     )
 
 
-def read_and_flush(device: str, size: int) -> None:
-    """Reads past the page cache, and makes the disk write its cache out. Raises OSError."""
+def read_and_flush(device: str, size: int) -> bytes:
+    """Reads the first bytes past the page cache, and makes the disk write its cache out. Raises OSError."""
     fd = os.open(device, os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
     try:
         with mmap.mmap(-1, size) as aligned:
-            os.preadv(fd, [aligned], 0)
+            head = aligned[: os.preadv(fd, [aligned], 0)]
         os.fdatasync(fd)
+        return head
     finally:
         os.close(fd)
 

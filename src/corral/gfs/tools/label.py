@@ -41,6 +41,11 @@ def has_partitions(head: bytes | bytearray) -> bool:
     return valid and not has_label(head)
 
 
+def has_other_data(head: bytes | bytearray) -> bool:
+    """Returns whether the first blocks contain anything but zeros and the label, or what wipefs leaves of the label."""
+    return any(head[SECTOR if head.startswith(LABEL[:_SIGNATURE_AT]) else 0 :])
+
+
 def first_blocks(head: bytes | bytearray) -> list[bytes] | None:
     """Returns the FIRST_BLOCKS blocks that belong at the start of a filesystem: the label, and zeros over the
     signatures of other programs. `head` is their present content. Returns None if it contains a partition table of

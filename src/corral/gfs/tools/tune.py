@@ -1,7 +1,7 @@
-"""Changes to a filesystem that no node has mounted (`corral gfs tune`). Each begins with a replay of all journals, so
-that the mounts of the former owner leave nothing open."""
+"""The changes of `corral gfs tune`. Only the label can be added while a node has the filesystem mounted. The others
+begin with a replay of all journals, so that the mounts of the former owner leave nothing open."""
 
-from errno import EINVAL
+from errno import EEXIST, EINVAL
 from typing import NamedTuple
 
 import msgspec
@@ -15,6 +15,7 @@ from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.journal.replay import scan, write_clean_header
 from corral.gfs.mount import mount
 from corral.gfs.tools.claim import Claim
+from corral.gfs.tools.label import FIRST_BLOCKS, first_blocks, has_label, has_other_data
 from corral.gfs.volume import VolumeOptions
 
 
@@ -23,6 +24,31 @@ class Tuned(NamedTuple):
 
     superblock: Superblock
     replayed: list[int]
+
+
+async def add_label(world: World, disk: Disk, *, overwrite: bool) -> bool:
+    """Writes the label, and returns False if it is there already. `overwrite`: also erase the data of another program
+    in the first blocks. It needs no claim, because no mount uses these blocks and all commands write the same bytes
+    there. Raises MountRefused, and OSError: EEXIST if the first blocks must stay as they are."""
+    device = Device(world, disk)
+    _, problems = await read_superblock(device)
+    if problems:  # The copy at the end outlives the mkfs of most other filesystems.
+        raise MountRefused(f"{problems[0]}; run `corral gfs fsck` first")
+    head = await device.read(0, FIRST_BLOCKS)
+    wanted = first_blocks(head)
+    if wanted is None:
+        raise OSError(EEXIST, "it has a partition table; if no program uses its partitions, remove it with wipefs")
+    if has_other_data(head):
+        if not overwrite:  # Even the superblock outlives pvcreate (GFS-131).
+            raise OSError(
+                EEXIST,
+                "another program has written to its first blocks and may use it now; see what `wipefs` lists, and "
+                "give --yes to erase that",
+            )
+    elif has_label(head):
+        return False
+    await device.write(0, wanted, flush=True)
+    return True
 
 
 async def recover(world: World, disk: Disk, claim: Claim | None) -> Tuned:

@@ -1,0 +1,82 @@
+"""`corral gfs tune --label`, and what other programs make of the label."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from corral.cli.main import main
+from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
+from corral.gfs.tools import tune
+from corral.gfs.tools.label import LABEL
+from corral.mount import images
+from corral.real import claim
+from tests.support.plants.beside import caught_by
+
+
+def write(image: Path, offset: int, content: bytes) -> None:
+    with image.open("r+b") as file:
+        os.pwrite(file.fileno(), content, offset)
+
+
+def label(image: Path, *options: str) -> Result:
+    return CliRunner().invoke(main, ["gfs", "tune", "--label", *options, str(image)], catch_exceptions=False)
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Path:
+    """A filesystem without the label, as earlier releases make it."""
+    images.mkfs(tmp_path / "image", 16 << 20, cluster="a", name="b", journals=1, tell=print)
+    write(tmp_path / "image", 0, bytes(BLOCK))
+    return tmp_path / "image"
+
+
+@pytest.mark.parametrize("first", [b"", LABEL[:510]], ids=["zeros", "after wipefs"])
+def test_only_the_label_is_written_also_beside_a_mount(image: Path, first: bytes) -> None:
+    write(image, 0, first)
+    before = image.read_bytes()
+    with image.open("r+b") as mounted:
+        claim.share(mounted.fileno(), str(image))
+        assert "has the label now" in label(image).output
+    assert image.read_bytes() == LABEL + before[BLOCK:]
+    assert "has the label already" in label(image).output
+
+
+def test_the_data_of_another_program_is_erased_only_on_request(image: Path) -> None:
+    clean = image.read_bytes()
+    write(image, 512, b"LABELONE")  # pvcreate leaves the superblock
+    before = image.read_bytes()
+    done = label(image)
+    assert (done.exit_code, "give --yes" in done.output, image.read_bytes() == before) == (1, True, True), "GFS-131"
+    assert label(image, "--yes").exit_code == 0
+    assert image.read_bytes() == LABEL + clean[BLOCK:]
+
+
+@caught_by("GFS-131", test_the_data_of_another_program_is_erased_only_on_request)
+def test_plant_the_superblock_proves_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tune, "has_other_data", lambda _: False)
+
+
+@pytest.mark.parametrize(
+    ("offset", "content", "reason"),
+    [(512, b"EFI PART", "it has a partition table"), (SUPERBLOCK_AT * BLOCK, bytes(BLOCK), "corral gfs fsck")],
+    ids=["partitions", "no superblock"],
+)
+def test_a_device_of_another_program_gets_no_label(image: Path, offset: int, content: bytes, reason: str) -> None:
+    write(image, offset, content)
+    before = image.read_bytes()
+    done = label(image, "--yes")
+    assert (done.exit_code, reason in done.output, image.read_bytes() == before) == (1, True, True)
+
+
+@pytest.mark.skipif(not (shutil.which("blkid") and shutil.which("partx")), reason="needs blkid and partx")
+@pytest.mark.parametrize("size", [16 << 20, 3 << 40], ids=["as made", "grown to 3 TiB"])
+def test_blkid_reports_the_label_and_finds_no_partition(image: Path, size: int) -> None:
+    label(image)
+    os.truncate(image, size)
+    assert subprocess.check_output(["blkid", "-p", "-o", "value", "-s", "PTTYPE", image], text=True) == "PMBR\n"
+    assert not subprocess.run(["partx", "--noheadings", "-", image], capture_output=True, check=False).stdout
+    image.unlink()
