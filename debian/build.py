@@ -1,6 +1,6 @@
 """`make deb`: builds the Debian package of the working tree, for the release of Debian on this machine.
 
-    python debian/build.py DIRECTORY      DIRECTORY receives the package
+    python debian/build.py DIRECTORY [--wheel]      DIRECTORY receives the package, and the wheel from which it is made
 
 dpkg-buildpackage writes into the tree and beside it, so it gets a copy.
 """
@@ -56,7 +56,7 @@ def build(directory: Path) -> Path:
     return package
 
 
-def main(directory: Path) -> None:
+def main(directory: Path, *, with_wheel: bool) -> None:
     if shutil.which("dpkg-buildpackage") is None:
         sys.exit("dpkg-buildpackage is missing. Install it and what the package needs: sudo apt-get build-dep .")
     with tempfile.TemporaryDirectory(prefix="corral-deb-") as workplace:
@@ -66,8 +66,11 @@ def main(directory: Path) -> None:
             sys.exit(f"{error.cmd[0]} ended with {error.returncode}. Missing packages? Try: sudo apt-get build-dep .")
         directory.mkdir(exist_ok=True)
         shutil.move(package, directory / package.name)
+        if with_wheel:
+            (wheel,) = Path(workplace).glob("corral/debian/wheel/*.whl")
+            shutil.move(wheel, directory / wheel.name)
     print(f"install it with: sudo apt install {(directory / package.name).resolve()}")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), with_wheel="--wheel" in sys.argv[2:])

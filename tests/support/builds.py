@@ -18,6 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 KEPT = ROOT / "dist/tested"
 WHEEL_SOURCES = ("src", "pyproject.toml", "setup.py", "corral_build.py", "MANIFEST.in", "README.md", "LICENSE")
+DEBIAN_SOURCES = (*WHEEL_SOURCES, "debian", "docs", "CHANGELOG.md")
 DEBIAN_TOOLS = ("dpkg-buildpackage", "dh", "lintian", "mmdebstrap")
 
 
@@ -26,12 +27,16 @@ def _files(*places: str) -> list[str]:
     return [name for name in subprocess.check_output(command, text=True).splitlines() if (ROOT / name).exists()]
 
 
-def _built(kind: str, sources: list[str], build: Callable[[str], object]) -> Path:
-    """Returns the one file that `build` writes into a directory. A second caller waits for the first."""
+def _place(kind: str, sources: list[str]) -> Path:
     digest = hashlib.sha256(sys.version.encode())
     for name in sources:
         digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
-    kept = KEPT / kind / digest.hexdigest()[:16]
+    return KEPT / kind / digest.hexdigest()[:16]
+
+
+def _built(kind: str, sources: list[str], build: Callable[[str], object], suffix: str) -> Path:
+    """Returns the file with this suffix that `build` writes into a directory. A second caller waits for the first."""
+    kept = _place(kind, sources)
     KEPT.mkdir(parents=True, exist_ok=True)
     with (KEPT / f"{kind}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -39,16 +44,22 @@ def _built(kind: str, sources: list[str], build: Callable[[str], object]) -> Pat
             shutil.rmtree(kept.parent, ignore_errors=True)
             build(str(new := kept.with_name("new")))
             new.rename(kept)
-    (package,) = kept.iterdir()
+    (package,) = kept.glob(f"*{suffix}")
     return package
 
 
 def wheel(*, pure: bool = False) -> Path:
-    """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler."""
+    """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler. If the
+    Debian package is built already, and for this minor version of Python, its wheel saves a second compilation."""
     sources = _files(*WHEEL_SOURCES)
     pure = pure or os.environ.get("CORRAL_PURE", "0") not in ("", "0")
 
     def build(directory: str) -> None:
+        tag = f"cp{sys.version_info.major}{sys.version_info.minor}"
+        if not pure and (ready := [*_place("debian", _files(*DEBIAN_SOURCES)).glob(f"*-{tag}-{tag}{sys.abiflags}-*")]):
+            os.makedirs(directory)
+            shutil.copy(ready[0], directory)
+            return
         with tempfile.TemporaryDirectory(prefix="corral-wheel-") as tree:
             for name in sources:
                 Path(tree, name).parent.mkdir(parents=True, exist_ok=True)
@@ -57,7 +68,7 @@ def wheel(*, pure: bool = False) -> Path:
             environment = os.environ | {"CORRAL_PURE": str(int(pure))}
             subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", directory, tree], env=environment, check=True)
 
-    return _built("pure" if pure else "compiled", sources, build)
+    return _built("pure" if pure else "compiled", sources, build, ".whl")
 
 
 def can_build_debian() -> bool:
@@ -65,15 +76,14 @@ def can_build_debian() -> bool:
 
 
 def debian() -> Path:
-    """Returns the Debian package. It cannot use the wheel, because it is compiled for Debian's Python, with Debian's
-    flags."""
+    """Returns the Debian package, which is compiled for Debian's Python, with Debian's flags."""
 
     def build(directory: str) -> None:
         Path(directory).parent.mkdir(exist_ok=True)
-        subprocess.run([sys.executable, ROOT / "debian/build.py", directory], check=True)
+        subprocess.run([sys.executable, ROOT / "debian/build.py", directory, "--wheel"], check=True)
 
-    return _built("debian", _files(*WHEEL_SOURCES, "debian", "docs", "CHANGELOG.md"), build)
+    return _built("debian", _files(*DEBIAN_SOURCES), build, ".deb")
 
 
 if __name__ == "__main__":
-    print(wheel(pure=True), wheel(), *([debian()] if can_build_debian() else []), sep="\n")
+    print(*([debian()] if can_build_debian() else []), wheel(), wheel(pure=True), sep="\n")
