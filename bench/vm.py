@@ -20,6 +20,7 @@ These are measured on corral alone, and `base`, `beside` and `install` only once
 
     eight     eight guests on one node, each as `randwrite` on an image of its own, beside one guest
     watched   `randwrite` while node 2 runs `ls -l`, `du` and `qemu-img info -U` every second, beside an unwatched guest
+    scrubbed  `randwrite` while node 2, or node 1 itself, scrubs the image and 5,000 other files, beside no scrub
     base      lock requests while guests on all nodes read one image
     beside    the longest fsync of another file, and read of it by node 2, beside 64 writes of 1 MiB in flight
     extents   `randread` and `randwrite` on an image of 1 TiB with --extents extents, beside the ordinary image.
@@ -54,6 +55,8 @@ from bench.common import HEADING, Missing, Results, Row, cpu_of, until
 from bench.peers import MIB, PAGE, Peer, moosefs
 from bench.report import vm_tables
 
+from corral.api.scrubs import ScrubOptions
+from corral.fuse import scrubbing
 from corral.gfs.disk.device import Device
 from corral.gfs.locking.glock import EX
 from corral.gfs.mount import mount as mount_alone
@@ -64,6 +67,7 @@ from corral.mount import images
 
 NODES: Final = (1, 2, 3)
 GUESTS: Final = 8
+SCRUBBED_FILES: Final = 5000
 DETECT: Final = 2.0  # the default of a real cluster
 RANDOM_READ: Final = "--rw=randread --bs=4k --iodepth=32"
 RANDOM_WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32 --end_fsync=1"
@@ -267,6 +271,21 @@ class Guests:
             row.add(run.rate, cpu_us=run.cpu_us, beside=alone.rate)
         return [row]
 
+    def scrubbed(self) -> list[Row]:
+        rows = [Row(f"a guest while node {node} scrubs", "/s", 0.9, "no scrub", marked_ratio=True) for node in (2, 1)]
+        many = self._mounts[0] / "many"
+        many.mkdir()
+        for number in range(SCRUBBED_FILES):
+            (many / str(number)).touch()
+        for _ in range(self._options.runs):
+            for row, mount in zip(rows, self._mounts[1::-1], strict=True):
+                alone = self._fio([self._image], RANDOM_WRITE)
+                with scrubs_of(mount):
+                    run = self._fio([self._image], RANDOM_WRITE)
+                row.add(run.rate, cpu_us=run.cpu_us, beside=alone.rate)
+        shutil.rmtree(many)
+        return rows
+
     def base(self) -> list[Row]:
         paths = [mount / "vm.img" for mount in self._mounts]
         with contextlib.ExitStack() as stack:
@@ -366,6 +385,25 @@ def repeated(call: Callable[[], None], seconds: float) -> Iterator[None]:
         running.result()
 
 
+@contextlib.contextmanager
+def scrubs_of(mount: Path) -> Iterator[None]:
+    """Lets one scrub follow the other, at the default rate."""
+    ended = threading.Event()
+
+    def scrub() -> None:
+        for progress in scrubbing.scrub(mount, ScrubOptions()):
+            if progress.findings or progress.error or progress.state == "busy":
+                raise SystemExit(f"the scrub has failed: {progress}")
+            if ended.is_set():
+                return
+
+    with repeated(scrub, 0):
+        try:
+            yield
+        finally:
+            ended.set()
+
+
 def scatter(image: Path, number: int, count: int, apart: int) -> None:
     """Gives a sparse file of an unmounted filesystem `count` written extents of one block, `apart` blocks from each
     other. Their content is the random data that the backing file has there."""
@@ -410,7 +448,7 @@ def mean_extents(image: Path, inodes: list[int]) -> list[float]:
 
 
 PEERS: Final = ("plain", "floor", "corral", "MooseFS")
-OWN_ROWS: Final = ("eight", "watched", "base", "beside", "extents", "install")
+OWN_ROWS: Final = ("eight", "watched", "scrubbed", "base", "beside", "extents", "install")
 
 
 def parse_options() -> argparse.Namespace:

@@ -33,6 +33,8 @@ def furnish(root: Path) -> None:
     write(DEBIAN / "corral.corrald.service", unit.packaged())
     write(DEBIAN / "corral.corral-metrics.service", unit.metrics())
     write(DEBIAN / "corral.corral-web.service", unit.web())
+    write(DEBIAN / "corral.corral-scrub.service", unit.scrub())
+    write(DEBIAN / "corral.corral-scrub.timer", unit.SCRUB_TIMER_TEXT)
     write(DEBIAN / "corral.sysusers", unit.GROUP_TEXT)
     for shell, place in COMPLETIONS.items():
         completion = get_completion_class(shell)

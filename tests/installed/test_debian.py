@@ -118,6 +118,11 @@ def test_metrics_and_page_wait_until_they_are_enabled(machine: Machine) -> None:
     assert "corral_up 0.0" in machine.run("cat corral.prom; rm corral.prom")
 
 
+def test_the_timer_of_the_scrub_is_enabled(machine: Machine) -> None:
+    assert machine.run("systemctl is-enabled corral-scrub.timer") == "enabled\n"
+    assert machine.run("systemd-analyze verify corral-scrub.timer corral-scrub.service 2>&1") == ""
+
+
 def test_bash_completes_a_command(machine: Machine) -> None:
     typed = "source /usr/share/bash-completion/bash_completion\ncorral gfs mk\t--help\nexit\n"
     shown = machine.run("script --quiet --return --command 'bash --norc -i' /dev/null", given=typed)

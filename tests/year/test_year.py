@@ -14,4 +14,4 @@ def test_nothing_is_lost_in_four_rounds(tmp_path):
     outcome = run(tmp_path, SEED, lambda rounds: rounds == 4)
     assert outcome.violations == []
     assert {"kill_mount", "change_nodes", "fill_state"} <= set(outcome.troubles)
-    assert {"confirmed", "read", "counted", "used", "put", "done", "failed"} <= set(outcome.events)
+    assert {"confirmed", "read", "counted", "used", "put", "done", "failed", "scrubbed"} <= set(outcome.events)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.year import history, judge
+from tests.year.scrubs import Scrubs
 from tests.year.site import NODES, Site
 
 GROWTH = 64 << 20
@@ -134,13 +135,15 @@ def run(directory: Path, seed: int, is_over: Callable[[int], bool], say: Callabl
         site.open()
         site.start(NODES)
         site.wait_for_progress()
-        for number, pair in enumerate(pairs(rng), 1):
-            began = time.monotonic()
-            happened.update(played := play_round(troubles, pair, rng))
-            names = [kind if kind in played else f"{kind} (refused)" for kind in pair]
-            say(f"round {number}: {' and '.join(names)}, {time.monotonic() - began:.0f} s")
-            if is_over(number):
-                break
+        with closing(Scrubs(site)) as scrubs:
+            for number, pair in enumerate(pairs(rng), 1):
+                began = time.monotonic()
+                happened.update(played := play_round(troubles, pair, rng))
+                names = [kind if kind in played else f"{kind} (refused)" for kind in pair]
+                say(f"round {number}: {' and '.join(names)}, {time.monotonic() - began:.0f} s")
+                if is_over(number):
+                    break
+        scrubs.scrub(1)
         site.stop()
         for node in NODES:
             site.corral("node", "kill", node)
@@ -150,4 +153,4 @@ def run(directory: Path, seed: int, is_over: Callable[[int], bool], say: Callabl
         site.corral("down")
         site.corral("gfs", "fsck", site.disk)
     events = history.load(site.history)
-    return Outcome(judge.violations(events), happened, Counter(event.kind for event in events))
+    return Outcome(judge.violations(events) + scrubs.violations, happened, Counter(event.kind for event in events))

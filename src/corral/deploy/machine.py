@@ -33,7 +33,7 @@ SET_ASIDE: Final = r"""
 [ ! -e /etc/fstab ] || sed -i --follow-symlinks -E \
     '/^\s*[^#[:space:]]\S*\s+\S+\s+(fuse\.)?corral(\s|$)/{/socket=|lock_nolock|norecovery/!s/^/# /}' /etc/fstab
 rm -f /etc/systemd/system/corral*.service /etc/systemd/system/corrald.service.d/node.conf /run/corral/*.standby
-rm -f /etc/systemd/system/corrald.service.d/reload.conf
+rm -f /etc/systemd/system/corrald.service.d/reload.conf /etc/systemd/system/corral-scrub.timer
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 for each in /var/lib/corral /etc/corral; do [ ! -e $each ] || mv -T --backup=t $each $each.old; done
 """

@@ -14,6 +14,8 @@ PIP: Final = "/opt/corral"  # the directory for corral without that package
 UNIT: Final = "etc/systemd/system/corrald.service"
 METRICS: Final = "etc/systemd/system/corral-metrics.service"
 WEB: Final = "etc/systemd/system/corral-web.service"
+SCRUB: Final = "etc/systemd/system/corral-scrub.service"
+SCRUB_TIMER: Final = "etc/systemd/system/corral-scrub.timer"
 DROP_IN: Final = "etc/systemd/system/corrald.service.d/node.conf"
 RELOAD_DROP_IN: Final = "etc/systemd/system/corrald.service.d/reload.conf"  # A unit of an earlier version gets it.
 GROUP: Final = "etc/sysusers.d/corral.conf"
@@ -131,6 +133,33 @@ WEB_TOKEN: Final = """ --token-file ${STATE_DIRECTORY}/token
 StateDirectory=corral-web
 StateDirectoryMode=0700"""
 
+SCRUB_TEXT: Final = """\
+[Unit]
+Description=Scrub of the corral filesystems that are due
+After=corrald.service remote-fs.target
+
+[Service]
+# A stop interrupts the scrub, and the next one resumes it on any node.
+Type=exec
+ExecStart={prefix}/bin/corral gfs scrub --due
+"""
+
+SCRUB_TIMER_TEXT: Final = """\
+[Unit]
+Description=Weekly scrub of corral filesystems
+
+[Timer]
+# Each node looks every night. The first one that finds a filesystem due scrubs it, and the others skip it.
+OnCalendar=01:00
+RandomizedDelaySec=2h
+
+[Install]
+WantedBy=timers.target
+"""
+
+# Without the package nothing enables the timer, so corrald starts it.
+WANTS_SCRUB: Final = "Wants=corral-scrub.timer\n"
+
 GROUP_TEXT: Final = """\
 # Members of this group take locks of the cluster.
 g corral -
@@ -157,10 +186,12 @@ def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[st
         return {DROP_IN: DROP_IN_TEXT.format(node=node, **times) + part_of}
     prepare, reload = PREPARE.format(prefix=prefix), RELOAD.format(prefix=prefix)
     return {
-        UNIT: UNIT_TEXT.format(unit="", service=prepare, command=command(prefix, node), reload=reload, **times)
+        UNIT: UNIT_TEXT.format(unit=WANTS_SCRUB, service=prepare, command=command(prefix, node), reload=reload, **times)
         + part_of,
         METRICS: metrics(prefix),
         WEB: web(prefix),
+        SCRUB: scrub(prefix),
+        SCRUB_TIMER: SCRUB_TIMER_TEXT,
         GROUP: GROUP_TEXT,
     }
 
@@ -175,6 +206,10 @@ def packaged() -> str:
 def metrics(prefix: str = PACKAGE) -> str:
     description = "Prometheus metrics of corral"
     return SERVED_TEXT.format(description=description, command="metrics", port=9750, prefix=prefix, more="")
+
+
+def scrub(prefix: str = PACKAGE) -> str:
+    return SCRUB_TEXT.format(prefix=prefix)
 
 
 def web(prefix: str = PACKAGE) -> str:

@@ -98,6 +98,19 @@ class PageLoss(msgspec.Struct, frozen=True):
     reason: str
 
 
+class ScrubResult(msgspec.Struct, frozen=True):
+    """The last complete scrub of a filesystem, with the numbers of its findings. `finished` is 0 if there is none."""
+
+    finished: int = 0
+    damaged: int = 0
+    rewritten: int = 0
+    unchecked: int = 0
+
+    @property
+    def bad_blocks(self) -> int:
+        return self.damaged + self.rewritten + self.unchecked
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -134,6 +147,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     lost_pages: PageLoss | None = None
     marked_damaged: bool = False  # The superblock records that a mount has found damage since the last repair.
     damaged_journal: str = ""  # The mount waits, because no node can replay a journal for this reason.
+    scrub: ScrubResult | None = None  # This is None if it is not known.
 
     @property
     def shown_state(self) -> str:
@@ -174,6 +188,7 @@ class MountReport(msgspec.Struct, frozen=True):
     lost_pages: PageLoss | None = None
     marked_damaged: bool = False
     damaged_journal: str = ""
+    scrub: ScrubResult | None = None
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -20,6 +20,7 @@ from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
+from corral.monitor.scrubs import last_scrubs
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
 from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
@@ -45,6 +46,7 @@ Failed = Iterator[tuple[CheckCode, NodeId, HealthFinding]]
 
 
 def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict:
+    scrubs = list(last_scrubs(snapshot))
     failed = [
         *_quorum(snapshot),
         *_nodes(snapshot),
@@ -59,6 +61,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_restarts_elsewhere(snapshot),
         *_space(snapshot, thresholds),
         *_spare(snapshot),
+        *((code, CLUSTER, last) for code, last in scrubs if code is not None),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_program_services(snapshot, thresholds),
         *_deadlocks(snapshot),
@@ -80,7 +83,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     mountpoints = {node: _mountpoints(state) for node, state in snapshot.known.items()}
     keep = [node for node, state in snapshot.known.items() if state.restarts]
     site = Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot), keep_mounts=keep)
-    return replace(_verdict(failed, site), maintenance=tuple(_maintenance(snapshot, site)))
+    sentences = tuple(last.cause(site, CLUSTER) for _, last in scrubs)
+    return replace(_verdict(failed, site), maintenance=tuple(_maintenance(snapshot, site)), scrubs=sentences)
 
 
 def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:

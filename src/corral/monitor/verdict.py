@@ -65,6 +65,8 @@ class CheckCode(StrEnum):
     KERNEL_LACKS_LOCK = "KERNEL_LACKS_LOCK"
     DIRECT_IO_SLOW = "DIRECT_IO_SLOW"
     DISCARD_FAILED = "DISCARD_FAILED"
+    SCRUB_FOUND_BAD_BLOCKS = "SCRUB_FOUND_BAD_BLOCKS"
+    SCRUB_OVERDUE = "SCRUB_OVERDUE"
     FILESYSTEM_NEARLY_FULL = "FILESYSTEM_NEARLY_FULL"
     FILESYSTEM_CAN_GROW = "FILESYSTEM_CAN_GROW"
     TRUST_OUTDATED = "TRUST_OUTDATED"
@@ -111,11 +113,12 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
 class Verdict(msgspec.Struct, frozen=True):
     """The result of all health checks. `checks` are in the order of their codes, so the worst one is the first.
-    `maintenance` has a sentence for each node on standby."""
+    `maintenance` has a sentence for each node on standby, and `scrubs` one for the last scrub of each filesystem."""
 
     status: Health
     checks: tuple[HealthCheck, ...] = ()
     maintenance: tuple[str, ...] = ()
+    scrubs: tuple[str, ...] = ()
 
     def headline(self) -> str:
         """One line, such as `HEALTH_ERROR: the mount ... is dead (and 2 more checks)`."""
@@ -135,4 +138,5 @@ class Verdict(msgspec.Struct, frozen=True):
         lines = [f"HEALTH_{self.status.name}" + (f": {failed}" if failed else "")]
         for check in self.checks:
             lines += [f"[{check.severity}] {check.code}: {check.cause}", f"    what to do: {check.next_step}"]
-        return [*lines, *(f"[maintenance] {sentence}" for sentence in self.maintenance)]
+        lines += [f"[maintenance] {sentence}" for sentence in self.maintenance]
+        return [*lines, *(f"[scrub] {sentence}" for sentence in self.scrubs)]

@@ -344,6 +344,7 @@ def _report(
     reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
+    reporter.last_scrub = native.filesystem.scrubs.last
     reporter.lost_pages = native.filesystem.content.lost_pages
     volume, recovery = native.filesystem.volume, native.filesystem.recovery
     reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage

@@ -8,6 +8,7 @@ from typing import Any, Final, final
 import msgspec
 
 from corral.api.gfs import Filesystem, FilesystemUsage
+from corral.api.scrubs import LastScrub
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
 from corral.base.time import FOREVER, SECOND, Instant
@@ -17,7 +18,7 @@ from corral.fuse.ledger import SYNCFS
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.kernel.lostpages import LostPages
-from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, PageLoss, SyncKind
+from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, PageLoss, ScrubResult, SyncKind
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
@@ -58,6 +59,8 @@ class MountReporter:
         self.is_successor, self.losses = False, ""
         self.sync = ""
         self.lost_pages: LostPages | None = None
+        self.last_scrub: Callable[[], Awaitable[LastScrub]] | None = None
+        self._scrub: ScrubResult | None = None
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -85,7 +88,7 @@ class MountReporter:
             nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
             kept_for=tuple(sorted(set(self.kept_for()))), lost_pages=self._page_loss(),
             is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
-            marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(),
+            marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 
@@ -97,6 +100,9 @@ class MountReporter:
         with suppress(OSError, ClusterError, BlockDamaged):
             self._usage = await self._filesystem.statfs()
             self._spare_bytes = await self._spare()
+            if self.last_scrub is not None:
+                last = await self.last_scrub()
+                self._scrub = ScrubResult(last.finished_ns // SECOND, last.damaged, last.rewritten, last.unchecked)
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:

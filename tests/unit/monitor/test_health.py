@@ -33,6 +33,7 @@ from corral.ipc.condition import (
     PageLoss,
     Removal,
     ReturnWait,
+    ScrubResult,
     StateSpace,
     waiting_condition,
 )
@@ -159,6 +160,9 @@ FAULTS = [
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("FILESYSTEM_FULL", mounted(free_bytes=0), None, "du -xhd 1 /srv/data | sort -h"),
+    ("SCRUB_FOUND_BAD_BLOCKS", mounted(scrub=ScrubResult(NOW, rewritten=1)), None, "corral gfs scrub /srv/data"),
+    ("SCRUB_OVERDUE", mounted(scrub=ScrubResult(NOW - 36 * 86400)), None, "corral gfs scrub /srv/data"),
+    ("SCRUB_OVERDUE", mounted(scrub=ScrubResult(), since=NOW - 36 * 86400), None, "corral gfs scrub /srv/data"),
     ("FILESYSTEM_CAN_GROW", mounted(spare_bytes=1 << 30), None, "corral gfs grow /srv/data"),
     ("FILESYSTEM_FROZEN", mounted(freeze=FREEZE, waited_seconds=9), None, "corral gfs thaw /srv/data"),
     ("FILESYSTEM_NEARLY_FULL", mounted(free_bytes=100 << 20), None, "du -xhd 1 /srv/data | sort -h"),
@@ -213,6 +217,17 @@ def test_an_absent_node_is_named_with_its_address_and_the_cause_of_its_link(abse
     (check,) = verdict_of(snapshot).checks
     assert "there is no link to 10.0.0.3:7400: " in check.cause
     assert "open for UDP" in check.cause
+
+
+def test_the_last_scrub_is_shown_and_a_new_filesystem_is_healthy():
+    never = verdict_of(mounted(scrub=ScrubResult(), since=NOW - 86400))
+    assert never.lines() == ["HEALTH_OK", "[scrub] filesystem data was never scrubbed"]
+    assert verdict_of(mounted(scrub=ScrubResult(NOW - 3 * 86400))).lines()[1:] == [
+        "[scrub] the last scrub of filesystem data has ended 3 days ago, with no finding"
+    ]
+    damaged = verdict_of(mounted(scrub=ScrubResult(NOW, damaged=2), marked_damaged=True))
+    assert [check.code for check in damaged.checks] == [CheckCode.FILESYSTEM_DAMAGED]
+    assert damaged.scrubs[0].endswith("with 2 damaged blocks")
 
 
 def test_a_removed_node_is_told_to_stop_and_not_to_start_the_others():

@@ -13,7 +13,7 @@ from corral.base.ids import NodeId
 from corral.base.text import shortened
 from corral.base.time import SECOND
 from corral.ipc.answers import MountUses, NodeState
-from corral.ipc.condition import BARRED_MAX, MountCondition, MountState, NodeCondition
+from corral.ipc.condition import BARRED_MAX, MountCondition, MountState, NodeCondition, ScrubResult
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import FILES_MAX
 from corral.monitor.snapshot import NotKnown, Snapshot
@@ -64,6 +64,17 @@ def _mounts(found: Families, node: str, condition: NodeCondition) -> None:
             found.gauge("corral_cluster_mount_free_bytes", text, mount.free_bytes, **labels)
             text = "The space that a grow to the end of this node's device would add."
             found.gauge("corral_cluster_mount_spare_bytes", text, mount.spare_bytes, **labels)
+            _scrub(found, mount.scrub, labels)
+
+
+def _scrub(found: Families, scrub: ScrubResult | None, labels: dict[str, str]) -> None:
+    if scrub is not None:
+        text = "The end of the last complete scrub of the filesystem, in seconds since 1970. It is 0 if there is none."
+        found.gauge("corral_cluster_mount_scrub_timestamp_seconds", text, scrub.finished, **labels)
+        text = "The damaged, rewritten and unchecked blocks of that scrub. Without a scrub there is no series."
+        found.gauge(
+            "corral_cluster_mount_scrub_bad_blocks", text, scrub.bad_blocks if scrub.finished else None, **labels
+        )
 
 
 def _succession(found: Families, mount: MountCondition, labels: dict[str, str]) -> None:

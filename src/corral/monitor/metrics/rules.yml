@@ -379,6 +379,22 @@ groups:
           summary: A mount of cluster {{ $labels.cluster }} cannot discard freed blocks
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralScrubFoundBadBlocks
+        expr: cluster:corral_health_check:max{code="SCRUB_FOUND_BAD_BLOCKS"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: The last scrub of a filesystem of cluster {{ $labels.cluster }} has found bad blocks
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralScrubOverdue
+        expr: cluster:corral_health_check:max{code="SCRUB_OVERDUE"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: A filesystem of cluster {{ $labels.cluster }} has not been scrubbed for five weeks
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralFilesystemNearlyFull
         expr: cluster:corral_health_check:max{code="FILESYSTEM_NEARLY_FULL"} > 0
         for: 10m
