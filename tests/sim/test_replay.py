@@ -10,6 +10,7 @@ import pytest
 
 from corral.fence.engine import FenceEngine
 from corral.gfs.families import Families
+from corral.gfs.scrub.survey import Survey
 from tests.sim import replay
 from tests.sim.bodies import BODIES
 from tests.support.plants import (
@@ -54,6 +55,13 @@ def every_file_seems_the_last(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Families, "run_of", alone)
 
 
+def a_scrub_trusts_a_read_without_the_glock(patch: pytest.MonkeyPatch) -> None:
+    async def unconfirmed(*_arguments: Any) -> None:
+        return None
+
+    patch.setattr(Survey, "check_locked", unconfirmed)
+
+
 PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "cman": (lambda patch: cman_plants.echo_outsiders(patch.setattr), "CMAN-10"),
     "cman.changes": (lambda patch: change_plants.no_node_catches_up(patch.setattr), "CMAN-11"),
@@ -76,6 +84,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.clones": (every_file_seems_the_last, "GFS-68"),
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
     "gfs.quotas": (quota_plants.a_run_is_never_shortened, "GFS-63"),
+    "gfs.scrubs": (a_scrub_trusts_a_read_without_the_glock, "GFS-120"),
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.ranges": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.deadlocks": (gfs_plants.search_record_locks_once, "GFS-19"),

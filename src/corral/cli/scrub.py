@@ -76,9 +76,13 @@ def _scrub(mountpoint: Path, options: ScrubOptions, *, as_json: bool) -> int:
     if os.path.realpath(mountpoint) not in {each.path for each in mounts() if each.type == SUBTYPE}:
         raise ClusterError(f"{mountpoint} is no mountpoint of corral; `findmnt -t {SUBTYPE}` lists them")
     findings: list[dict[str, Any]] = []
+    seen: set[tuple[int, int]] = set()
     notices, progress = _Notices(mountpoint), Progress()
     for progress in scrubbing.scrub(mountpoint, options):
         for finding in progress.findings:
+            if (finding.block, finding.inode) in seen:
+                continue  # The mount has restarted, and its scrub has resumed.
+            seen.add((finding.block, finding.inode))
             path = None if finding.path is None else str(mountpoint / os.fsdecode(finding.path.lstrip(b"/")))
             if as_json:
                 named = {"path": path, "inode": finding.inode or None, "verdict": finding.verdict}

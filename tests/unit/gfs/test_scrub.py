@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import pytest
@@ -160,6 +161,22 @@ def test_it_finds_each_kind_of_damage(image: bytes, damage: str) -> None:
     else:
         m.disk.read = failing  # type: ignore[method-assign]
     assert found(m.run(scrub(m.fs))) == [("damaged", number, b"/vm/image")]
+
+
+@pytest.mark.slow
+def test_no_content_with_a_right_checksum_ends_the_scrub(image: bytes) -> None:
+    numbers = [blocks_of(image, kind) for kind in WALKED[1:] if kind != fmt.XATTR]
+    for seed in range(8):
+        rng, m = Random(seed), mounted(image)
+        flip(m.disk.content, blocks_of(image, fmt.XATTR)[0])  # This makes it search the directories too.
+        for number in (rng.choice(each) for each in rng.sample(numbers, 4)):
+            block = m.disk.content[number * BLOCK : (number + 1) * BLOCK]
+            for _ in range(rng.randint(1, 4)):
+                block[rng.choice([rng.randrange(32, 80), rng.randrange(32, 320)])] = rng.choice([0, 1, 9, 128, 255])
+            _, kind, _, _, generation = fmt.HEADER.unpack_from(block)
+            m.disk.content[number * BLOCK : (number + 1) * BLOCK] = fmt.seal(block, kind, number, generation)
+        assert found(m.run(scrub(m.fs))), seed
+        m.world.abandon()
 
 
 def test_the_files_of_a_damaged_group_are_found_by_their_names(image: bytes) -> None:
@@ -323,11 +340,3 @@ def test_plant_a_resumed_scrub_forgets_its_findings(patch: pytest.MonkeyPatch) -
 def test_no_false_alarm_beside_the_work_of_three_mounts() -> None:
     for seed in range(4):
         gfs_scrubs.run(seed)
-
-
-@caught_by("GFS-120", test_no_false_alarm_beside_the_work_of_three_mounts)
-def test_plant_a_scrub_trusts_a_read_without_the_glock(patch: pytest.MonkeyPatch) -> None:
-    async def unconfirmed(_self: survey.Survey, _part: Part) -> None:
-        return None
-
-    patch.setattr(survey.Survey, "check_locked", unconfirmed)

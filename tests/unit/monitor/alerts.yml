@@ -219,6 +219,8 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DOWN",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_CAN_GROW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="SCRUB_FOUND_BAD_BLOCKS",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="SCRUB_OVERDUE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="STATE_DISK_LOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="TRUST_OUTDATED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CERTIFICATE_ENDS_SOON",severity="warning"}', values: 0x10 1x70}
@@ -517,6 +519,22 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: DISCARD_FAILED}
             exp_annotations:
               summary: A mount of cluster home cannot discard freed blocks
+              description: *health
+      - {eval_time: 11m, alertname: CorralScrubFoundBadBlocks}
+      - eval_time: 75m
+        alertname: CorralScrubFoundBadBlocks
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: SCRUB_FOUND_BAD_BLOCKS}
+            exp_annotations:
+              summary: The last scrub of a filesystem of cluster home has found bad blocks
+              description: *health
+      - {eval_time: 11m, alertname: CorralScrubOverdue}
+      - eval_time: 75m
+        alertname: CorralScrubOverdue
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: SCRUB_OVERDUE}
+            exp_annotations:
+              summary: A filesystem of cluster home has not been scrubbed for five weeks
               description: *health
       - {eval_time: 11m, alertname: CorralFilesystemCanGrow}
       - eval_time: 75m
