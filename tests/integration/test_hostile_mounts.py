@@ -208,6 +208,16 @@ def test_a_damaged_inode_is_an_error_for_that_file(serve: Serve, populated: Path
         assert caught.value.errno == errno.EIO
     assert (served.path / "other").read_bytes() == b"o" * 100_000
     assert served.rss() < RSS_MAX
+    listed = subprocess.run(["ls", "-l", served.path], capture_output=True, text=True, check=False, timeout=TIMEOUT)
+    assert [line.split()[-1] for line in listed.stdout.splitlines()[1:]] == ["file", "many", "other"], "GFS-111"
+    subprocess.run(["mv", served.path / "other", served.path / "file"], check=True, timeout=TIMEOUT)
+    assert (served.path / "file").read_bytes() == b"o" * 100_000
+    served.end()
+    served = serve(image).mounted()
+    health = [*CORRAL, f"--socket={serve.cluster.files(1).socket}", "health"]
+    end = time.monotonic() + TIMEOUT
+    while "no repair has followed" not in subprocess.run(health, capture_output=True, text=True, check=False).stdout:
+        assert time.monotonic() < end, "GFS-110"
 
 
 def _dinodes(image: Path) -> list[int]:

@@ -12,7 +12,8 @@ from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.tools import mkfs
-from corral.node.causes import cause_of_participant
+from corral.monitor.remedies import remedy_of
+from corral.node.causes import cause_of_node, cause_of_participant
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -190,6 +191,8 @@ def test_a_failed_journal_that_no_mount_can_replay_keeps_the_gate_shut_and_is_re
         for number in (1, 2):
             assert "corral gfs fsck" in cluster.waits(number)
             assert 2 in cluster.mounted[number].recovery.failed
+            assert cluster.mounted[number].recovery.damage.startswith("journal 2")
+            assert "copy the LUN" in remedy_of(cause_of_node(cluster.oracle.nodes[number]))
             assert cluster.mounted[number].volume.locks.table.gate_closed
             assert "waits to recover gfs:home" in cluster.told(number)
         await cluster.mount(3)  # waits for the slot, in vain
@@ -198,7 +201,7 @@ def test_a_failed_journal_that_no_mount_can_replay_keeps_the_gate_shut_and_is_re
         cluster.restore(2, held)
         await cluster.work(1, b"one")
         await cluster.work(2, b"two")
-        assert cluster.waits(1) == cluster.waits(2) == ""
+        assert cluster.waits(1) == cluster.waits(2) == cluster.mounted[1].recovery.damage == ""
 
     run(body)
 

@@ -12,6 +12,7 @@ import msgspec
 from corral.base.endpoints import port_of
 from corral.base.ids import MemberId, NodeId
 
+REPAIR: Final = "a repair"  # With these words, a mount begins the text of its wait for a damaged journal.
 Label = Callable[[NodeId], str]  # `3` or `3 (gamma)`
 
 
@@ -194,6 +195,11 @@ class NoStorageAccess(WaitCause, frozen=True, tag="storage_access"):
 class RoundBlocked(WaitCause, frozen=True, tag="round_blocked"):
     group: str
     text: str  # the participant's own words
+
+    @property
+    def needs_repair(self) -> bool:
+        """True if a mount of any version cannot replay a damaged journal."""
+        return self.text.startswith(f"{REPAIR} (")
 
     def phrase(self, label: Label = str) -> str:
         return f"{self.group}: {self.text}"

@@ -149,6 +149,9 @@ def mount(
         mounts.mount_in_background(
             socket, device.absolute(), Path(where), participants, str(chosen), tell, attempts=attempts
         )
+        if not socket:
+            for warning in standalone.warnings_in(mounts.log_of(participants, Path(where))):
+                tell(warning)
         if not unrecorded and "_netdev" not in ",".join(options).split(","):  # with _netdev, mount(8) records it
             mounts.record(device.absolute(), Path(where), chosen.flags)
 

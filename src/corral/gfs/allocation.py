@@ -424,14 +424,18 @@ class HeldGroups:
         self.free_run(meta.number, 1)
 
     def free_run(self, number: int, count: int) -> None:
+        """Frees blocks. If the bitmap does not show all of them as used, they are left to a repair."""
         rgrp = next(rgrp for rgrp in self.rgrps if rgrp.contains(number))
         journal = self._volume.journal
+        if self._inode is not None:
+            self._inode.blocks = self._inode.blocks - count if self._inode.blocks > count else 1
+        if not rgrp.is_used(number, count):
+            self._volume.damage(BlockDamaged(number, "begins blocks of a file that its bitmap does not show"), "extent")
+            return
         rgrp.release(number, count)
         self._volume.touch_group(rgrp)
         journal.when_durable(lambda: self._allocation.make_available(rgrp, number, count))
         self._allocation.totals.count(count, 0)
-        if self._inode is not None:
-            self._inode.blocks -= count
 
     def created(self, inode: Inode) -> None:
         """Names the new inode of a step that was admitted with the intent `creating`."""

@@ -1,10 +1,11 @@
 """The inodes in memory: one object for each file that is in use or was used lately, and the choice of what leaves."""
 
 from collections import OrderedDict
-from errno import ESTALE
+from errno import EIO, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import ROOT
+from corral.gfs.damage import Damaged, is_stand_in
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.inode import Inode
 from corral.gfs.kernel.caches import KernelCaches
@@ -64,6 +65,8 @@ class InodeTable:
             del self.by_number[number]
         if inode is None:
             if not fmt.SUPERBLOCK_AT < number < self.blocks:
+                if is_stand_in(ino):
+                    raise Damaged(EIO, "the file is damaged")
                 raise OSError(ESTALE, "stale file handle")
             inode = self.inode(number, 0)
         return inode

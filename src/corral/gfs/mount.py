@@ -8,6 +8,7 @@ await filesystem.go_live()          # once
 """
 
 from collections.abc import Callable
+from typing import Final
 
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
@@ -20,10 +21,12 @@ from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.disk.system import read_master, read_rindex_entries, ring_of
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.journal.journal import Journal
-from corral.gfs.journal.replay import JournalState, read_headers, replay_slot
+from corral.gfs.journal.replay import JournalDamaged, read_headers, replay_slot
 from corral.gfs.journal.ring import Ring
 from corral.gfs.locking.glock import EX, JOURNAL, NOEXP
 from corral.gfs.volume import Volume, VolumeOptions
+
+UNUSED_RING: Final = 256  # blocks of the ring that replaces a skipped journal; nothing is written to it
 
 
 async def mount(
@@ -124,6 +127,22 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     await volume.locks.hold(glock, EX, NOEXP)
     # Replay this journal before anything else is read: it may contain the master directory.
     volume.system = await read_master(device, superblock)
+    try:
+        journal = await _replay_own(filesystem)
+    except JournalDamaged as error:
+        if volume.options.journal_skipped is None:
+            raise
+        volume.options.journal_skipped(str(error))
+        journal = make_journal(filesystem, Ring([(0, superblock.blocks, UNUSED_RING)]), 1, 0)
+    volume.journal = volume.handovers.journal = journal
+    volume.rgrps.take_rindex(await read_rindex_entries(device, superblock, volume.system))
+    root = volume.inodes.inode(superblock.root, 0)
+    root.view.entry_sent(0)  # the kernel never forgets it
+
+
+async def _replay_own(filesystem: GfsFilesystem) -> Journal:
+    volume = filesystem.volume
+    device, superblock, slot = volume.device, volume.superblock, volume.slot
     ring = await ring_of(device, superblock, volume.system, slot)
     wall = volume.world.wall_ns()
     state = await replay_slot(device, ring, slot, superblock.uuid, wall, permit=filesystem.recovery.permit)
@@ -132,13 +151,10 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     if state.images:
         filesystem.recovery.replayed.append(slot)
         volume.system = await read_master(device, superblock)
-    volume.journal = volume.handovers.journal = make_journal(filesystem, ring, state)
-    volume.rgrps.take_rindex(await read_rindex_entries(device, superblock, volume.system))
-    root = volume.inodes.inode(superblock.root, 0)
-    root.view.entry_sent(0)  # the kernel never forgets it
+    return make_journal(filesystem, ring, state.next_sequence, state.next_position)
 
 
-def make_journal(filesystem: GfsFilesystem, ring: Ring, state: JournalState) -> Journal:
+def make_journal(filesystem: GfsFilesystem, ring: Ring, sequence: int, position: int) -> Journal:
     volume = filesystem.volume
     return Journal(
         volume.world,
@@ -146,8 +162,8 @@ def make_journal(filesystem: GfsFilesystem, ring: Ring, state: JournalState) -> 
         ring,
         slot=volume.slot,
         uuid=volume.superblock.uuid,
-        sequence=state.next_sequence,
-        position=state.next_position,
+        sequence=sequence,
+        position=position,
         data=volume.data,
         begun=filesystem.commits.begun,
         failed=volume.withdraw,

@@ -69,6 +69,9 @@ class JournalRecovery:
             try:
                 await self._recover(slot)
             except (JournalDamaged, BlockDamaged) as error:
+                if self.volume.options.journal_skipped is not None:
+                    self.volume.options.journal_skipped(str(error))
+                    continue
                 self.failed[slot] = self.damage = str(error)
                 raise
             except OSError as error:

@@ -74,7 +74,8 @@ class VolumeOptions:
     `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
     the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause of the changes
-    begins a commit (commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be stored."""
+    begins a commit (commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be stored.
+    With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay."""
 
     def __init__(
         self,
@@ -92,6 +93,7 @@ class VolumeOptions:
         sync: bool = False,
         idle_commit: bool = True,
         pages_lost: Callable[[str, str], None] | None = None,
+        journal_skipped: Callable[[str], None] | None = None,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -106,6 +108,7 @@ class VolumeOptions:
         self.sync = sync
         self.idle_commit = idle_commit
         self.pages_lost = pages_lost
+        self.journal_skipped = journal_skipped
 
 
 @final
@@ -311,12 +314,14 @@ class Volume:
         """Returns the result of `read_block` for each of these blocks, which are read at the same time."""
         device = self.device
         images = [self.journal.newest_image(number) for number in numbers]
+        absent = [number for at, number in enumerate(numbers) if images[at] is None]
         try:
-            read = iter(await device.read_blocks([n for at, n in enumerate(numbers) if images[at] is None]))
+            contents = await device.read_blocks(absent)
         except OSError as error:
             if error.errno != ENODATA:
                 raise
-            return [await self.read_block(number) for number in numbers]
+            contents = [bytearray(fmt.BLOCK) for _ in absent]  # So each block is read again by itself.
+        read = iter(contents)
         blocks: list[bytearray] = []
         for number, image in zip(numbers, images, strict=True):
             block = next(read) if image is None else bytearray(image)

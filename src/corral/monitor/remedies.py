@@ -36,6 +36,8 @@ def remedy_of(cause: causes.WaitCause | None) -> str:
             if error == ENOSPC:
                 return "add space to the pool of that thin disk"
             return "repair the array, or the paths to it" if others == "silent" else "repair the paths to that disk"
+        case causes.RoundBlocked(needs_repair=True):
+            return "unmount the filesystem on every node, copy the LUN, and run `corral gfs fsck --repair`"
         case causes.ClosedPort():
             return cause.remedy()
         case causes.Several(several):

@@ -13,7 +13,7 @@ from corral.base.errors import ClusterError
 from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
-from corral.participant.localmount import LocalMount, ReadingMount
+from corral.participant.localmount import LEFT_OUT, LocalMount, ReadingMount
 from corral.real.disk import RealDisk, is_read_only, may_be_shared
 from corral.real.process import boot_id
 from corral.real.world import RealWorld
@@ -63,3 +63,9 @@ def log_directory() -> Path:
         if stat.S_ISDIR(found.st_mode) and found.st_uid == user and os.access(directory, os.W_OK):
             return directory
     raise ClusterError(f"{directory} cannot hold the log of the mount; set TMPDIR, or mount with --foreground")
+
+
+def warnings_in(log: Path) -> list[str]:
+    """Returns the warnings of a mount that has just started, of which its user must know."""
+    lines = log.read_text(errors="replace").splitlines()
+    return [line[line.index(LEFT_OUT) :] for line in lines if LEFT_OUT in line]

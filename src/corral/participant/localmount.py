@@ -36,6 +36,8 @@ from corral.participant.mountlocks import MountLocks
 
 log = logging.getLogger("corral.files")
 
+LEFT_OUT: Final = "a damaged journal is left out"  # `corral gfs mount` shows the lines of the log with these words.
+
 
 @final
 class LocalMount:
@@ -99,6 +101,8 @@ class ReadingMount:
 
     def __init__(self, world: World, disk: Disk, options: VolumeOptions, *, exact: bool) -> None:
         assert options.read_only
+        if not exact:
+            options.journal_skipped = _log_skipped
         self.filesystem: GfsFilesystem | None = None
         self._world: Final = world
         self._disk: Final = Overlay(disk)
@@ -139,6 +143,15 @@ class ReadingMount:
             self._looking.cancel()
         if self.filesystem is not None:
             await self.filesystem.destroy()
+
+
+def _log_skipped(reason: str) -> None:
+    log.warning(
+        "%s (%s): recently changed files may be missing, old or wrong in this mount; "
+        "`corral gfs fsck --repair` on a copy of the disk may save more",
+        LEFT_OUT,
+        reason.partition("; ")[0],
+    )
 
 
 async def _expect_copy(filesystem: GfsFilesystem, proof: int) -> None:

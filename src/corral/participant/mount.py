@@ -34,6 +34,7 @@ from corral.api.dlm import PR, VALUE_SIZE
 from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
 from corral.api.lockproto import DEFAULT
+from corral.base.causes import REPAIR
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.text import shell_word
@@ -487,7 +488,7 @@ class NativeMount:
                     raise StartFailed(sentence(error)) from None
                 if not isinstance(error, OSError):
                     self._needs = (
-                        f"a repair ({error}): unmount it on every node, copy the LUN, run `corral gfs fsck --repair`"
+                        f"{REPAIR} ({error}): unmount it everywhere, copy the LUN, run `corral gfs fsck --repair`"
                     )
                 elif self._world.now() - begun > self._recover_ns():
                     filesystem.withdraw(f"a failed node cannot be recovered here: {sentence(error)}")

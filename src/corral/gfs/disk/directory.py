@@ -206,6 +206,8 @@ class Directory:
         if leaf is None:
             leaf = Leaf(number, self.glock, self.number, 0)
             leaf.load(await read(number))
+            if leaf.depth > self.depth or (leaf.next and leaf.depth < self.depth):
+                raise BlockDamaged(self.number, f"has a table that does not match its leaf {number}")
             leaf = self.leaves.setdefault(number, leaf)
         return leaf
 
@@ -217,8 +219,10 @@ class Directory:
         if self.tables:
             await _load_table(self.tables[index >> INLINE_DEPTH], read)
         number = self.pointer(index)
+        if not number:
+            raise BlockDamaged(self.number, f"has no leaf for entry {index} of its table")
         seen = 0
-        while number and seen <= self.leaf_count:
+        while number and seen <= len(self.leaves):
             leaf = self.leaves.get(number)
             if leaf is None:
                 leaf = await self.leaf(number, read)
@@ -231,14 +235,28 @@ class Directory:
         """Loads the table blocks that `add` will change. It is called after `prepare`, if there is no room for the
         name."""
         leaf = self._areas(hashed)[0][0]
-        if leaf is None or not self.tables:
+        if leaf is None:
             return
-        if self._growth(name, hashed)[1] > self.depth:
+        if self.tables and self._growth(name, hashed)[1] > self.depth:
             await self.load_tables(read)
-            return
-        first, share = self._pointers_to(leaf, self.index_of(hashed))
-        for table in self.tables[first >> INLINE_DEPTH : (first + share - 1 >> INLINE_DEPTH) + 1]:
-            await _load_table(table, read)
+        await self._check_share(leaf, self.index_of(hashed), read)
+
+    async def _check_share(self, leaf: Leaf, index: int, read: Read) -> None:
+        """Loads the pointers that share a leaf. Raises BlockDamaged unless they all lead to it and all its names belong
+        to them. Otherwise a listing would omit the names of other leaves, and a split would lose them."""
+        first, share = self._pointers_to(leaf, index)
+        pointers, at = self.pointers, first
+        if self.tables:
+            pointers, at = [], first & TABLE_POINTERS - 1
+            for table in self.tables[first >> INLINE_DEPTH : (first + share - 1 >> INLINE_DEPTH) + 1]:
+                await _load_table(table, read)
+                pointers += table.pointers
+        listing, shift = leaf.area.listing(), 52 - self.depth
+        fits = not listing or (
+            listing[0].cookie - 3 >> shift >= first and listing[-1].cookie - 3 >> shift < first + share
+        )
+        if not fits or pointers[at : at + share] != [leaf.number] * share:
+            raise BlockDamaged(leaf.number, f"does not match the table of directory {self.number}")
 
     def _areas(self, hashed: int) -> list[tuple[Leaf | None, Dirents]]:
         """Returns the areas in which a name with this hash may be. `prepare` has loaded them."""
@@ -341,7 +359,7 @@ class Directory:
         for leaf, area in self._areas(hashed):
             if name in area.names:
                 area.remove(name)
-                self.entries -= 1
+                self.entries -= self.entries > 0  # The number may be wrong.
                 if leaf is not None:
                     space.add(leaf)
                 return
@@ -442,6 +460,8 @@ class Directory:
         areas = self._areas(hashed)
         head = areas[0][0]
         assert head is not None
+        if self._listing is not head.area:
+            await self._check_share(head, index, read)
         first, share = self._pointers_to(head, index)
         following = first + share
         if self.entries > SEEN_MAX and self._listing is not None and self._listing is not head.area:
@@ -453,6 +473,29 @@ class Directory:
         if following >= 1 << self.depth:
             return listing, 0
         return listing, ((following << 32 - self.depth) << 20) + 3
+
+    def behind_damage(self, cookie: int) -> int:
+        """Returns the cookie behind the leaf or table block that `listing_at` has found damaged, or 0 at the end."""
+        index = self.index_of(min(max(cookie - 3, 0) >> 20, 0xFFFFFFFF))
+        pointers, first = self.pointers, 0
+        if self.tables:
+            pointers, first = self.tables[index >> INLINE_DEPTH].pointers, index & ~(TABLE_POINTERS - 1)
+        end = index + 1 if pointers else first + TABLE_POINTERS
+        while end - first < len(pointers) and pointers[end - first] == pointers[index - first]:
+            end += 1
+        return 0 if end >= 1 << self.depth else (end << 52 - self.depth) + 3
+
+    async def has_readable_name(self, read: Read) -> bool:
+        cookie = 3
+        while cookie:
+            try:
+                listing, cookie = await self.listing_at(cookie, read)
+            except BlockDamaged:
+                cookie = self.behind_damage(cookie)
+            else:
+                if listing:
+                    return True
+        return False
 
     def reset(self) -> None:
         """Makes the directory empty and stuffed again, after its blocks were freed."""
@@ -466,9 +509,13 @@ class Directory:
         out: list[Meta] = list(self.tables)
         if self.area is None:
             pointers = self.pointers if self.depth <= INLINE_DEPTH else [n for t in self.tables for n in t.pointers]
+            seen: set[int] = set()
             for number in sorted(set(pointers)):
                 while number:
                     leaf = await self.leaf(number, read)
+                    if number in seen:
+                        raise BlockDamaged(number, f"is twice in the chains of directory {self.number}")
+                    seen.add(number)
                     out.append(leaf)
                     number = leaf.next
         return out

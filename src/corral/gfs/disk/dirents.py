@@ -54,13 +54,15 @@ class Dirents:
         while at < end:
             if end - at < _HEAD:
                 raise BlockDamaged(owner, f"half a dirent at offset {at}")
-            _, number, hashed, length, name_length, _ = DIRENT.unpack_from(buffer, at)
+            formal, number, hashed, length, name_length, kind = DIRENT.unpack_from(buffer, at)
             if length < _HEAD + name_length or length & 7 or at + length > end:
                 raise BlockDamaged(owner, f"dirent at offset {at} has a wrong length")
             if number:
                 name = bytes(buffer[at + _HEAD : at + _HEAD + name_length])
                 if not name_length or name in names or name_hash(name) != hashed or b"/" in name or b"\0" in name:
                     raise BlockDamaged(owner, f"dirent at offset {at} has a wrong name or hash")
+                if not formal or kind > 15 or (name_length < 3 and name in (b".", b"..")):
+                    raise BlockDamaged(owner, f"dirent at offset {at} names an impossible file")
                 names[name] = at
                 self.live += length
             at += length

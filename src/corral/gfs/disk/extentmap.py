@@ -51,13 +51,15 @@ class ExtentMap:
     async def load(self, first: int, end: int, read: Read) -> None:
         """Reads the nodes for the blocks [first, end). The inode's glock is held. Raises BlockDamaged."""
         if self.root.level:
-            await self._load_below(self.root, first, end, read)
+            await self._load_below(self.root, first, end, END, read)
 
-    async def _load_below(self, parent: ExtentNode, first: int, end: int, read: Read) -> None:
+    async def _load_below(self, parent: ExtentNode, first: int, end: int, limit: int, read: Read) -> None:
+        """`limit` is the end of the blocks for which `parent` is responsible."""
         for node in parent.below(first, end):
-            await self._load_node(node, parent, read)
+            if await self._load_node(node, parent, read):
+                _check_place(node, parent, limit)
             if node.level:
-                await self._load_below(node, first, end, read)
+                await self._load_below(node, first, end, _limit_of(node, parent, limit), read)
 
     async def load_beside(self, block: int, read_all: ReadAll) -> None:
         """Reads the neighbours of this block's loaded leaf, for a caller that will need most leaves of the file. The
@@ -65,14 +67,19 @@ class ExtentMap:
         so that the others need not wait behind a thousand reads."""
         if not self.root.level or self._loads_beside:
             return
-        parent = self._path(block)[-2]
+        path, limit = self._path(block), END
+        for depth in range(1, len(path) - 1):
+            limit = _limit_of(path[depth], path[depth - 1], limit)
+        parent = path[-2]
         first = parent.index(block) // BESIDE * BESIDE
         leaves = [leaf for leaf in parent.children[first : first + BESIDE] if not leaf.is_loaded]
         self._loads_beside = True
         try:
             contents = await read_all([leaf.number for leaf in leaves])
             for leaf, content in zip(leaves, contents, strict=True):
-                leaf.load(content, self._blocks)
+                if not leaf.is_loaded:
+                    leaf.load(content, self._blocks)
+                    _check_place(leaf, parent, limit)
         except (BlockDamaged, OSError):
             pass
         finally:
@@ -103,12 +110,16 @@ class ExtentMap:
             # node before could reach beyond it, where no lookup would find it.
             parent.adopt(parent.count, node)
 
-    async def _load_node(self, node: ExtentNode, parent: ExtentNode, read: Read) -> None:
+    async def _load_node(self, node: ExtentNode, parent: ExtentNode, read: Read) -> bool:
+        """Returns whether this call has loaded the node."""
         if node.is_loaded:
-            return
+            return False
         if not fmt.SUPERBLOCK_AT < node.number < self._blocks:
             raise BlockDamaged(parent.number, "index entry lies outside the filesystem")
-        node.load(await read(node.number), self._blocks)
+        block = await read(node.number)
+        is_first = not node.is_loaded
+        node.load(block, self._blocks)
+        return is_first
 
     # --- looking up --------------------------------------------------------------------------------------------------
 
@@ -256,6 +267,27 @@ class ExtentMap:
 
 def _plain(item: Extent) -> Extent:
     return item[0], item[1] & NUMBER, item[2]
+
+
+def _limit_of(node: ExtentNode, parent: ExtentNode, limit: int) -> int:
+    """Returns the end of the blocks for which a child is responsible. `limit` is that of its parent."""
+    index = parent.children.index(node) + 1
+    return parent.starts[index] if index < len(parent.starts) else limit
+
+
+def _check_place(node: ExtentNode, parent: ExtentNode, limit: int) -> None:
+    """Unloads a node that was just read and raises BlockDamaged, unless it lies within its index entry. Otherwise
+    lookups would miss extents."""
+    borders = parent.starts[1:].tolist()  # The first entry of an index is no border, and may have any value.
+    index = parent.children.index(node)
+    first, end = borders[index - 1] if index else 0, _limit_of(node, parent, limit)
+    if node.level:
+        fits = node.count < 2 or (first <= node.starts[1] and node.starts[-1] < end)
+    else:
+        fits = first <= node.starts[0] and node.starts[-1] + (node.sizes[-1] & COUNT_MAX) <= end
+    if not fits or borders != sorted(set(borders)):
+        node.unload()
+        raise BlockDamaged(node.number, f"does not match its index entry in block {parent.number}")
 
 
 def _end_of(node: ExtentNode) -> int:

@@ -64,6 +64,10 @@ class ExtentNode(Meta):
         self.parse_items(block, fmt.NODE_AT, count, blocks)
         self.generation = generation
 
+    def unload(self) -> None:
+        self.starts, self.places, self.sizes, self.children = array("Q"), array("Q"), array("Q"), []
+        self.is_loaded = False
+
     def parse_items(self, block: bytes | bytearray, at: int, count: int, blocks: int) -> None:
         """Takes the items at an offset of a block. Raises BlockDamaged, and then changes nothing."""
         words = array("Q", block[at : at + count * EXTENT.size])

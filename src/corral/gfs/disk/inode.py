@@ -30,6 +30,7 @@ S_IFBLK: Final = 0o060000
 S_IFDIR: Final = 0o040000
 S_IFCHR: Final = 0o020000
 S_IFIFO: Final = 0o010000
+RECORD_MAX: Final = 1 << 61  # The numbers in system files are smaller, so that their sums fit.
 KINDS: Final = frozenset((S_IFSOCK, S_IFLNK, S_IFREG, S_IFBLK, S_IFDIR, S_IFCHR, S_IFIFO))
 
 
@@ -252,10 +253,15 @@ class Inode(ExtentOwner):
         self.version_at_grant = self.content_version
 
     def record(self, layout: fmt.StructLayout) -> tuple[Any, ...]:
-        """The structure that a system file contains. Raises BlockDamaged if the file is too short."""
+        """The structure that a system file contains. Raises BlockDamaged if the file is too short for it, or has an
+        impossible number."""
         if len(self.payload) < layout.size:
             raise BlockDamaged(self.number, f"holds no {layout.name}")
-        return layout.unpack_from(self.payload)
+        values: tuple[Any, ...] = layout.unpack_from(self.payload)
+        for value in values:
+            if not -RECORD_MAX < value < RECORD_MAX:
+                raise BlockDamaged(self.number, f"holds an impossible {layout.name}")
+        return values
 
     # --- facts -------------------------------------------------------------------------------------------------------
 
@@ -313,7 +319,7 @@ def check_head(number: int, values: tuple[Any, ...]) -> None:
         raise BlockDamaged(number, f"dinode has an impossible mode {mode:o}")
     if flags & fmt.STUFFED and size > (fmt.TARGET_MAX if kind == S_IFLNK and values[20] else fmt.PAYLOAD):
         raise BlockDamaged(number, "stuffed content is larger than the payload")
-    if size > 1 << 63:
+    if size >= 1 << 63 or values[6] >> 54 or values[27] >> 54:
         raise BlockDamaged(number, "impossible size")
     if kind == S_IFLNK and not flags & fmt.STUFFED:
         raise BlockDamaged(number, "symbolic link without a target")

@@ -400,6 +400,15 @@ class Rgrp(Meta):
     def state(self, number: int) -> int:
         return get(self.bits, number - self.data0)
 
+    def is_used(self, number: int, count: int) -> bool:
+        """Returns whether all these blocks belong to the group and have the state USED."""
+        start = number - self.data0
+        if start + count > self.blocks:
+            return False
+        mask = (1 << 2 * count) - 1
+        states = int.from_bytes(self.bits[start >> 2 : start + count + 3 >> 2], "little") >> 2 * (start & 3)
+        return states & mask == _LOW_BITS & mask
+
     # --- giving out --------------------------------------------------------------------------------------------------
 
     def _set(self, start: int, count: int, state: int) -> None:

@@ -143,7 +143,8 @@ def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: 
     if superblock.block_size != fmt.BLOCK or superblock.blocks > device_blocks:
         raise DeviceTooSmall(superblock, device_blocks)
     limit = superblock.blocks
-    if not (fmt.SUPERBLOCK_AT < superblock.master < limit and fmt.SUPERBLOCK_AT < superblock.root < limit):
+    pointers = superblock.master, superblock.root, superblock.copy_1, superblock.copy_2
+    if not all(fmt.SUPERBLOCK_AT < pointer < limit for pointer in pointers):
         raise BlockDamaged(number, "points outside the filesystem")
     made = superblock.made_blocks
     if made and not (superblock.incompatible & fmt.GROWN and superblock.root < made <= limit):

@@ -23,6 +23,7 @@ from corral.api.gfs import (
 )
 from corral.base.time import FOREVER, SECOND
 from corral.gfs.changes import OPEN
+from corral.gfs.damage import Damaged, stand_in_attributes
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.format import CAPABLE, LINKABLE
 from corral.gfs.disk.inode import S_IFREG, Inode
@@ -169,7 +170,10 @@ class FileOperations:
 
     async def getattr(self, ino: int, handle: int | None) -> tuple[Attributes, int]:
         kernel = self._kernel
-        inode = self._inode_of(ino, handle)
+        try:
+            inode = self._inode_of(ino, handle)
+        except Damaged:
+            return stand_in_attributes(ino, self.volume.world.wall_ns()), 0
         if not inode.loaded:
             glimpsed = await self.glimpses.getattr(inode)
             if glimpsed is not None:

@@ -1,16 +1,24 @@
-"""Listing directories: readdir, and readdirplus, which also replies with the attributes of each entry."""
+"""Listing directories: readdir, and readdirplus, which also replies with the attributes of each entry.
+
+A listing goes on behind a damaged leaf, and fails with EIO at its end. So a program gets all names that can be read,
+and does not take them for the whole directory. The cookies behind such a leaf begin at SKIPPED.
+"""
 
 from contextlib import suppress
 from errno import EIO, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import INO_MASK, Dirent
+from corral.gfs.damage import Damaged
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Listed
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import S_IFDIR
 from corral.gfs.locking.glock import SH
 from corral.gfs.ops.names import Names
+
+COOKIES: Final = 1 << 53
+SKIPPED: Final = 90 * COOKIES
 
 
 @final
@@ -26,8 +34,6 @@ class Listing:
             out, room = _dots(ino_of(inode.number), ino_of(inode.parent), offset, size, plus)
             listed = await self._list(directory, max(offset, 2), room, plus)
             self.names.prefetch.after_listing(directory, listed)
-        except BlockDamaged as error:
-            raise volume.damage(error, f"directory {inode.number}") from None
         finally:
             volume.drop(inode, SH)
         if plus:
@@ -45,18 +51,26 @@ class Listing:
 
     async def _list(self, directory: Directory, after: int, room: int, plus: bool) -> list[Listed]:
         out: list[Listed] = []
-        at = after
-        while True:
-            listing, at = await directory.listing_at(max(at, after + 1), self.volume.reader(directory.glock))
+        skipped = SKIPPED if SKIPPED <= after < SKIPPED + COOKIES else 0
+        after -= skipped
+        at = after + 1
+        while at:
+            try:
+                listing, at = await directory.listing_at(at, self.volume.reader(directory.glock))
+            except BlockDamaged as error:
+                self.volume.damage(error, f"directory {directory.number}")
+                skipped, at = SKIPPED, directory.behind_damage(at)
+                continue
             for one in listing:
                 if one.cookie <= after:
                     continue
                 room -= dirent_size(one.name, plus)
                 if room < 0:
                     return out
-                out.append(one)
-            if not at:
-                return out
+                out.append(Listed(skipped + one.cookie, one.name, one.formal, one.number, one.type) if skipped else one)
+        if skipped and not out:
+            raise Damaged(EIO, f"directory {directory.number} is damaged, so some of its names cannot be read")
+        return out
 
     async def _fetch(self, listed: list[Listed]) -> None:
         """Fetches the inodes that are not loaded all together, because the program probably asks for them next. A

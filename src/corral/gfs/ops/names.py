@@ -17,6 +17,7 @@ from typing import Any, Final, final
 from corral.api.gfs import ROOT, Caller, Entry
 from corral.base.time import MILLISECOND
 from corral.gfs.allocation import HeldGroups
+from corral.gfs.damage import Damaged, stand_in
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Found
@@ -188,14 +189,14 @@ class Names:
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Entry:
         self._kept.thread_ran(caller.pid)
         if self.retries.expected:
-            return await self._look_up_again(parent, name, caller.pid)
-        return self._known(parent, name, caller.pid) or await self._look_up(parent, name)
+            return await self._look_up_again(parent, name, caller)
+        return self._known(parent, name, caller.pid) or await self._look_up(parent, name, caller)
 
-    async def _look_up_again(self, parent: int, name: bytes, thread: int) -> Entry:
+    async def _look_up_again(self, parent: int, name: bytes, caller: Caller) -> Entry:
         """The thread may repeat an open() that has met a file of this name (kernel/retries.py)."""
-        met = self.retries.take(thread, (parent, name))
+        met = self.retries.take(caller.pid, (parent, name))
         try:
-            return self._known(parent, name, thread) or await self._look_up(parent, name)
+            return self._known(parent, name, caller.pid) or await self._look_up(parent, name, caller)
         except FileNotFoundError:
             if met is None:
                 raise
@@ -263,7 +264,7 @@ class Names:
         if state not in (fmt.DINODE_STATE, fmt.UNLINKED):
             raise OSError(ESTALE, "stale file handle")
 
-    async def _look_up(self, parent: int, name: bytes) -> Entry:
+    async def _look_up(self, parent: int, name: bytes, caller: Caller) -> Entry:
         if name in (b".", b".."):
             return await self._look_up_handle(parent, name)
         if len(name) > fmt.NAME_MAX:
@@ -277,7 +278,12 @@ class Names:
                 entry = await self.glimpses.lookup(found.number, found.formal, (parent, name))
                 if entry is not None:
                     return entry
-            inode = await self._hold_found(parent, name, found)
+            try:
+                inode = await self._hold_found(parent, name, found)
+            except Damaged:
+                if caller.uid:
+                    raise
+                return stand_in(found, volume.world.wall_ns())
             try:
                 moved = self._moved_from(inode, parent, name)
                 if moved is None or forgotten:
@@ -309,7 +315,29 @@ class Names:
         finally:
             volume.drop(above, SH)
         if inode is None:
-            raise volume.damage(BlockDamaged(found.number, f"is not the file that {name!r} names"), "directory entry")
+            raise self.wrong_entry(name, found)
+        return inode
+
+    def wrong_entry(self, name: bytes, found: Found) -> OSError:
+        damage = BlockDamaged(found.number, f"is not the file that {name!r} names")
+        return self.volume.damage(damage, "directory entry")
+
+    async def hold_entry(self, name: bytes, found: Found, held: list[Inode]) -> Inode:
+        """Holds the file of an entry in EX. The caller holds the inodes `held`, among them the entry's directory, so a
+        file that does not match the entry is damage."""
+        volume = self.volume
+        for each in held:
+            if each.number == found.number:
+                raise self.wrong_entry(name, found)
+        try:
+            inode = await volume.hold_named(found.number, found.formal, EX)
+        except OSError as error:
+            if error.errno == ESTALE:
+                raise self.wrong_entry(name, found) from None
+            raise
+        if not inode.nlink or inode.flags & fmt.SYSTEM or inode.mode >> 12 != found.type:
+            volume.drop(inode, EX)
+            raise self.wrong_entry(name, found)
         return inode
 
     async def _hold_linked(self, found: Found) -> Inode | None:
@@ -521,16 +549,17 @@ class Names:
     # --- removing ----------------------------------------------------------------------------------------------------
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
-        await self._remove(parent, name, directory_wanted=False)
+        await self._remove(parent, name, caller, directory_wanted=False)
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
-        await self._remove(parent, name, directory_wanted=True)
+        await self._remove(parent, name, caller, directory_wanted=True)
 
-    async def _remove(self, parent: int, name: bytes, *, directory_wanted: bool) -> None:
+    async def _remove(self, parent: int, name: bytes, caller: Caller, *, directory_wanted: bool) -> None:
         check_name(name)
         volume = self.volume
         await volume.throttle()
         inode, directory = await self.hold_directory(parent, EX)
+        child: Inode | None = None
         try:
             hashed = name_hash(name)
             found = await self.find_in(directory, name, hashed)
@@ -538,31 +567,74 @@ class Names:
                 raise OSError(ENOENT, "no such file or directory")
             if not self._local and not volume.locks.table.is_cached(volume.locks.table.get(INODE, found.number), EX):
                 self.prefetch.before_removal(directory, hashed, found.number)
-            child = await volume.hold_named(found.number, found.formal, EX)
+            refuse_protected(inode)
             try:
-                refuse_protected(inode)
-                refuse_protected(child)
-                check_kind(child, directory_wanted)
-                await self._remove_name(inode, directory, name, hashed, child)
-                if volume.options.dirsync:
-                    await volume.journal.commit()
-            finally:
-                volume.drop(child, EX)
+                child = await self.hold_entry(name, found, [inode])
+                try:
+                    await self._remove_name(inode, name, hashed, child, directory_wanted)
+                finally:
+                    volume.drop(child, EX)
+            except Damaged:
+                if caller.uid:
+                    raise
+                child = None
+            if child is None:
+                await self._remove_damaged(inode, name, found, directory_wanted)
         finally:
             volume.drop(inode, EX)
-        if not child.nlink:
+        if child is not None and not child.nlink:
             await self.references.end(child)
 
-    async def _remove_name(self, parent: Inode, directory: Directory, name: bytes, hashed: int, child: Inode) -> None:
+    async def _remove_name(self, parent: Inode, name: bytes, hashed: int, child: Inode, directory_wanted: bool) -> None:
+        directory = parent.directory
+        assert directory is not None
+        refuse_protected(child)
+        if directory_wanted or child.directory is not None:
+            await self.check_kind(child, directory_wanted)
         space = await self.allocation.space_of([child.number], None)
         try:
+            self.check_allocated(child)
             directory.remove(space, name, hashed)
-            if child.is_directory:
-                parent.nlink -= 1
+            if directory_wanted:
+                count_subdirectory(parent, -1)
             self.directory_changed(parent, directory)
             self.count_removed_name(child, space)
         finally:
             space.done()
+        if self.volume.options.dirsync:
+            await self.volume.journal.commit()
+
+    async def _remove_damaged(self, parent: Inode, name: bytes, found: Found, directory_wanted: bool) -> None:
+        """Removes only the entry of a damaged file. Its blocks stay in use until a repair (GFS-111)."""
+        directory = parent.directory
+        assert directory is not None
+        check_entry(found, directory_wanted)
+        space = await self.allocation.space(0, parent.number, None)
+        try:
+            directory.remove(space, name, name_hash(name))
+            if directory_wanted:
+                count_subdirectory(parent, -1)
+            self.directory_changed(parent, directory)
+        finally:
+            space.done()
+        if self.volume.options.dirsync:
+            await self.volume.journal.commit()
+
+    async def check_kind(self, child: Inode, directory_wanted: bool) -> None:
+        """Raises the error for a file that `rmdir` or `unlink` cannot remove. A directory is damaged if it counts
+        names, but none of them can be read."""
+        directory = child.directory
+        check_entry(Found(child.formal, child.number, child.mode >> 12), directory_wanted)
+        if directory is None or not directory.entries:
+            return
+        if directory.area is not None or await directory.has_readable_name(self.volume.reader(child.glock)):
+            raise OSError(ENOTEMPTY, "directory not empty")
+        raise self.volume.damage(BlockDamaged(child.number, "counts names that cannot be read"), "directory")
+
+    def check_allocated(self, child: Inode) -> None:
+        """Raises EIO unless the bitmap shows the dinode of a file that will lose a name. Its group is held."""
+        if self.volume.rgrp_of(child.number).state(child.number) != fmt.DINODE_STATE:
+            raise self.volume.damage(BlockDamaged(child.number, "is no dinode in its bitmap"), "inode")
 
     def count_removed_name(self, child: Inode, space: HeldGroups) -> None:
         """An inode has lost a name. `space` holds the resource group of its dinode."""
@@ -591,11 +663,11 @@ def removed(error: OSError) -> OSError:
     return OSError(ENOENT, "the directory was removed") if error.errno == ESTALE else error
 
 
-def check_kind(child: Inode, directory_wanted: bool) -> None:
-    if directory_wanted:
-        if child.directory is None:
-            raise OSError(ENOTDIR, "not a directory")
-        if child.directory.entries:
-            raise OSError(ENOTEMPTY, "directory not empty")
-    elif child.is_directory:
-        raise OSError(EISDIR, "is a directory")
+def check_entry(found: Found, directory_wanted: bool) -> None:
+    if directory_wanted != (found.type == S_IFDIR >> 12):
+        raise OSError(ENOTDIR, "not a directory") if directory_wanted else OSError(EISDIR, "is a directory")
+
+
+def count_subdirectory(parent: Inode, change: int) -> None:
+    """Changes the number of links. A wrong number must not make the directory look removed, or overflow."""
+    parent.nlink = min(max(parent.nlink + change, 2), LINK_MAX)

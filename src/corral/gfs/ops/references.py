@@ -21,6 +21,7 @@ from typing import Any, Final, final
 from corral.base.time import SECOND
 from corral.gfs.allocation import Allocation
 from corral.gfs.changes import OPEN
+from corral.gfs.damage import Damaged
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
@@ -142,6 +143,8 @@ class References:
             return
         try:
             await self._reclaim(inode)
+        except Damaged:
+            volume.counts["reclaim_failed"] = volume.counts.get("reclaim_failed", 0) + 1  # A repair frees the rest.
         finally:
             volume.changes.leave()
 

@@ -7,17 +7,18 @@ waits only for locks that come later in this order, never for a lock that the re
 """
 
 from contextlib import suppress
-from errno import EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY
+from errno import EEXIST, EINVAL, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
 from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Caller
 from corral.gfs.allocation import HeldGroups
+from corral.gfs.damage import Damaged
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
 from corral.gfs.disk.inode import S_IFCHR, S_IFDIR, Inode
 from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
 from corral.gfs.ops.making import NewFile
-from corral.gfs.ops.names import Names, check_kind, check_name, removed
+from corral.gfs.ops.names import Names, check_entry, check_name, count_subdirectory, removed
 from corral.gfs.protection import refuse_change, refuse_protected
 from corral.gfs.quota.admission import quota_in
 
@@ -25,9 +26,9 @@ from corral.gfs.quota.admission import quota_in
 @final
 class Move:
     """One rename: `name` in the directory `source` becomes `new_name` in `target`. If there is a `whiteout`, that file
-    gets the old name."""
+    gets the old name. `by_root` allows it to replace a damaged file."""
 
-    __slots__ = ("flags", "name", "new_name", "source", "target", "whiteout")
+    __slots__ = ("by_root", "flags", "name", "new_name", "source", "target", "whiteout")
 
     def __init__(self, source: Inode, name: bytes, target: Inode, new_name: bytes, flags: int) -> None:
         self.source = source
@@ -35,6 +36,7 @@ class Move:
         self.target = target
         self.new_name = new_name
         self.flags = flags
+        self.by_root = False
         self.whiteout: NewFile | None = None
 
 
@@ -61,6 +63,7 @@ class Renames:
         source = volume.inodes.known(parent)
         target = source if new_parent == parent else volume.inodes.known(new_parent)
         move = Move(source, name, target, new_name, flags)
+        move.by_root = not caller.uid
         if flags & RENAME_WHITEOUT:
             move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
         if source is target:
@@ -113,8 +116,14 @@ class Renames:
             children: dict[int, Inode] = {}
             found = {child.number: child for child in (moved, replaced) if child}
             for each in sorted(found.values(), key=_directories_first):
-                children[each.number] = await self.volume.hold_named(each.number, each.formal, EX)
-                held.append(children[each.number])
+                name = move.name if each.number == moved.number else move.new_name
+                try:
+                    children[each.number] = await self.names.hold_entry(name, each, held)
+                except Damaged:
+                    if each.number == moved.number or move.flags & RENAME_EXCHANGE or not move.by_root:
+                        raise
+                else:
+                    held.append(children[each.number])
             child = children[moved.number]
             if replaced is None or replaced.number != moved.number:
                 refuse_change(move.target, adds=replaced is None)
@@ -127,8 +136,7 @@ class Renames:
             elif move.flags & RENAME_EXCHANGE:
                 await self._exchange(move, child, children[replaced.number])
             else:
-                victim = children[replaced.number]
-                await self._rename_over(move, child, victim)
+                victim = await self._replace_file(move, child, replaced, children.get(replaced.number))
             if self.volume.options.dirsync:
                 await self.volume.journal.commit()
             doubted = self._move_kept_names(move, moved, replaced)
@@ -211,21 +219,35 @@ class Renames:
             assert move.source.directory is not None
             move.source.directory.remove(space, move.name, name_hash(move.name))
 
-    async def _rename_over(self, move: Move, child: Inode, victim: Inode) -> None:
+    async def _replace_file(self, move: Move, child: Inode, replaced: Found, victim: Inode | None) -> Inode | None:
+        """Returns the file that has lost its name. A damaged one loses only its entry, and None is returned."""
+        check_entry(replaced, child.is_directory)
+        if victim is not None:
+            try:
+                if victim.directory is not None:
+                    await self.names.check_kind(victim, True)
+                await self._rename_over(move, child, victim)
+                return victim
+            except Damaged:
+                if not move.by_root:
+                    raise
+        await self._rename_over(move, child, None)
+        return None
+
+    async def _rename_over(self, move: Move, child: Inode, victim: Inode | None) -> None:
         source, target = move.source, move.target
-        if child.is_directory:
-            check_kind(victim, directory_wanted=True)
-        elif victim.is_directory:
-            raise OSError(EISDIR, "is a directory")
-        space = await self._hold_space(move, child, 0, victim.number)
+        space = await self._hold_space(move, child, 0, 0 if victim is None else victim.number)
         try:
+            if victim is not None:
+                self.names.check_allocated(victim)
             _replace(target, space, move.new_name, child)
             self._vacate(move, space)
-            if victim.is_directory:
-                target.nlink -= 1
+            if child.is_directory:
+                count_subdirectory(target, -1)
             self._moved(child, source, target, move.new_name)
             self._parents_changed(move)
-            self.names.count_removed_name(victim, space)
+            if victim is not None:
+                self.names.count_removed_name(victim, space)
         finally:
             self._drop_space(move, space)
 
@@ -252,8 +274,8 @@ class Renames:
             self.volume.inodes.name(child, (self.volume.kernel.ino_of(target.number), name))
         if child.is_directory and source is not target:
             child.parent, child.parent_formal = target.number, target.formal
-            source.nlink -= 1
-            target.nlink += 1
+            count_subdirectory(source, -1)
+            count_subdirectory(target, 1)
         child.quota_directory = quota_in(target, child)
         child.ctime_ns = self.volume.world.wall_ns()
         self.volume.touch(child)

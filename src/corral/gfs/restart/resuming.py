@@ -4,6 +4,7 @@ from collections.abc import Coroutine, Iterator
 from typing import Any, Final, final
 
 from corral.api.gfs import ROOT
+from corral.gfs.damage import is_stand_in
 from corral.gfs.executables import Executables
 from corral.gfs.kernel.filled import FilledPages
 from corral.gfs.ops.glimpses import Glimpses
@@ -33,7 +34,7 @@ class Resuming:
         kernel.inherit_ids([file.node for file in state.files], state.retired)
         for file in state.files:
             number = kernel.number_of(file.node)
-            if number and file.node != ROOT:
+            if number and file.node != ROOT and not is_stand_in(file.node):
                 inodes.inherit(number, file)
                 if has_failed:
                     inodes.doubted.add(number)
