@@ -17,7 +17,7 @@ from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.cli.commands import Commands
 from corral.cli.finding import cluster_socket, init_directory_here
-from corral.cli.local import DIRECTORY
+from corral.cli.options import DIRECTORY
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
 from corral.deploy.directory import InitDirectory
 from corral.ipc.answers import MEMBERSHIP

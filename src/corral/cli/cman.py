@@ -12,7 +12,7 @@ from corral.base.ids import NodeId
 from corral.base.words import yes
 from corral.cli import nodes
 from corral.cli.commands import Commands
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines, print_table
 from corral.ipc.answers import FAILED, MEMBERSHIP, SERVICE_GROUPS, TIMING, MembershipState, NetworkLink
 from corral.ipc.log import HISTORY

@@ -25,7 +25,7 @@ from corral.base.troubles import Troubles, lines_of
 from corral.base.world import World
 from corral.cli.commands import Commands
 from corral.cli.finding import cluster_socket, init_directory_at
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
 from corral.deploy import changing, edits
 from corral.ipc.changes import RESET, PastVersion

@@ -9,7 +9,7 @@ from click.core import ParameterSource
 
 from corral.asking import ask, connected, silence
 from corral.base.errors import ClusterError
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout

@@ -15,8 +15,8 @@ from corral.cli.disks import check_device
 from corral.cli.freeze import freeze, thaw
 from corral.cli.grow import grow
 from corral.cli.helperoptions import helper_option, namespace_and_type
-from corral.cli.local import Size
 from corral.cli.openers import openers
+from corral.cli.options import Size
 from corral.cli.output import confirm, json_option, print_json, print_lines, tell
 from corral.cli.quota import quota
 from corral.cli.scrub import scrub

@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from corral.api.gfs import Growth
-from corral.cli.local import Size
+from corral.cli.options import Size
 from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.cli.signals import killed_by_ctrl_c
 from corral.fuse import growing

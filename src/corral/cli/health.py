@@ -12,7 +12,7 @@ import msgspec
 from click.core import ParameterSource
 
 from corral.base.errors import ClusterError
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines
 from corral.localcluster.layout import Layout
 from corral.monitor.health import DEFAULTS, Thresholds, unreachable, verdict_of

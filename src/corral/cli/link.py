@@ -8,7 +8,7 @@ import click
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
 from corral.cli.finding import cluster_socket
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import print_lines, print_table
 from corral.deploy import changing, linkedits
 from corral.node.config import PRIORITY_MAX, ClusterConfig

@@ -1,11 +1,8 @@
 """The commands `corral up`, `down` and `status` manage a whole cluster on this machine, for first steps and tests."""
 
 import os
-import re
 from contextlib import nullcontext
-from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
 
 import click
 from click.core import ParameterSource
@@ -16,6 +13,7 @@ from corral.base.time import from_seconds, to_seconds
 from corral.base.words import count, yes
 from corral.cli import nodestatus
 from corral.cli.nodes import vote_lines
+from corral.cli.options import Size, dir_option
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.over import lockproto_option, over_option, set_option, transport_option
 from corral.localcluster.cluster import LocalCluster
@@ -25,37 +23,6 @@ from corral.monitor.health import waiting_lines
 from corral.monitor.status import mounts_in
 from corral.node.config import ClusterConfig, read_fencing
 from corral.real.installation import LocalNode
-
-DIRECTORY: Final = Path("corral-local")
-dir_option = click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=DIRECTORY,
-    show_default=True,
-    help="Directory of the local cluster.",
-)
-UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-
-
-if TYPE_CHECKING:
-    IntType = click.ParamType[int]
-else:
-    IntType = click.ParamType  # a generic class only since click 8.4
-
-
-class Size(IntType):
-    """Bytes with an optional unit: 512M, 1.5G."""
-
-    name = "size"
-
-    def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> int:
-        if isinstance(value, int):
-            return value
-        match = re.fullmatch(r"(\d{1,30}(?:\.\d{1,9}(?=[KMGT]))?)([KMGT]?)i?B?", str(value), re.IGNORECASE)
-        if match is None:
-            self.fail(f"{value!r} is not a size such as 512M or 1G", param, context)
-        return int(Fraction(match[1]) * UNITS[match[2].upper()])
 
 
 def existing(directory: Path) -> LocalCluster:

@@ -3,7 +3,9 @@
 Exit status: 0 done, 1 the cluster refused or failed, 2 wrong usage, 3 wrong configuration.
 """
 
+import atexit
 import errno
+import gc
 import os
 import sys
 from importlib import import_module
@@ -65,6 +67,12 @@ def _refuse(first: str, *more: str) -> None:
 
 class Sentences(Commands):
     """Shows errors as one sentence with the cause and the next step, never as a traceback."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Runs as the program of this process. At its end, Python would search all modules for cycles several times,
+        which takes a quarter of the time of a short command."""
+        atexit.register(gc.freeze)
+        return super().__call__(*args, **kwargs)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -10,8 +10,9 @@ from corral.base.ids import NodeId
 from corral.cli import nodes
 from corral.cli.commands import Commands
 from corral.cli.join import token
-from corral.cli.local import DIRECTORY, dir_option, existing, refuse_lost
+from corral.cli.local import existing, refuse_lost
 from corral.cli.nodeoptions import Reached, force_option, machine_options, new_node_options, reach_options, ssh_option
+from corral.cli.options import DIRECTORY, dir_option
 from corral.cli.output import print_lines, tell
 from corral.deploy.member import Task, note_of
 from corral.deploy.nodelist import Wanted

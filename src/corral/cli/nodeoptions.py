@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import shell_word
 from corral.cli.finding import init_directory_at, init_directory_here
-from corral.cli.local import DIRECTORY, existing
+from corral.cli.local import existing
+from corral.cli.options import DIRECTORY
 from corral.cli.output import ask_secret, tell
 from corral.cman.quorum import VOTES_MAX
 from corral.deploy.directory import InitDirectory

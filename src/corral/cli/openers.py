@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 
 

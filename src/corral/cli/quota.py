@@ -13,7 +13,7 @@ import click
 
 from corral.api.quotas import ID_MAX, LIMIT_MAX, Kind, Quota
 from corral.cli.commands import Commands
-from corral.cli.local import Size
+from corral.cli.options import Size
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.signals import killed_by_ctrl_c
 from corral.fuse.quotas import QuotaReply, QuotaRequest, ask, list_all

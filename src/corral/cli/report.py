@@ -10,7 +10,7 @@ from click.core import ParameterSource
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
-from corral.cli.local import dir_option
+from corral.cli.options import dir_option
 from corral.cli.output import print_lines, tell
 from corral.localcluster.layout import Layout
 from corral.monitor.report import CONTENTS, HERE, BugReport, NodePlace, new_archive

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli.local import Size
+from corral.cli.options import Size
 from corral.cli.output import json_option, print_json, print_lines
 from corral.cli.signals import killed_by_ctrl_c
 from corral.fuse import trimming

@@ -331,6 +331,13 @@ def test_a_command_is_imported_at_its_use():
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@pytest.mark.parametrize("group", ["cman", "gfs"])
+def test_the_commands_of_a_node_do_not_load_the_local_cluster(group):
+    """That would take a quarter of their time."""
+    code = f"import sys, corral.cli.{group}; sys.exit('corral.cli.local' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
 def test_options_without_effect_on_an_existing_cluster_are_reported(made, monkeypatch):
     monkeypatch.setattr(LocalCluster, "up", lambda _: None)
     assert "this one keeps 0.5" in corral("up", "--nodes=1", "--detect=3", "--dir", made.root).output
