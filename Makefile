@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-engines test-nodes test-slow test-kernels test-year packages test-tools test-wheel test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -50,7 +50,9 @@ unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the rel
 
 check: lint types layers unit  ## what every commit passes: three minutes on two cores
 
-test: lint types layers $(STAMP)  ## what a change must pass: `check`, and every other test without the marker `slow`
+test: lint types layers test-quick  ## what a change must pass: `check`, and every other test without the marker `slow`
+
+test-quick: $(STAMP)
 	$(MAKE) --no-print-directory --jobs=2 --keep-going test-engines test-nodes
 
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
@@ -83,9 +85,9 @@ test-san-all: $(STAMP)  ## every fault of a SAN at the default timers, with resu
 test-san-kernel: $(STAMP)  ## the tests of coherence between mounts on the Linux 6.1 of a guest (root)
 	$(BIN)/python -m tests.san.kernel
 
-test-tools:  ## install every package that a test needs (root; for a machine that only runs tests)
+test-tools:  ## install every package that a test or the site needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt
-	$(MAKE) --no-print-directory install
+	$(MAKE) --no-print-directory install $(VENV)/.docs
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
@@ -97,8 +99,10 @@ packages: $(STAMP)  ## build the wheels and the Debian package that tests instal
 test-compiled: $(STAMP)  ## the whole test suite, or TESTS="tests/unit/...", against the wheel, whose engines are compiled
 	$(BIN)/python -m tests.compiled $(TESTS)
 
-test-wheel: $(STAMP)  ## the part of `test-compiled` that continuous integration runs
-	$(BIN)/python -m tests.compiled --short
+test-wheel: test-wheel-nodes test-wheel-engines  ## the part of `test-compiled` that continuous integration runs
+
+test-wheel-nodes test-wheel-engines: $(STAMP)
+	$(BIN)/python -m tests.compiled $(@:test-wheel%=--short%)
 
 test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source archive and the Debian package, each in an empty environment; runs the demo there
 	$(PYTEST) -n 2 --dist loadgroup tests/installed

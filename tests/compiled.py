@@ -1,6 +1,7 @@
 """The whole test suite against the wheel, whose engines are compiled: python -m tests.compiled [what pytest is to run]
 
-`--short` in the place of the arguments selects the tests that use the compiled modules most.
+`--short-nodes` and `--short-engines` in the place of the arguments select the tests that use the compiled modules most:
+those that depend on real time, and those that only compute.
 
 The wheel is unpacked in a temporary directory, and the tests are run with that before this repository's
 sources. Tests that patch the inside of an engine are skipped: compiled code cannot be changed.
@@ -20,14 +21,20 @@ ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
 SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
-COMPILED = ("client", "comm", "dlm", "files", "fuse", "gfs", "ipc", "locks", "participant", "port", "real")
-SHORT = (
-    *("-n", "3", "--dist", "worksteal", "-m", "not slow and not interpreted"),
+COMPILED = ("client", "comm", "dlm", "files", "fuse", "ipc", "locks", "participant", "port", "real")  # and gfs
+SHORT = ("--dist", "worksteal", "-m", "not slow and not interpreted")
+SHORT_NODES = (
+    *("-n", "3", *SHORT),
     *(f"tests/integration/test_{name}.py" for name in ("explain", "top", "images")),
-    *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
     *(f"tests/unit/{name}" for name in COMPILED),
-    *("tests/oracle/test_oracle.py", "tests/scenario/dlm", "tests/conformance", "tests/year"),
+    *("tests/oracle/test_oracle.py", "tests/conformance", "tests/year"),
 )
+SHORT_ENGINES = (
+    *("-n", "2", *SHORT),
+    *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
+    *("tests/unit/gfs", "tests/scenario/dlm"),
+)
+RUNS = {(): (SIDE_BY_SIDE, BY_FILE), ("--short-nodes",): (SHORT_NODES,), ("--short-engines",): (SHORT_ENGINES,)}
 
 
 def build(directory: Path) -> Path:
@@ -50,7 +57,7 @@ def main() -> None:
         print(f"engines compiled: {found.removeprefix('True ')}", flush=True)
         pytest = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
         given = tuple(sys.argv[1:])
-        runs = {(): (SIDE_BY_SIDE, BY_FILE), ("--short",): (SHORT,)}.get(given, (given,))
+        runs = RUNS.get(given, (given,))
         statuses = [subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT).returncode for chosen in runs]
         raise SystemExit(any(statuses))
 

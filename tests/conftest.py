@@ -1,5 +1,6 @@
 """Rules for all tests: which may be skipped where, and that each leaves the machine as it was before."""
 
+import gc
 import os
 import re
 import signal
@@ -46,6 +47,13 @@ def own_mount_namespace() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     places = {file: place for place, file in enumerate(LONGEST)}
     items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))
+
+
+def pytest_collection_finish() -> None:
+    """The modules and the list of tests stay until the end. A full collection of garbage would need a quarter of a
+    second for them, and simulations and planted bugs cause many."""
+    gc.collect()
+    gc.freeze()
 
 
 def accepted_skips() -> list[re.Pattern[str]]:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from tests.support import builds
@@ -43,31 +44,34 @@ def lowest() -> list[str]:
     return [requirement.replace(">=", "==") for requirement in needed]
 
 
-def test(python: Path, versions: list[str], arguments: list[str]) -> int:
-    """The status of pytest in a new environment with these versions, and the newest of all other packages."""
-    with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory:
-        subprocess.run([python, "-m", "venv", directory], check=True)
-        new = f"{directory}/bin/python"
-        corral = f"{builds.wheel(pure=True)}[dev]"
-        subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", corral, *versions], check=True)
-        return subprocess.run(
-            [new, "-m", "pytest", "-n", "2", "-p", "no:cacheprovider", *arguments], cwd=ROOT
-        ).returncode
+def environment(python: Path, versions: list[str], directory: Path) -> Path:
+    """Returns the Python of a new environment with these versions, and the newest of all other packages."""
+    subprocess.run([python, "-m", "venv", directory], check=True)
+    new = directory / "bin/python"
+    corral = f"{builds.wheel(pure=True)}[dev]"
+    subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", corral, *versions], check=True)
+    return new
 
 
 def main() -> None:
     found = pythons()
     newest = max(found, default=OLDEST)
-    arguments, statuses = sys.argv[1:] or [*TESTS], []
-    for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
-        run = f"Python {version[0]}.{version[1]} with the {name} versions of the libraries"
-        if version not in found:
-            raise SystemExit(f"{run} cannot run: install this Python with its module venv")
-        if not versions and version == sys.version_info[:2]:
-            print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one", flush=True)
-        else:
+    pytest = ["-m", "pytest", "-n", "2", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)]
+    with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory, ThreadPoolExecutor() as pool:
+        made = {}  # pip uses one processor, so both environments are made at the same time
+        for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
+            run = f"Python {version[0]}.{version[1]} with the {name} versions of the libraries"
+            if version not in found:
+                raise SystemExit(f"{run} cannot run: install this Python with its module venv")
+            if not versions and version == sys.version_info[:2]:
+                print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one", flush=True)
+            else:
+                made[run] = pool.submit(environment, found[version], versions, Path(directory, name))
+        wait(made.values())
+        statuses = []
+        for run, python in made.items():
             print(run, flush=True)
-            statuses.append(test(found[version], versions, arguments))
+            statuses.append(subprocess.run([python.result(), *pytest], cwd=ROOT).returncode)
     raise SystemExit(any(statuses))
 
 

@@ -1,14 +1,18 @@
 """The releases, and one version of corral as users run it: its commands and Python programs."""
 
+import compileall
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import SkipTest
+
+from tests.support import builds
 
 ROOT: Final = Path(__file__).parents[2]
 SECONDS: Final = 120
@@ -74,6 +78,11 @@ class Release(NamedTuple):
         return sorted((self.folder / "programs").glob("*.py"))
 
     def checkout(self, directory: Path) -> Version:
+        """Copies the sources with their bytecode. Otherwise each process of a new cluster would compile them."""
+        shutil.copytree(builds.release(self.commit, self._unpack), directory / "src", dirs_exist_ok=True)
+        return Version(self.commit, directory / "src")
+
+    def _unpack(self, directory: str) -> None:
         """Unpacks the sources from the history of the repository."""
         packed = subprocess.run(["git", "-C", ROOT, "archive", self.commit, "src"], capture_output=True, check=False)
         if packed.returncode and _is_shallow():
@@ -81,7 +90,7 @@ class Release(NamedTuple):
         assert packed.returncode == 0, packed.stderr.decode()
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
             archive.extractall(directory, filter="data")
-        return Version(self.commit, directory / "src")
+        compileall.compile_dir(directory, quiet=1)
 
 
 FIRST: Final = Release("f6fd770")

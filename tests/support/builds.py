@@ -71,6 +71,11 @@ def wheel(*, pure: bool = False) -> Path:
     return _built("pure" if pure else "compiled", sources, build, ".whl")
 
 
+def release(commit: str, unpack: Callable[[str], object]) -> Path:
+    """Returns the directory `src` of a released commit, which `unpack` writes into a directory."""
+    return _built(f"release-{commit}", [], unpack, "src")
+
+
 def can_build_debian() -> bool:
     return all(map(shutil.which, DEBIAN_TOOLS))
 

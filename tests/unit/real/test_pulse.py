@@ -20,6 +20,13 @@ class Node:
         self.me = self
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_again() -> Iterator[None]:
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(pulses, "PULSE_SECONDS", 0.005)
@@ -27,6 +34,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(pulses, "YOUNG_MIN", 100)
     # A loaded test machine is late for other reasons than a busy loop.
     monkeypatch.setattr(pulses, "IDLE_NS", 10**12)
+    gc.unfreeze()  # tests/conftest.py has frozen the objects of pytest
     yield
     gc.unfreeze()
     gc.enable()
