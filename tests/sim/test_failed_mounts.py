@@ -13,7 +13,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.tools import mkfs
 from corral.monitor.remedies import remedy_of
-from corral.node.causes import cause_of_node, cause_of_participant
+from corral.node.causes import cause_of_participant
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
@@ -192,7 +192,9 @@ def test_a_failed_journal_that_no_mount_can_replay_keeps_the_gate_shut_and_is_re
             assert "corral gfs fsck" in cluster.waits(number)
             assert 2 in cluster.mounted[number].recovery.failed
             assert cluster.mounted[number].recovery.damage.startswith("journal 2")
-            assert "copy the LUN" in remedy_of(cause_of_node(cluster.oracle.nodes[number]))
+            node = cluster.oracle.nodes[number]
+            causes = [cause_of_participant(node, local) for local in node.supervisor.locals.values()]
+            assert any("copy the LUN" in remedy_of(cause) for cause in causes)
             assert cluster.mounted[number].volume.locks.table.gate_closed
             assert "waits to recover gfs:home" in cluster.told(number)
         await cluster.mount(3)  # waits for the slot, in vain

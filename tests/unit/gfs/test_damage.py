@@ -412,7 +412,7 @@ def test_the_forged_filesystem_has_every_kind_of_block() -> None:
     assert {kind for kind, _ in forged.images().blocks} == set(forged.PARTS)
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 100), marks=pytest.mark.slow)], ids=["few", "more"])
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 100), marks=pytest.mark.slow)], ids=["few", "more"])
 def test_no_forged_block_ends_a_mount(seeds: range) -> None:
     for seed in seeds:
         forged.run(seed)
