@@ -66,7 +66,8 @@ def replay_what_may_be_lost(patch: pytest.MonkeyPatch) -> None:
     real = replay.scan
 
     async def hasty(device: Device, *arguments: Any) -> Any:
-        return await real(SimpleNamespace(read=device.read, blocks=device.blocks, flush=_nothing), *arguments)  # type: ignore[arg-type]
+        reads = {"read": device.read, "read_readable": device.read_readable}
+        return await real(SimpleNamespace(**reads, blocks=device.blocks, flush=_nothing), *arguments)  # type: ignore[arg-type]
 
     patch.setattr(replay, "scan", hasty)
 

@@ -134,18 +134,21 @@ class Device:
             raise BlockDamaged(number, "belongs to another filesystem")
         return block
 
-    async def read_readable(self, number: int, count: int = 1) -> bytearray:
-        """Reads as `read` does, and returns zeros for each block that has an unreadable sector."""
+    async def read_readable(self, number: int, count: int = 1, unreadable: list[int] | None = None) -> bytearray:
+        """Reads as `read` does, and returns zeros for each block that has an unreadable sector. The list `unreadable`
+        gets the numbers of these blocks."""
         try:
             return await self.read(number, count)
         except OSError as error:
             if error.errno != ENODATA:
                 raise
         if count == 1:
+            if unreadable is not None:
+                unreadable.append(number)
             return bytearray(BLOCK)
         half = count // 2
-        content = await self.read_readable(number, half)
-        content += await self.read_readable(number + half, count - half)
+        content = await self.read_readable(number, half, unreadable)
+        content += await self.read_readable(number + half, count - half, unreadable)
         return content
 
     async def read_runs(self, runs: Sequence[tuple[int, int]]) -> list[bytearray]:

@@ -100,14 +100,16 @@ async def replay_slot(
     return state
 
 
-async def read_headers(device: Device, ring: Ring, slot: int, uuid: bytes) -> list[LogHeader]:
-    """Every valid log header in the ring that can be read, newest first."""
+async def read_headers(
+    device: Device, ring: Ring, slot: int, uuid: bytes, unreadable: list[int] | None = None
+) -> list[LogHeader]:
+    """Every valid log header in the ring that can be read, newest first. `unreadable` gets the other blocks."""
     headers: list[LogHeader] = []
     for position in range(0, ring.blocks, SCAN):
         count = min(SCAN, ring.blocks - position)
         content = bytearray()
         for number, length in ring.runs(position, count):
-            content += await device.read_readable(number, length)
+            content += await device.read_readable(number, length, unreadable)
         for index in range(count):
             at = index * fmt.BLOCK
             magic, kind, *_ = fmt.HEADER.unpack_from(content, at)
@@ -124,12 +126,14 @@ async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalSta
     # A node that was killed before its flush has left its last commit in the device's cache only. If power fails during
     # the replay, no image of it may be in its place without the commit (GFS-4).
     await device.flush()
-    headers = await read_headers(device, ring, slot, uuid)
+    unreadable: list[int] = []
+    headers = await read_headers(device, ring, slot, uuid, unreadable)
     try:
         for header in headers[:2]:
             if await _read_commit(device, ring, header) is not None:
                 state = JournalState(header, headers[0].sequence + 1, ring.blocks)
-                await _confirm_head(device, ring, state)
+                if unreadable:
+                    await _confirm_head(device, ring, state)
                 if not state.clean:
                     await _collect(device, ring, slot, uuid, state)
                 return state
