@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from stat import S_IFIFO, S_ISFIFO
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from corral.api.gfs import ROOT, Attributes
 from corral.base.time import SECOND
 from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, Glock
+from corral.gfs.ops import glimpses as glimpses_module
 from corral.gfs.ops.glimpses import Glimpses
 from corral.participant import directwriters
 from corral.sim import harness
@@ -209,6 +211,33 @@ def test_a_busy_writer_through_the_cache_keeps_its_glock_until_it_stops() -> Non
     run(body)
 
 
+def test_a_file_of_another_type_in_the_block_of_a_busy_file_keeps_its_type() -> None:
+    async def body(cluster: MountsByHand) -> None:
+        await cluster.mount(1, 2)
+        writer = await Writer(cluster, 1).create(os.O_RDWR)
+        filesystem = writer.filesystem
+        for size in range(STEP, 4 * STEP, STEP):
+            await writer.grow(size)
+        await writer.close()
+        filesystem.forget(writer.ino, 1)
+
+        async def reuse() -> bytes:
+            await filesystem.unlink(ROOT, writer.name, CALLER)
+            await filesystem.volume.sync()
+            for name in (b"%d" % count for count in range(200)):
+                if (await filesystem.mknod(ROOT, name, S_IFIFO | 0o600, 0, CALLER)).ino == writer.ino:
+                    return name
+            raise AssertionError("the block was not used again")
+
+        async def look_up(name: bytes) -> int:
+            assert cluster.mounted[2].glimpses.is_written_elsewhere(writer.ino)
+            return (await cluster.mounted[2].lookup(ROOT, name, CALLER)).attributes.mode
+
+        assert S_ISFIFO(await cluster.on(2, look_up(await writer.on(reuse())))), "GFS-140"
+
+    run(body)
+
+
 def test_only_the_mount_with_the_glock_answers() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)
@@ -362,6 +391,11 @@ def test_a_stat_shows_each_write_under_faults() -> None:
 @caught_by("GFS-46", test_a_stat_shows_each_write_of_a_guest_that_migrates)
 def test_plant_a_former_holder_answers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Glimpses, "_is_newest", lambda _glimpses, _inode: True)
+
+
+@caught_by("GFS-140", test_a_file_of_another_type_in_the_block_of_a_busy_file_keeps_its_type)
+def test_plant_every_type_is_glimpsed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(glimpses_module, "_may_be_regular", lambda _mode: True)
 
 
 @caught_by("GFS-47", test_a_glimpsed_file_is_freed_only_when_the_kernel_has_forgotten_it)

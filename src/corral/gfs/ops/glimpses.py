@@ -14,6 +14,8 @@ Invariants:
           that had returned on another node.
   GFS-47  A glimpse names a file to the kernel only if the iopen glock was held since before the question, and the
           answering node frees that file only with the iopen glock.
+  GFS-140 Only a regular file is glimpsed, because an answer has no type. An announcement names a block, and outlasts
+          its file. Both sides check the type, because earlier versions check it on neither.
 """
 
 from collections.abc import Callable
@@ -22,7 +24,8 @@ from typing import Final, Protocol, final
 
 from corral.api.gfs import O_DIRECT, Attributes, Entry
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Nanoseconds
-from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.dirents import Found
+from corral.gfs.disk.inode import S_IFMT, S_IFREG, Inode
 from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, UN, Glock
 from corral.gfs.ops.handles import OpenHandle
@@ -53,6 +56,11 @@ class Writers(Protocol):
 
     async def ask_xattrs(self, number: int, formal: int, /) -> list[bytes] | None:
         """Returns the result of `Glimpses.xattrs_of` on such a mount, or None."""
+
+
+def _may_be_regular(mode: int) -> bool:
+    """The mode is 0 if this node has not read the inode."""
+    return mode & S_IFMT in (0, S_IFREG)
 
 
 @final
@@ -108,7 +116,7 @@ class Glimpses:
         inode = self.volume.inodes.by_number.get(number)
         if inode is None or not self.is_written_here(number) or not self._is_newest(inode):
             return None
-        if inode.formal != formal or not inode.nlink:
+        if inode.formal != formal or not inode.nlink or not _may_be_regular(inode.mode):
             return None
         inode.never_shared = False  # GFS-47
         attributes = inode.attributes(number)
@@ -157,7 +165,7 @@ class Glimpses:
     async def getattr(self, inode: Inode) -> Attributes | None:
         """Returns the attributes for a reply to GETATTR, or None if the glock is needed. A file that the kernel knows
         has its iopen glock already."""
-        if inode.iopen is None or not self._is_worth_asking(inode.number):
+        if inode.iopen is None or not self._is_worth_asking(inode.number) or not _may_be_regular(inode.mode):
             return None
         attributes = await self._ask(inode.number, inode.formal)
         if attributes is not None:
@@ -171,9 +179,10 @@ class Glimpses:
         names = await self.writers.ask_xattrs(inode.number, inode.formal)
         return names if self._may_glimpse(inode.number) else None
 
-    async def lookup(self, number: int, formal: int, place: Place) -> Entry | None:
+    async def lookup(self, found: Found, place: Place) -> Entry | None:
         """Returns the reply to a LOOKUP that has found this file, or None if the glock is needed."""
-        if not self._is_worth_asking(number):
+        number, formal = found.number, found.formal
+        if not self._is_worth_asking(number) or not _may_be_regular(found.type << 12):
             return None
         locks = self.volume.locks
         iopen = await self._hold_iopen(number)

@@ -275,7 +275,7 @@ class Names:
         while True:
             found = await self._find(parent, name)
             if self.glimpses.is_written_elsewhere(found.number):
-                entry = await self.glimpses.lookup(found.number, found.formal, (parent, name))
+                entry = await self.glimpses.lookup(found, (parent, name))
                 if entry is not None:
                     return entry
             try:
