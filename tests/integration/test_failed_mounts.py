@@ -11,6 +11,7 @@ from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import mounted_at
 from corral.monitor.explain.openers import find_openers
 from corral.mount import processes
+from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
@@ -171,7 +172,7 @@ def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
     other = cluster.puppet(2)
     for attempt in range(ATTEMPTS):
         script, earlier = cluster.puppet(1, "setsid"), cluster.puppet(1, "setsid")
-        script(f"os.makedirs('{attempt}/before'); {sync(attempt)}")
+        script(f"os.makedirs('{attempt}/before/below'); {sync(attempt)}")
         old = cluster.server(1)
         script(f"subprocess.run(['mv', '{attempt}/before', '{attempt}/after']); os.kill({old.pid}, signal.SIGKILL)")
         cluster.server(1, other_than=old)
@@ -183,6 +184,9 @@ def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
     assert script("os.listdir()") == "EIO"
     assert [later(sync(attempt)), later(sync(attempt)), later(sync("."))] == ["EIO", None, None]
     assert [earlier(sync(".")), earlier(sync("."))] == ["EIO", None]
+    assert [later(sync(f"{attempt}/before/below")) for _ in range(2)] == ["EIO", None], "FUSE-30"
+    health = ("--socket", str(cluster.layout.node(2).socket), "health")
+    until(lambda: "[loss] the mount" in command(*health, check=False).stdout, "the loss in health (FUSE-31)")
 
 
 def sync(path):

@@ -32,6 +32,7 @@ standin.py      serves the connection while a mount has no process after a failu
 victims.py      finds the open files and processes that may have lost data or a lock
 barred.py       decides which requests fail after a failure
 losses.py       the files and sessions whose next sync reports a loss
+detours.py      the paths that name other files after a loss
 processes.py    the tree of processes
 kernelusers.py  the loop devices and the NFS server that use a mount
 waiting.py      the state that a guardian shows

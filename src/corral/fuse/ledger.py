@@ -24,6 +24,9 @@ FINAL: Final = 4  # If this is not 0, the mount point ends with that process.
 OVERFLOWED: Final = 5  # If this is not 0, a table had no room for a row.
 SYNCFS: Final = 7  # If this is not 0, the kernel sends SYNCFS.
 _LENGTHS: Final = 8  # From here on, each table has the number of its rows that were ever used.
+LOST_AT: Final = 32  # This is the time of the last failure that has lost changes, in seconds since 1970.
+LOST_FILES: Final = 33  # So many files have lost changes in that failure.
+NEW_FROM: Final = 34  # If this is not 0, files of this generation or a higher one are newer than all detours.
 
 STAMP: Final = 16  # A request begins with so many bytes, of which the last eight are its number.
 STAMPS: Final = 256  # The session has the first stamp, and each slot of the direct loop has a further one.
@@ -45,6 +48,8 @@ DEAD: Final = 1 << 35  # Its data or its locks may be lost, so all its requests 
 FLAGS: Final = DIRECTORY - 1
 
 CLOSED: Final = 1 << 61  # This is added to the transaction of a changed file when a writer has closed it.
+DETOUR: Final = 1 << 60  # This is added to the inode number of a file through which paths may lead wrongly.
+REPORTED: Final = 1 << 59  # This is added to the inode number of a file whose sync has reported a detour.
 RETIRED: Final = 0  # A node id with this generation names no file any more.
 
 

@@ -3,6 +3,7 @@
 FUSE-17  After a failure that has lost a change of a file, the next fsync of that file on this node fails with EIO,
          unless only programs that had it open for direct writes have made the change. The next fsync of the root
          directory, or SYNCFS, fails for each session that began before the failure.
+FUSE-31  Until the unmount, a mount reports the time of its last failure that has lost changes, and the number of files.
 """
 
 import errno
@@ -10,8 +11,22 @@ import os
 from collections.abc import Iterable
 
 from corral.api.gfs import INO_MASK, O_DIRECT, ROOT
-from corral.fuse.ledger import CLOSED, DEAD, RETIRED, Ledger
+from corral.fuse.ledger import CLOSED, DEAD, DETOUR, LOST_AT, LOST_FILES, NEW_FROM, REPORTED, RETIRED, Ledger
 from corral.fuse.processes import process_of, read_process
+
+
+def changed_files(ledger: Ledger) -> set[int]:
+    """Returns the inode numbers of the files whose changes are not durable."""
+    return {key & INO_MASK for key in ledger.changed.at}
+
+
+def count_loss(ledger: Ledger, files: int, now: int) -> None:
+    ledger.words[LOST_FILES], ledger.words[LOST_AT] = files, now
+
+
+def last_loss(ledger: Ledger) -> tuple[int, int]:
+    """Returns the time of the last loss in seconds since 1970, or 0, and the number of its files."""
+    return ledger.words[LOST_AT], ledger.words[LOST_FILES]
 
 
 def remember_files(ledger: Ledger) -> bool:
@@ -26,6 +41,10 @@ def remember_files(ledger: Ledger) -> bool:
         if flags & os.O_ACCMODE != os.O_RDONLY and not flags & DEAD:
             (direct if flags & O_DIRECT else buffered).add(node & INO_MASK)
     changed = ledger.changed.rows()
+    if any(key & DETOUR for key in ledger.changed.at):  # Any file can be behind a new detour.
+        ledger.words[NEW_FROM] = 0
+        for key in [key for key in ledger.lost.at if key & REPORTED]:
+            ledger.lost.remove(key)
     for number, generation, transaction in changed:
         if transaction & CLOSED or number in buffered or number not in direct:
             ledger.lost.put(number, generation, 0)
@@ -48,10 +67,10 @@ def remember_sessions(ledger: Ledger, sessions: Iterable[int], now: int) -> None
         ledger.sessions.put(session + 1, now, 0)
 
 
-def report_loss(ledger: Ledger, node: int, thread: int) -> None:
+def report_loss(ledger: Ledger, node: int, thread: int, *, has_detour: bool) -> None:
     """Raises EIO if a sync of this file by this thread is the one that reports a loss."""
     is_lost = bool(ledger.lost.at) and _take_file(ledger, node)
-    if (node == ROOT and _take_session(ledger, thread)) or is_lost:
+    if (node == ROOT and _take_session(ledger, thread)) or is_lost or has_detour:
         raise OSError(errno.EIO, "changes were lost in a failure of the mount")
 
 

@@ -34,9 +34,10 @@ from corral.base.world import Buffer
 from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, scrubbing, trimming
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
+from corral.fuse.detours import Detours
 from corral.fuse.ledger import DIRECTORY, FLAGS, Ledger
 from corral.fuse.losses import report_loss
-from corral.fuse.stakes import HARMLESS, Stakes
+from corral.fuse.stakes import HARMLESS, Durability, Stakes
 from corral.fuse.xattrs import XattrOperations
 
 Payload: TypeAlias = bytes | Sequence[Buffer]
@@ -46,7 +47,8 @@ Handler: TypeAlias = Callable[[int, p.Head, Body], Any]
 _ATIME: Final = p.FATTR_ATIME | p.FATTR_ATIME_NOW  # with NOW set, the time in the request has no meaning
 _MTIME: Final = p.FATTR_MTIME | p.FATTR_MTIME_NOW
 _COPY_MAX: Final = (1 << 32) - (1 << 20)  # The reply to COPY_FILE_RANGE has 32 bits for its count.
-_ENTRY_OPCODES: Final = frozenset({p.LOOKUP, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK, p.CREATE, p.TMPFILE})
+_MAKING_OPCODES: Final = frozenset({p.SYMLINK, p.MKNOD, p.MKDIR, p.CREATE, p.TMPFILE})
+_ENTRY_OPCODES: Final = _MAKING_OPCODES | {p.LOOKUP, p.LINK}
 
 
 def _caller(head: p.Head, umask: int = 0) -> Caller:
@@ -62,6 +64,7 @@ class FuseOperations:
         self.filesystem = filesystem
         self.stakes: Final = Stakes(ledger)
         self._ledger: Final = ledger
+        self._detours: Detours | None = None
         self._setattrs = setattrs
         self.freezes: freezing.Freezes | None = None
         self.dated_setattr = False
@@ -96,19 +99,28 @@ class FuseOperations:
                 table[opcode] = self._with_stake
         self.table: Final = table
 
+    def watch(self, durability: Durability) -> None:
+        """From now on, records what a crash would lose, and reports what earlier ones have lost."""
+        self.stakes.watch(durability)
+        self._detours = Detours(self._ledger, durability)
+
     async def _with_stake(self, node: int, head: p.Head, body: Body) -> Payload:
         """Serves a request that may change something, and records its stake before the reply (FUSE-16)."""
         handler = self._handlers[head[1]]
         assert handler is not None
         payload: Payload = await handler(node, head, body)
         self.stakes.note_request(head[1], head[6], body)
+        if self._ledger.lost.at and self._detours is not None and head[1] in _MAKING_OPCODES:
+            assert isinstance(payload, bytes)
+            self._detours.note_new(replies.entry_node(payload))
         return payload
 
     def _synced(self, node: int, head: p.Head) -> bytes:
         """Returns the reply to a sync that has succeeded. Raises EIO if it has to report a loss (FUSE-17)."""
         self.stakes.note_sync(node)
         if self._ledger.lost.at or node == ROOT:
-            report_loss(self._ledger, node, head[6])
+            has_detour = bool(self._ledger.lost.at) and self._detours is not None and self._detours.take(node)
+            report_loss(self._ledger, node, head[6], has_detour=has_detour)
         return b""
 
     # --- the kernel's references ---------------------------------------------------------------------------------
@@ -173,6 +185,12 @@ class FuseOperations:
             self._setattrs.named(head[6], 0, (node, body[0]))
             raise
         self._setattrs.named(head[6], entry.ino, (node, body[0]))
+        if self._ledger.lost.at and self._detours is not None:
+            try:
+                await self._detours.follow(node, entry)
+            except BaseException:
+                self.filesystem.forget(entry.ino, 1)
+                raise
         return self._entry(entry)
 
     async def mknod(self, node: int, head: p.Head, body: Body) -> Payload:

@@ -206,7 +206,7 @@ class Session:
 
     def watch_durability(self, durability: Durability) -> None:
         """Begins to record in the ledger what a crash would lose. Call it before `resume`."""
-        self._operations.stakes.watch(durability)
+        self._operations.watch(durability)
         self._tidy()
 
     def _tidy(self) -> None:

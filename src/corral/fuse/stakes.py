@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, final
 from corral.api.gfs import INO_MASK
 from corral.fuse import fileflags
 from corral.fuse import protocol as p
-from corral.fuse.ledger import CLOSED, DEAD, FLOCKED, RECORD_LOCKED, Ledger
+from corral.fuse.ledger import CLOSED, DEAD, DETOUR, FLOCKED, RECORD_LOCKED, Ledger
 from corral.fuse.processes import ANCESTORS_MAX, process_of, read_process, ticks_now
 
 _READING: Final = frozenset(
@@ -29,9 +29,15 @@ _READING_IOCTLS: Final = fileflags.COMMANDS - fileflags.SETTING
 class Durability(Protocol):
     """The filesystem implements this protocol. It reports what a crash of the mount would lose."""
 
-    def watch(self, changed: Callable[[int, int, int], None], committed: Callable[[int], None]) -> None:
+    def watch(
+        self,
+        changed: Callable[[int, int, int], None],
+        diverted: Callable[[int, int, int], None],
+        committed: Callable[[int], None],
+    ) -> None:
         """From now on, calls `changed(node id, generation, transaction)` at the first change of a file in a
-        transaction, and `committed(transaction)` when that is durable. Changes of times alone do not count."""
+        transaction, and `committed(transaction)` when that is durable. Changes of times alone do not count. It also
+        calls `diverted` for a directory that is renamed, and for a symbolic link that changes."""
 
     def pending(self) -> int:
         """Returns the number of the newest transaction with a change, or 0 if that is durable."""
@@ -45,6 +51,14 @@ class Durability(Protocol):
 
     def locking(self, node: int) -> set[int]:
         """Returns the open files through which this node holds record locks on a file."""
+
+    def path(self, node: int) -> tuple[list[tuple[int, int]], bool]:
+        """Returns the node id and generation of a file, and of each directory above the name by which the kernel has
+        found it last. Also returns whether the file has other names."""
+
+    async def targets(self, parent: int, link: int) -> list[tuple[int, int]]:
+        """Returns the node id and generation of each file to which a symbolic link in `parent` may lead. If there is
+        another link on the way, it returns that one."""
 
 
 @final
@@ -60,7 +74,7 @@ class Stakes:
 
     def watch(self, durability: Durability) -> None:
         self._durability = durability
-        durability.watch(self._file_changed, self._committed)
+        durability.watch(self._file_changed, self._path_changed, self._committed)
 
     def inherit(self) -> None:
         """Begins with the ledger of an earlier process, whose changes are durable or are known to be lost."""
@@ -128,6 +142,9 @@ class Stakes:
         changed = self._ledger.changed
         row = changed.get(node & INO_MASK)
         changed.put(node & INO_MASK, generation, transaction if row is None else transaction | row[1] & CLOSED)
+
+    def _path_changed(self, node: int, generation: int, transaction: int) -> None:
+        self._ledger.changed.put(DETOUR | node & INO_MASK, generation, transaction)
 
     def _committed(self, durable: int) -> None:
         writers, changed = self._ledger.writers, self._ledger.changed

@@ -8,6 +8,7 @@ import asyncio
 import errno
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, final
@@ -20,7 +21,7 @@ from corral.fuse.barred import Barred
 from corral.fuse.device import FuseDevice
 from corral.fuse.interrupts import Signalled
 from corral.fuse.ledger import Ledger
-from corral.fuse.losses import open_generations, remember_files, remember_sessions
+from corral.fuse.losses import changed_files, count_loss, open_generations, remember_files, remember_sessions
 from corral.fuse.negotiation import FuseLimits
 from corral.fuse.processes import name_of, ticks_now
 from corral.fuse.victims import Losses, Victims, find_victims, mark_losses
@@ -64,6 +65,7 @@ class StandIn:
     async def _count_losses(self) -> None:
         """Bars the processes that may have lost data or a lock, and records the files that have lost changes."""
         ledger, since = self._ledger, ticks_now()
+        changed = changed_files(ledger)
         has_lost_data = remember_files(ledger)
         generations = open_generations(ledger)
         losses = mark_losses(ledger)
@@ -71,6 +73,7 @@ class StandIn:
         for number in victims.mapped & generations.keys():  # Only the kernel knows whether their pages have changed.
             ledger.lost.put(number, generations[number], 0)
         if has_lost_data or victims.mapped:
+            count_loss(ledger, len(changed | victims.mapped), int(time.time()))
             remember_sessions(ledger, [process.session for process in victims.processes.values()], ticks_now())
         self.has_losses = has_lost_data or any(losses)
         self.barred.bar_victims(victims.holders, victims.processes, since)

@@ -131,7 +131,7 @@ class GfsFilesystem:
         self.executables = Executables(volume)
         self.files = FileOperations(self.names, self.content, self.executables)
         self.records = RecordLocks(world, volume.locks, slot, volume.graces, lockspace)
-        self.durability = Durability(volume, self.handles, self.records)
+        self.durability = Durability(self.names, self.handles, self.records)
         self.flocks = Flocks(world, lockspace, volume.graces)
         self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)

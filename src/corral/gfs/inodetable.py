@@ -110,6 +110,17 @@ class InodeTable:
             names.append(name)
         return b"/" + b"/".join(reversed(names))
 
+    def ancestry(self, ino: int) -> list[Inode]:
+        """Returns a file and the directories above the name by which the kernel has found it last, as far as they are
+        in memory."""
+        found: dict[int, Inode] = {}
+        inode = self._find(self._kernel.number_of(ino))
+        while inode is not None and inode.number not in found:  # Outdated names can form a cycle.
+            found[inode.number] = inode
+            place = inode.view.last_name
+            inode = None if place is None else self._find(self._kernel.number_of(place[0]))
+        return list(found.values())
+
     def has_public_path(self, ino: int) -> bool:
         """Returns whether every user could find the path of this file by listing directories (ACCESS-6)."""
         inode = self._find(self._kernel.number_of(ino))

@@ -136,6 +136,7 @@ class Volume:
         self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         self.report_change: Callable[[Inode], None] = lambda _inode: None  # See durability.py.
+        self.report_move: Callable[[Inode], None] = lambda _directory: None
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
         self.handovers = HandOvers(device, slot, self.locks.give_up)

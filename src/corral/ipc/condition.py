@@ -98,6 +98,13 @@ class PageLoss(msgspec.Struct, frozen=True):
     reason: str
 
 
+class ChangeLoss(msgspec.Struct, frozen=True):
+    """The last failure of a mount that has lost changes which were not synced."""
+
+    at: int  # in seconds since 1970
+    files: int  # Directories count too.
+
+
 class ScrubResult(msgspec.Struct, frozen=True):
     """The last complete scrub of a filesystem, with the numbers of its findings. `finished` is 0 if there is none."""
 
@@ -148,6 +155,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     marked_damaged: bool = False  # The superblock records that a mount has found damage since the last repair.
     damaged_journal: str = ""  # The mount waits, because no node can replay a journal for this reason.
     scrub: ScrubResult | None = None  # This is None if it is not known.
+    lost_changes: ChangeLoss | None = None
 
     @property
     def shown_state(self) -> str:
@@ -189,6 +197,7 @@ class MountReport(msgspec.Struct, frozen=True):
     marked_damaged: bool = False
     damaged_journal: str = ""
     scrub: ScrubResult | None = None
+    lost_changes: ChangeLoss | None = None
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -754,6 +754,16 @@ def _after_remedy(wait: PackedCause, site: Site, node: NodeId) -> NextStep:
     return site.step(node, f"{remedy}; this shows the steps so far", site.corral(node, "cman", "history"))
 
 
+def lost_changes(mount: MountCondition, site: Site, node: NodeId) -> str:
+    """Returns the sentence for a mount that has lost changes in a failure."""
+    loss = mount.lost_changes
+    assert loss is not None
+    return (
+        f"the mount {mount.mountpoint} on {site.node(node)} has failed{_at(loss.at)} with unsynced changes of "
+        f"{count(loss.files, 'file')}; check what programs wrote there in the seconds before"
+    )
+
+
 def _at(seconds: int) -> str:
     """The words for a time in seconds since 1970; none for a time that is not known."""
     try:

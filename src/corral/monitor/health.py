@@ -84,7 +84,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     keep = [node for node, state in snapshot.known.items() if state.restarts]
     site = Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot), keep_mounts=keep)
     sentences = tuple(last.cause(site, CLUSTER) for _, last in scrubs)
-    return replace(_verdict(failed, site), maintenance=tuple(_maintenance(snapshot, site)), scrubs=sentences)
+    maintenance, losses = tuple(_maintenance(snapshot, site)), tuple(_losses(snapshot, site))
+    return replace(_verdict(failed, site), maintenance=maintenance, scrubs=sentences, losses=losses)
 
 
 def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:
@@ -172,6 +173,13 @@ def _maintenance(snapshot: Snapshot, site: Site) -> Iterator[str]:
             facts = "" if each.member else ", and is not a member"
             facts += f"; not mounted there: {', '.join(paused)}" if paused else ""
             yield f"{site.node(each.id)} is on standby{facts}; `corral node resume {each.id}` ends that"
+
+
+def _losses(snapshot: Snapshot, site: Site) -> Iterator[str]:
+    for node, state in sorted(snapshot.known.items()):
+        for mount in _condition(state).mounts:
+            if mount.lost_changes is not None:
+                yield findings.lost_changes(mount, site, node)
 
 
 def _waits_for_resume(mount: MountCondition) -> bool:

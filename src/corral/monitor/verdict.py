@@ -113,12 +113,14 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
 class Verdict(msgspec.Struct, frozen=True):
     """The result of all health checks. `checks` are in the order of their codes, so the worst one is the first.
-    `maintenance` has a sentence for each node on standby, and `scrubs` one for the last scrub of each filesystem."""
+    `maintenance` has a sentence for each node on standby, and `scrubs` one for the last scrub of each filesystem.
+    `losses` has one for each mount that has lost changes in a failure."""
 
     status: Health
     checks: tuple[HealthCheck, ...] = ()
     maintenance: tuple[str, ...] = ()
     scrubs: tuple[str, ...] = ()
+    losses: tuple[str, ...] = ()
 
     def headline(self) -> str:
         """One line, such as `HEALTH_ERROR: the mount ... is dead (and 2 more checks)`."""
@@ -138,5 +140,6 @@ class Verdict(msgspec.Struct, frozen=True):
         lines = [f"HEALTH_{self.status.name}" + (f": {failed}" if failed else "")]
         for check in self.checks:
             lines += [f"[{check.severity}] {check.code}: {check.cause}", f"    what to do: {check.next_step}"]
+        lines += [f"[loss] {sentence}" for sentence in self.losses]
         lines += [f"[maintenance] {sentence}" for sentence in self.maintenance]
         return [*lines, *(f"[scrub] {sentence}" for sentence in self.scrubs)]

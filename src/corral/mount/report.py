@@ -15,10 +15,11 @@ from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
 from corral.fuse.kernelusers import LoopDevice
 from corral.fuse.ledger import SYNCFS
+from corral.fuse.losses import last_loss
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.kernel.lostpages import LostPages
-from corral.ipc.condition import BARRED_MAX, DeadLoop, MountReport, PageLoss, ScrubResult, SyncKind
+from corral.ipc.condition import BARRED_MAX, ChangeLoss, DeadLoop, MountReport, PageLoss, ScrubResult, SyncKind
 from corral.ipc.freezes import Freeze
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
@@ -82,6 +83,7 @@ class MountReporter:
             self._reading = self._world.spawn(self._read(), "read the free space")
             await asyncio.wait((self._reading,), timeout=READ_SECONDS)
         barred, loops = self._session.barred, [DeadLoop(each.name, encodable(each.file)) for each in self.dead_loops()]
+        lost_at, lost_files = last_loss(self._session.ledger)
         report = msgspec.structs.replace(
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
             barred=() if barred is None else tuple(barred.programs()[:BARRED_MAX]),
@@ -89,6 +91,7 @@ class MountReporter:
             kept_for=tuple(sorted(set(self.kept_for()))), lost_pages=self._page_loss(),
             is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
             marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
+            lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from corral.api.gfs import ROOT
-from corral.fuse import fileflags, losses, operations, replies, stakes
+from corral.api.gfs import INO_MASK, RENAME_EXCHANGE, ROOT
+from corral.fuse import detours, fileflags, losses, operations, replies, stakes
 from corral.fuse import protocol as p
 from corral.fuse.applied import SetattrReplies
 from corral.fuse.ledger import RECORD_LOCKED, Ledger
@@ -42,11 +42,13 @@ class Server:
 
     def _serve(self):
         self.operations = FuseOperations(self.mounted.fs, mock.Mock(SetattrReplies), self.ledger)
-        self.operations.stakes.watch(self.mounted.fs.durability)
+        self.operations.watch(self.mounted.fs.durability)
         self.operations.inherit()
 
-    def crash(self):
+    def crash(self, now=1):
+        files = losses.changed_files(self.ledger)
         if losses.remember_files(self.ledger):
+            losses.count_loss(self.ledger, len(files), now)
             losses.remember_sessions(self.ledger, [os.getsid(0)], ticks_now())
         self.ledger.handles.clear()
         self.ledger.nodes.clear()
@@ -153,6 +155,131 @@ def test_a_replaced_file_reports_its_loss():
 @caught_by("FUSE-17", test_a_replaced_file_reports_its_loss)
 def test_plant_files_forget_their_losses(patch):
     patch.setattr(losses, "_take_file", lambda *_: False)
+
+
+TREE = ("a", "a/x", "a/sub", "a/sub/x", "b", "b/x")
+
+
+class Paths(Server):
+    """The directory `d` also has the durable files of TREE, and these symbolic links."""
+
+    def __init__(self, **links):
+        super().__init__()
+        for path in TREE:
+            (self.mounted.touch if path.endswith("x") else self.mounted.mkdir)(f"d/{path}")
+        for name, target in links.items():
+            self.mounted.symlink(target, f"d/{name}")
+        self.mounted.sync()
+
+    def at(self, path):
+        return self.node(b"d", *path.encode().split(b"/"))
+
+    def rename(self, name, new_name, flags=0):
+        self.ask(p.RENAME2, self.node(b"d"), self.node(b"d"), flags, 0, name, new_name)
+
+    def failing(self, *paths):
+        failing = set()
+        for path in paths or TREE:
+            try:
+                self.ask(p.FSYNC if path.endswith("x") else p.FSYNCDIR, self.at(path), 0, 0, 0)
+            except OSError as error:
+                failing.add((path, error.errno))
+        assert {code for _, code in failing} <= {errno.EIO}
+        return {path for path, _ in failing}
+
+
+BELOW_A = set(TREE[:4])
+
+
+def test_each_file_below_a_directory_whose_rename_was_lost_reports_that_once():
+    with closing(Paths()) as server:
+        server.rename(b"a", b"a.old")
+        server.ask(p.MKDIR, server.node(b"d"), 0o755, 0, b"a")
+        server.crash()
+        server.ask(p.MKNOD, server.at("a"), 0o100644, 0, 0, 0, b"later-x")
+        assert server.failing(*TREE, "a/later-x") == BELOW_A, "FUSE-30"
+        server.write(b"old")
+        server.crash()
+        assert server.failing() == set()
+        server.rename(b"a", b"b", RENAME_EXCHANGE)
+        server.crash()
+        assert server.failing(*TREE, "a/later-x") == {*TREE, "a/later-x"}
+
+
+@caught_by("FUSE-30", test_each_file_below_a_directory_whose_rename_was_lost_reports_that_once)
+def test_plant_only_the_renamed_directory_reports_its_loss(patch):
+    patch.setattr(detours.Detours, "take", lambda *_: False)
+
+
+def test_a_durable_rename_and_other_lost_changes_of_a_directory_fail_no_sync_below_it():
+    with closing(Paths()) as server:
+        server.rename(b"a", b"c")
+        server.rename(b"c", b"a")
+        server.sync()
+        server.ask(p.MKDIR, server.at("a"), 0o755, 0, b"new")
+        server.crash()
+        assert server.failing() == {"a"}
+
+
+def test_a_file_with_several_names_may_lie_below_the_renamed_directory():
+    with closing(Paths()) as server:
+        server.mounted.link("d/a/x", "d/b/same-x")
+        server.mounted.sync()
+        server.rename(b"a", b"c")
+        server.crash()
+        assert server.failing("b/same-x", "b/x") == {"b/same-x"}
+
+
+@pytest.mark.parametrize(
+    ("target", "lost"),
+    [
+        ("a/x", {"a/x"}),
+        ("./b/../a/", BELOW_A),
+        ("/srv/data/d/a/sub", {"a/sub", "a/sub/x"}),
+        ("/bound/b/x", {"b/x"}),
+        ("../../data/d/b/x", {"b/x"}),
+        ("second", BELOW_A),
+        ("second/x", BELOW_A),
+        ("/usr/bin/python3", set()),
+        ("missing", set()),
+        ("a/x/y", set()),
+        ("link", set()),
+    ],
+)
+def test_the_target_of_a_link_whose_replacement_was_lost_reports_that_once(target, lost):
+    with closing(Paths(link=target, second="a")) as server:
+        server.ask(p.SYMLINK, server.node(b"d"), b"new", b"b")
+        server.rename(b"new", b"link")
+        server.crash()
+        for name in ("link", "second"):  # The kernel follows the links.
+            server.at(name)
+        assert server.failing() == lost, "FUSE-30"
+        server.at("link")
+        assert server.failing() == set()
+
+
+def test_the_files_that_have_reported_a_loss_do_not_fill_the_ledger(monkeypatch):
+    with closing(Paths()) as server:
+        server.rename(b"a", b"c")
+        server.crash()
+        monkeypatch.setattr(detours, "ROWS_MAX", len(server.ledger.lost.at))
+        assert server.failing("a/x") == {"a/x"}
+        assert max(server.ledger.lost.at) <= INO_MASK
+
+
+def test_the_ledger_has_the_time_and_the_number_of_files_of_the_last_loss():
+    with closing(Server()) as server:
+        server.crash()
+        assert losses.last_loss(server.ledger) == (0, 0)
+        replace_by_rename(server)
+        server.crash(now=1000)
+        server.crash(now=2000)
+        assert losses.last_loss(server.ledger) == (1000, 3), "FUSE-31"
+
+
+@caught_by("FUSE-31", test_the_ledger_has_the_time_and_the_number_of_files_of_the_last_loss)
+def test_plant_a_loss_is_not_counted(patch):
+    patch.setattr(losses, "count_loss", lambda *_: None)
 
 
 def test_a_new_file_in_the_block_of_a_lost_one_has_lost_nothing(server):

@@ -25,6 +25,7 @@ from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import (
     Absence,
+    ChangeLoss,
     DeadLoop,
     FileCondition,
     FileState,
@@ -409,6 +410,14 @@ def test_the_absence_of_a_node_on_standby_is_maintenance(stopped):
     assert verdict.lines() == [
         "HEALTH_OK",
         "[maintenance] node 3 (gamma) is on standby, and is not a member; `corral node resume 3` ends that",
+    ]
+
+
+def test_a_loss_of_changes_is_shown_with_its_node_its_time_and_its_files():
+    assert verdict_of(mounted(lost_changes=ChangeLoss(86400, 3))).lines() == [
+        "HEALTH_OK",
+        "[loss] the mount /srv/data on node 2 (beta) has failed at 1970-01-02 00:00:00 UTC with unsynced changes of "
+        "3 files; check what programs wrote there in the seconds before",
     ]
 
 

@@ -279,6 +279,8 @@ class Renames:
         child.quota_directory = quota_in(target, child)
         child.ctime_ns = self.volume.world.wall_ns()
         self.volume.touch(child)
+        if child.is_directory:
+            self.volume.report_move(child)
 
 
 def _directories_first(found: Found) -> tuple[bool, int]:
