@@ -31,6 +31,7 @@ class Scrubs:
 
     def scrub(self, node: int) -> None:
         command = [sys.executable, "-m", "corral.cli.main", "gfs", "scrub", self._site.mount(node), "--json"]
+        command.append("--rate=1000")
         try:
             done = subprocess.run(
                 command, capture_output=True, text=True, timeout=2 * PATIENCE_S, start_new_session=True

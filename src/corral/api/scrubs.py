@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal, Protocol, runtime_checkable
 
 import msgspec
 
-RATE: Final = 1000  # By default, a scrub reads so many blocks in a second.
+RATE: Final = 200  # By default, a scrub reads so many blocks in a second. Guests share the processor with it.
 RATE_MAX: Final = 1_000_000
 
 # "rewritten": the block was bad, and a node has written it again from its memory.

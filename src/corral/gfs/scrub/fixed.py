@@ -18,7 +18,7 @@ from corral.gfs.scrub.survey import Survey
 from corral.gfs.volume import Volume
 
 PIECE: Final = 64  # So many blocks of a journal are read together.
-PIECE_COST: Final = 4  # Such a read counts as so many blocks, because it needs no decoding.
+PIECE_COST: Final = 2  # Such a read counts as so many blocks, because it needs no decoding.
 
 
 async def check_superblocks(survey: Survey, superblocks: Superblocks) -> list[Finding]:
