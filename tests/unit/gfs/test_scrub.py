@@ -338,5 +338,5 @@ def test_plant_a_resumed_scrub_forgets_its_findings(patch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_no_false_alarm_beside_the_work_of_three_mounts() -> None:
-    for seed in range(4):
+    for seed in (0, 1, 2, 103):  # In the last one, a glock leaves for good while a check waits for it.
         gfs_scrubs.run(seed)

@@ -65,6 +65,7 @@ NOEXP: Final = 0x2  # part of recovery: passes the gate
 TRY_CALLBACK: Final = 0x8  # with TRY: holders on other nodes get a blocking callback (TRY_1CB)
 IO: Final = 0x10  # a read or write of the kernel, which keeps pages locked until the reply
 READ: Final = 0x20  # with IO: a read, which needs EX only while the file is open for writing on this node
+PATIENT: Final = 0x40  # with TRY: waits for the holders on this node
 
 MODE_OF_STATE: Final = (NL, PR, CW, DLM_EX)
 COVERS: Final = (  # COVERS[held][wanted]

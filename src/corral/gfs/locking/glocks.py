@@ -27,6 +27,7 @@ from corral.gfs.locking.glock import (
     IOPEN,
     JOURNAL,
     NOEXP,
+    PATIENT,
     REQUEST,
     SH,
     TRY,
@@ -98,7 +99,7 @@ class Glocks:
         table = self.table
         if table.try_hold(glock, state):
             return True
-        if flags & TRY and glock.holders and (state == EX or glock.holders < 0):
+        if flags & (TRY | PATIENT) == TRY and glock.holders and (state == EX or glock.holders < 0):
             return False
         holder = GlockHolder(state, flags, self.world.future())
         table.enqueue(self.world.now(), glock, holder)

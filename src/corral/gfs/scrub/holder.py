@@ -18,7 +18,7 @@ from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import MountRefused, parse
-from corral.gfs.locking.glock import EX, SH, UN, Glock
+from corral.gfs.locking.glock import EX, PATIENT, SH, TRY, UN, Glock
 from corral.gfs.quota.table import Table
 from corral.gfs.scrub.parts import FILE, GROUP, Outcome, Part, Walk, read_disk
 from corral.gfs.volume import Volume
@@ -60,14 +60,15 @@ class Holder:
         self._quotas: Final = quotas
 
     async def check_held(self, parts: Sequence[Part], *, rewrite: bool) -> list[Outcome | None]:
-        """Checks the parts whose glocks this mount has. The result is None for the others, and if the disk fails."""
+        """Checks the parts whose glocks this mount has. The result is None for the others, and if the disk fails. A
+        glock that leaves meanwhile is not called back, because its next holder may keep it until its unmount."""
         outcomes: list[Outcome | None] = [None] * len(parts)
         table = self.volume.locks.table
         with suppress(OSError):
             for at, part in enumerate(parts):
                 glock = table.glocks.get(part.lock)
                 if glock is not None and table.is_cached(glock, SH):
-                    outcomes[at] = await self.check(part, 0, rewrite=rewrite)
+                    outcomes[at] = await self.check(part, TRY | PATIENT, rewrite=rewrite)
         return outcomes
 
     async def check(self, part: Part, flags: int, *, rewrite: bool) -> Outcome | None:
