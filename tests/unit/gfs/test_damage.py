@@ -14,6 +14,7 @@ from corral.api.gfs import RENAME_EXCHANGE, ROOT
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.overlay import Overlay
+from corral.gfs.disk.quota import RECORDS_AT
 from corral.gfs.disk.superblock import Superblock, parse
 from corral.gfs.journal import replay
 from corral.gfs.journal.replay import JournalDamaged
@@ -406,6 +407,28 @@ def test_blocks_that_an_old_bitmap_shows_as_free_are_not_freed_again() -> None:
     m.remount()
     m.write("new", b"n" * 100 * BLOCK)
     assert m.volume.damaged == {}
+
+
+@pytest.mark.parametrize(
+    ("kind", "layout", "at", "field"),
+    [
+        (fmt.FAMILY, fmt.FAMILY_HEAD, fmt.HEADER_SIZE, "files"),
+        (fmt.QUOTA_BLOCK, fmt.QUOTA, RECORDS_AT, "limit_blocks"),
+        (fmt.QUOTA_BLOCK, fmt.QUOTA, RECORDS_AT, "promised_files"),
+    ],
+)
+def test_a_number_that_would_overflow_is_damage(kind: int, layout: fmt.StructLayout, at: int, field: str) -> None:
+    m = Mounted(4096)
+    m.run(m.fs.destroy())
+    m.disk.content[:] = forged.images().versions[-1]
+    at += next(offset for offset, _, name in layout.fields if name == field)
+    for number in forged.images().blocks[kind, False]:
+        block = block_of(m, number)
+        block[at : at + 8] = b"\xff" * 8
+        put(m, number, fmt.seal(block, kind, number, 1))
+    m.mount()
+    with fails(EIO):
+        forged.clone(m, "holes", "copy") if kind == fmt.FAMILY else m.run(m.fs.list_quotas(None, 100))
 
 
 def test_the_forged_filesystem_has_every_kind_of_block() -> None:

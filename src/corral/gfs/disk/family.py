@@ -131,8 +131,8 @@ class Family(Meta):
         """Takes the content of its block. `blocks`: the size of the filesystem. Raises BlockDamaged."""
         self.generation = fmt.check(block, fmt.FAMILY, self.number)
         formal, files, height, items = fmt.FAMILY_HEAD.unpack_from(block, fmt.HEADER_SIZE)
-        if formal != self.formal or not files:
-            raise BlockDamaged(self.number, f"is not the family {self.formal}, or counts no file")
+        if formal != self.formal or not 0 < files < END:
+            raise BlockDamaged(self.number, f"is not the family {self.formal}, or counts no file or too many")
         self.files = files
         self.counts.take(block[fmt.PAYLOAD_AT :], height, items, blocks)
 

@@ -319,7 +319,7 @@ def check_head(number: int, values: tuple[Any, ...]) -> None:
         raise BlockDamaged(number, f"dinode has an impossible mode {mode:o}")
     if flags & fmt.STUFFED and size > (fmt.TARGET_MAX if kind == S_IFLNK and values[20] else fmt.PAYLOAD):
         raise BlockDamaged(number, "stuffed content is larger than the payload")
-    if size >= 1 << 63 or values[6] >> 54 or values[27] >> 54:
+    if size >= 1 << 63 or (values[6] | values[17] | values[27]) >> 54:
         raise BlockDamaged(number, "impossible size")
     if kind == S_IFLNK and not flags & fmt.STUFFED:
         raise BlockDamaged(number, "symbolic link without a target")

@@ -32,6 +32,9 @@ REMOVE: Final = 3
 
 EVERY_DIRECTORY: Final = ID_MASK  # This value of `Tally.watched` is never the id of a directory quota.
 UNLIMITED: Final = (1 << 63) - 1  # An entry has this room if its record has no limit.
+# Sums of numbers within these bounds fit into their fields. The greatest limit is smaller than ROOM_MAX.
+USE_MAX: Final = 1 << 60
+ROOM_MAX: Final = 5 << 60
 
 BUCKETS: Final = 256
 RECORDS_AT: Final = 64
@@ -81,7 +84,7 @@ class Head:
         self.walk: int = values[3]
         self.walk_directory: int = values[4]
         self.buckets: Final[list[int]] = list(_POINTERS.unpack_from(inode.payload, fmt.QUOTA_HEAD.size))
-        if self.state > ON or self.walk > REMOVE or (self.state == ON and not self.epoch):
+        if self.state > ON or self.walk > REMOVE or (self.state == ON and not self.epoch) or self.epoch == ID_MASK:
             raise BlockDamaged(inode.number, "has an impossible state of quotas")
 
     def store(self) -> None:
@@ -138,6 +141,8 @@ class QuotaBlock(Meta):
             record = Record(_checked_key(self.number, values[0], values[1]), self)
             if bucket_of(record.key) != bucket or record.key in self.records:
                 raise BlockDamaged(self.number, f"has a misplaced quota of {name_key(record.key)}")
+            if max(abs(values[4]), abs(values[5])) > USE_MAX or max(values[2:4] + values[6:8]) > ROOM_MAX:
+                raise BlockDamaged(self.number, f"has an impossible quota of {name_key(record.key)}")
             record.limit_blocks, record.limit_files, record.blocks, record.files = values[2:6]
             record.promised_blocks, record.promised_files = values[6:8]
             record.slots = int.from_bytes(values[8], "little")
@@ -230,6 +235,8 @@ class Tally:
             entry = Entry(_checked_key(inode.number, kind, identity), room_blocks, room_files)
             if entry.key in self.entries:
                 raise BlockDamaged(inode.number, f"has two quota changes of {name_key(entry.key)}")
+            if max(abs(blocks), abs(files)) > USE_MAX:
+                raise BlockDamaged(inode.number, f"has an impossible quota change of {name_key(entry.key)}")
             entry.index, entry.blocks, entry.files = index, blocks, files
             self.entries[entry.key] = entry
 

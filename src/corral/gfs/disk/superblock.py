@@ -12,6 +12,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import SUPER, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.grown import GrownArea
 
+JOURNALS_MAX: Final = 128
 TABLE_SIZE: Final = 64  # bytes of the field `lock_table`, which ends with a zero
 TABLE: Final = re.compile("[ -9;-~]+:[ -9;-~]+")  # two names in printable ASCII, without another colon
 RESCAN: Final = (
@@ -146,6 +147,8 @@ def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: 
     pointers = superblock.master, superblock.root, superblock.copy_1, superblock.copy_2
     if not all(fmt.SUPERBLOCK_AT < pointer < limit for pointer in pointers):
         raise BlockDamaged(number, "points outside the filesystem")
+    if not 0 < superblock.journals <= JOURNALS_MAX:
+        raise BlockDamaged(number, "has an impossible number of journals")
     made = superblock.made_blocks
     if made and not (superblock.incompatible & fmt.GROWN and superblock.root < made <= limit):
         raise BlockDamaged(number, "has an impossible size at mkfs")

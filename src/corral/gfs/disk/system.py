@@ -9,19 +9,17 @@ changes, so the master's block stays the only one that is written while others r
 """
 
 from contextlib import suppress
-from typing import Final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import Read
+from corral.gfs.disk.superblock import JOURNALS_MAX as JOURNALS_MAX
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.journal.ring import Ring
 from corral.gfs.locking.glock import INODE, Glock
-
-JOURNALS_MAX: Final = 128
 
 
 def _reader(device: Device, superblock: Superblock) -> Read:

@@ -50,7 +50,7 @@ class LogHeader:
             and self.descriptors == -(-self.tags // fmt.LOG_TAGS_MAX)
             and self.revoke_blocks == -(-self.revokes // fmt.LOG_REVOKES_MAX)
             and self.tail[0] < blocks
-            and self.tail[1] <= self.sequence
+            and self.tail[1] <= self.sequence < 1 << 63
         )
 
 
