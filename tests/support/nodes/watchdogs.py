@@ -114,11 +114,13 @@ class WatchedCluster(Cluster):
 
     async def write(self, _cluster: Cluster, world: World, participant: Participant) -> None:
         me = participant.me
-        try:
-            await participant.register("gfs:home", LEVEL_GFS, NothingToRecover())
-        except ClusterError as error:
-            self.refusals[me.node] = str(error)
-            return
+        while True:
+            try:
+                await participant.register("gfs:home", LEVEL_GFS, NothingToRecover())
+                break
+            except ClusterError as error:
+                self.refusals[me.node] = str(error)
+            await world.sleep_until(world.now() + 10 * SECOND)  # A mount that is refused is tried again too.
         disk = await world.disk(DEVICE)
         self.writers[world.process.me] = NodeIncarnation(me.node, me.incarnation)
         while True:
