@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -75,6 +75,9 @@ test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades
 
 test-year: $(STAMP)  ## all features at once under two troubles at a time, judged by a model (root): MINUTES=60 [SEED=n]
 	$(BIN)/python -m tests.year --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))
+
+test-repair: $(STAMP)  ## aged filesystems are damaged at random, repaired, and compared with a model: SECONDS=600 [SEED=n]
+	$(BIN)/python -m tests.support.gfs.wrecks $(SECONDS) $(if $(filter-out file,$(origin SEED)),$(SEED))
 
 test-san: $(STAMP)  ## clusters of three and of two nodes with their own kernels on an iSCSI LUN, under the main faults (root; ten minutes)
 	$(PYTEST) -n 2 --dist loadgroup --timeout 1200 tests/san

@@ -87,6 +87,7 @@ nav:
           - Grow a filesystem: docs/guide/grow.md
       - Quotas: docs/guide/quotas.md
       - Scrub: docs/guide/scrub.md
+      - Recover a damaged LUN: docs/guide/damage.md
       - Start and stop: docs/guide/start-and-stop.md
       - Upgrade: docs/guide/upgrade.md
       - When a mount restarts or fails: docs/guide/mount-restarts.md
@@ -154,6 +155,7 @@ nav:
           - The freeze: docs/design/freeze.md
           - Quotas: docs/design/quotas.md
           - The scrub: docs/design/scrub.md
+          - The repair: docs/design/repair.md
           - The mount point stays: docs/design/restart.md
       - Formats:
           - Wire: docs/format/wire.md
@@ -170,6 +172,7 @@ nav:
           - Certificates and tokens: docs/format/certificates.md
           - State directory: docs/format/store.md
           - Disk: docs/format/disk.md
+          - Undo files and dumps: docs/format/undo.md
       - Benchmarks: bench/README.md
       - Costs of operations: bench/costs.md
   - Project:

@@ -58,9 +58,10 @@ from bench.report import vm_tables
 from corral.api.scrubs import ScrubOptions
 from corral.fuse import scrubbing
 from corral.gfs.disk.device import Device
-from corral.gfs.locking.glock import EX
+from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.glock import EX, INODE, Glock
 from corral.gfs.mount import mount as mount_alone
-from corral.gfs.tools.fsck.check import Checker
+from corral.gfs.tools.fsck import check as fsck
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout
 from corral.mount import images
@@ -429,22 +430,25 @@ def scatter(image: Path, number: int, count: int, apart: int) -> None:
         volume.drop(inode, EX)
         await filesystem.destroy()
 
-    images._on_disk(image, write, print, writes=True)
+    images.on_disk(image, write, print, writes=True)
 
 
 def mean_extents(image: Path, inodes: list[int]) -> list[float]:
     """Returns the mean bytes of an extent for each of these files of an unmounted filesystem."""
 
     async def read(world: Any, disk: Any, _claim: Any) -> list[float]:
-        checker = Checker(world, Device(world, disk), repair=False, progress=None)
-        await checker.run()
-        if not checker.report.clean:
-            raise SystemExit(f"fsck found an error: {checker.report.findings[0].message}")
-        trees = [(await checker.read_inode(number)).extents for number in inodes]
+        report = await fsck.check(world, disk)
+        if not report.clean:
+            raise SystemExit(f"fsck found an error: {report.findings[0].message}")
+        device, trees = Device(world, disk), []
+        for number in inodes:
+            inode = Inode(number, Glock(INODE, number))
+            await inode.load(await device.read(number), device.read, device.blocks)
+            trees.append(inode.extents)
         counts = [[count for _, _, count in tree.extents()] for tree in trees if tree is not None]
         return [sum(each) / len(each) * PAGE for each in counts]
 
-    return images._on_disk(image, read, print, writes=False)
+    return images.on_disk(image, read, print, writes=False)
 
 
 PEERS: Final = ("plain", "floor", "corral", "MooseFS")

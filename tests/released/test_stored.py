@@ -3,6 +3,7 @@
 Programs and scripts written for the release run on it.
 """
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import corral
+from corral.gfs.disk import format as fmt
 from tests.released import answers, compare, stored
 from tests.released.version import BEFORE_0_2, NEWEST, PRESENT, RELEASES, Release
 
@@ -39,6 +41,30 @@ def test_the_stored_filesystem_has_journals_that_are_not_replayed(release: Relea
     stored.unpack(release, tmp_path)
     findings = PRESENT.json("gfs", "fsck", tmp_path / "disk.img", accept=(1,))["findings"]
     assert any("is not clean" in finding["message"] for finding in findings if finding["code"] == "journal")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_a_repaired_filesystem_has_its_files_and_suits_its_release(release: Release, tmp_path: Path) -> None:
+    """It has lost both ends, the master directory and the root. The release mounts it, and writes to it."""
+    home = tmp_path / "cluster"
+    stored.unpack(release, home)
+    image = home / "disk.img"
+    with image.open("r+b") as disk:
+        fields = fmt.SUPER.read(os.pread(disk.fileno(), fmt.BLOCK, fmt.SUPERBLOCK_AT * fmt.BLOCK), fmt.HEADER_SIZE)
+        for number in (fmt.SUPERBLOCK_AT, fmt.SUPERBLOCK_AT + 1, fields["copy_1"], fields["master"], fields["root"]):
+            os.pwrite(disk.fileno(), fmt.ZERO_BLOCK, number * fmt.BLOCK)
+    PRESENT.corral("gfs", "fsck", "--repair", "--undo", tmp_path / "undo", image)
+    version = release.checkout(tmp_path / "release")
+    assert version.json("gfs", "fsck", image)["findings"] == []
+    try:
+        version.corral("up", "--mount", "--dir", home)
+        (home / "node1/mnt/deep/new").write_bytes(stored.LARGE)
+        assert (home / "node2/mnt/large").read_bytes() == stored.LARGE
+        assert len(os.listdir(home / "node2/mnt/many")) == 200
+    finally:
+        version.corral("down", "--dir", home)
+    assert PRESENT.json("gfs", "fsck", image)["findings"] == []
 
 
 def test_a_token_is_larger_than_all_before_the_power_loss(started: Started) -> None:

@@ -101,7 +101,7 @@ class Outsider:
             async def quiet() -> None:
                 return
 
-            claim = Claim(world, disk, lambda: None, lambda: refuse_mounted(world, disk, lambda: None))
+            claim = Claim(world, disk, lambda: None, lambda found: refuse_mounted(world, disk, lambda: None, found))
             try:
                 await tune.recover(world, disk, claim)
             finally:

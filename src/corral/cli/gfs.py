@@ -6,18 +6,18 @@ import sys
 from pathlib import Path
 
 import click
-import msgspec
 
 from corral.asking import answer_to
 from corral.cli.clone import clone
 from corral.cli.commands import Commands
 from corral.cli.disks import check_device
 from corral.cli.freeze import freeze, thaw
+from corral.cli.fsck import dump, fsck, undo_repair
 from corral.cli.grow import grow
 from corral.cli.helperoptions import helper_option, namespace_and_type
 from corral.cli.openers import openers
 from corral.cli.options import Size
-from corral.cli.output import confirm, json_option, print_json, print_lines, tell
+from corral.cli.output import confirm, print_lines, tell
 from corral.cli.quota import quota
 from corral.cli.scrub import scrub
 from corral.cli.signals import killed_by_ctrl_c
@@ -37,6 +37,9 @@ def gfs() -> None:
 
 gfs.add_command(check_device)
 gfs.add_command(clone)
+gfs.add_command(fsck)
+gfs.add_command(undo_repair)
+gfs.add_command(dump)
 gfs.add_command(grow)
 gfs.add_command(trim)
 gfs.add_command(scrub)
@@ -185,33 +188,3 @@ def jadd(path: Path, journals: int) -> None:
 
     with killed_by_ctrl_c():
         print_lines(f"{path}: {add(path, journals)} journals")
-
-
-@gfs.command()
-@click.argument("device", type=click.Path(exists=True, path_type=Path))
-@click.option(
-    "--repair", "-y", is_flag=True, help="Repair as much as possible; without this option nothing is written."
-)
-@json_option
-def fsck(device: Path, repair: bool, as_json: bool) -> None:
-    """Check a filesystem that is mounted on NO node. Exit status 1 when a problem remains."""
-    from corral.mount import images
-
-    shown: set[str] = set()
-
-    def progress(stage: str, _done: int, _total: int) -> None:
-        if stage not in shown and not as_json:
-            shown.add(stage)
-            tell(f"checking {stage}")
-
-    report = images.check(device, tell=tell, repair=repair, progress=progress)
-    if as_json:
-        print_json({**msgspec.to_builtins(report), "clean": report.clean})
-    else:
-        for finding in report.findings:
-            print_lines(
-                f"{finding.code} at block {finding.block}: {finding.message}" + (" (repaired)" * finding.repaired)
-            )
-        print_lines(images.summary(report))
-    if not report.repaired:
-        raise SystemExit(1)

@@ -45,6 +45,26 @@ def print_json(document: Any) -> None:
     click.echo(json.dumps(document, indent=2, sort_keys=True, default=msgspec.to_builtins))
 
 
+class JsonStream:
+    """Prints one document, but each item of its list `key` at once, because there may be millions of them."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self._has_begun = False
+
+    def add(self, item: Any) -> None:
+        start = ",\n" if self._has_begun else f'{{\n  "{self._key}": [\n'
+        click.echo(f"{start}    {json.dumps(msgspec.to_builtins(item), sort_keys=True)}", nl=False)
+        self._has_begun = True
+
+    def end(self, document: dict[str, Any]) -> None:
+        if self._has_begun:
+            rest = {key: value for key, value in document.items() if key != self._key}
+            click.echo("\n  ]," + json.dumps(rest, indent=2, sort_keys=True)[1:])
+        else:
+            print_json(document)
+
+
 def print_json_line(document: Any) -> None:
     """Prints one document per line, which the next program in a pipe can read at once."""
     click.echo(json.dumps(document, sort_keys=True))
@@ -107,6 +127,12 @@ def tell(*lines: str) -> None:
     """Prints to standard error: the current step, the cause of a wait, or a warning."""
     for line in lines:
         click.echo(printable(line), err=True)
+
+
+def time_left(seconds: float) -> str:
+    if seconds >= 7200:
+        return f"about {seconds / 3600:.1f} h left"
+    return f"about {seconds // 60:.0f} min left" if seconds >= 120 else f"about {seconds:.0f} s left"
 
 
 def print_error(error: BaseException) -> None:

@@ -11,7 +11,7 @@ import click
 from corral.api.scrubs import RATE, RATE_MAX, Finding, Progress, ScrubOptions
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
-from corral.cli.output import json_option, print_error, print_json, print_lines, tell
+from corral.cli.output import json_option, print_error, print_json, print_lines, tell, time_left
 from corral.cli.signals import killed_by_ctrl_c
 from corral.fuse import scrubbing
 from corral.fuse.mounttable import SUBTYPE, mounts
@@ -161,6 +161,6 @@ class _Notices:
         elif progress.state == "naming":
             text += ", searching for the paths of damaged files"
         elif self._first is not None and progress.done > self._first[1]:
-            left = round((now - self._first[0]) * (total - progress.done) / (progress.done - self._first[1]))
-            text += f", about {left // 60} min left" if left >= 120 else f", about {left} s left"
+            left = (now - self._first[0]) * (total - progress.done) / (progress.done - self._first[1])
+            text += f", {time_left(left)}"
         tell(f"{self._mountpoint}: {text}")

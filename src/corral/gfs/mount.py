@@ -39,7 +39,6 @@ async def mount(
     options: VolumeOptions | None = None,
     cluster: str | None = None,
     guard: Guard | None = None,
-    repair: bool = False,
 ) -> GfsFilesystem:
     """Mounts a filesystem by calling `attach` and then `begin`."""
     filesystem = await attach(
@@ -51,7 +50,6 @@ async def mount(
         options=options,
         cluster=cluster,
         guard=guard,
-        repair=repair,
     )
     await begin(filesystem)
     return filesystem
@@ -68,13 +66,11 @@ async def attach(
     cluster: str | None = None,
     guard: Guard | None = None,
     may_write: Callable[[], bool] = always,
-    repair: bool = False,
 ) -> GfsFilesystem:
     """Reads only the superblock. `lockspace` None: no other node can mount this device at the same time (lock_nolock).
-    `repair`: the caller is fsck, which keeps all other mounts away. Raises MountRefused or OSError, each with a
-    sentence for the operator."""
+    Raises MountRefused or OSError, each with a sentence for the operator."""
     device = Device(world, disk, guard, may_write)
-    superblock, _ = await read_superblock(device, repair=repair)
+    superblock, _ = await read_superblock(device)
     if cluster is not None and superblock.cluster != cluster:
         raise MountRefused(
             f"this filesystem belongs to cluster {superblock.cluster!r}, not {cluster!r}: "

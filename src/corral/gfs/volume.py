@@ -284,7 +284,7 @@ class Volume:
         known = self.superblock
         await measure(self.device.disk)
         try:
-            superblock, _ = await read_superblock(self.device, repair=known.is_under_repair, copy=known.copy_1)
+            superblock, _ = await read_superblock(self.device, copy=known.copy_1)
         except MountRefused as error:
             if isinstance(error, DeviceTooSmall):
                 self.withdraw(str(error))

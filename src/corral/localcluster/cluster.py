@@ -300,13 +300,13 @@ class LocalCluster:
     def fsck(self) -> str:
         """Checks the unmounted image and returns the result in one line. Raises ClusterError when there is a
         problem."""
-        from corral.mount import images
+        from corral.mount import repairs
 
-        report = images.check(self.layout.disk, tell=self.progress)
+        report = repairs.check(self.layout.disk, tell=self.progress)
         if not report.clean:
             first = report.findings[0]
-            raise ClusterError(f"fsck of {self.layout.disk}: {images.summary(report)}; first: {first.message}")
-        return images.summary(report)
+            raise ClusterError(f"fsck of {self.layout.disk}: {repairs.summary(report)}; first: {first.message}")
+        return repairs.summary(report)
 
     def down(self) -> None:
         """Unmounts, leaves cleanly where possible, and ends every process."""

@@ -4,7 +4,8 @@ import asyncio
 import mmap
 import os
 from collections.abc import Callable, Coroutine
-from errno import EBADE, EBUSY, EIO, EROFS
+from errno import EBADE, EBUSY, EROFS
+from functools import partial
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, TypeVar
@@ -21,8 +22,6 @@ from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.tools import grow as growing
 from corral.gfs.tools import tune as tuning
 from corral.gfs.tools.claim import WATCH, Claim
-from corral.gfs.tools.fsck import check as fsck
-from corral.gfs.tools.fsck.check import Report
 from corral.gfs.tools.inuse import close_record, refuse_mounted
 from corral.gfs.tools.mkfs import Made
 from corral.gfs.tools.mkfs import format as make
@@ -39,12 +38,17 @@ CLAIMED: Final = f"another mkfs or repair has not ended: watching for {WATCH // 
 Tell = Callable[[str], None]  # shows what a command waits for
 
 
-def _on_disk(
-    path: Path, work: Callable[[World, Disk, Claim | None], Coroutine[Any, Any, T]], tell: Tell, *, writes: bool
+def on_disk(
+    path: Path,
+    work: Callable[[World, Disk, Claim | None], Coroutine[Any, Any, T]],
+    tell: Tell,
+    *,
+    writes: bool,
+    closes_record: bool = True,
 ) -> T:
     """Runs `work` on the opened device. Raises the errors of `work`, and OSError when the device cannot be opened or is
     in use on this machine. If `work` writes to it and other machines may have it, `work` gets a claim to take, which
-    raises OSError if one of them uses it."""
+    raises OSError if one of them uses it. Otherwise the owner record is closed here, unless `work` does that."""
 
     async def body() -> T:
         world = RealWorld("/nonexistent")  # no state is kept
@@ -58,10 +62,11 @@ def _on_disk(
                 if not writes:
                     return await work(world, Overlay(disk) if read_only else disk, None)  # it may refuse a flush too
                 if not shared:
-                    await close_record(world, disk)
+                    if closes_record:
+                        await close_record(world, disk)
                     return await work(world, disk, None)
                 claim = Claim(
-                    world, disk, lambda: tell(CLAIMED), lambda: refuse_mounted(world, disk, lambda: tell(WATCHING))
+                    world, disk, lambda: tell(CLAIMED), partial(refuse_mounted, world, disk, lambda: tell(WATCHING))
                 )
                 try:
                     return await work(world, disk, claim)
@@ -108,7 +113,7 @@ def mkfs(
 
     try:
         if path.exists():
-            return _on_disk(path, work, tell, writes=True)
+            return on_disk(path, work, tell, writes=True)
         if size is None:
             raise ClusterError(f"{path} does not exist; give --size to create an image")
         # It has another name until it is complete. Otherwise the next command would use half an image as a complete
@@ -118,7 +123,7 @@ def mkfs(
         half.touch(0o600, exist_ok=False)  # A reader of the image could read every file in it.
         try:
             os.truncate(half, size)
-            made = _on_disk(half, work, tell, writes=False)
+            made = on_disk(half, work, tell, writes=False)
             _rename_new(half, whole)
         finally:
             half.unlink(missing_ok=True)
@@ -137,25 +142,6 @@ def _rename_new(path: Path, new: Path) -> None:
         os.replace(path, new)
 
 
-def check(
-    path: Path, *, tell: Tell, repair: bool = False, progress: Callable[[str, int, int], None] | None = None
-) -> Report:
-    """Checks a filesystem that is not mounted on any node. Raises ClusterError when it cannot be checked at all."""
-
-    async def work(world: World, disk: Disk, claim: Claim | None) -> Report:
-        return await fsck.check(world, disk, repair=repair, progress=progress, claim=claim)
-
-    try:
-        return _on_disk(path, work, tell, writes=repair)
-    except (MountRefused, JournalDamaged) as error:
-        raise ClusterError(f"{path}: {error}") from None
-    except OSError as error:
-        advice = "; copy what can be read to another disk, for example with ddrescue, and repair the copy"
-        raise ClusterError(
-            f"{path} cannot be checked: {error.strerror or error}" + advice * (error.errno == EIO)
-        ) from None
-
-
 def tune(path: Path, *, new_identity: bool, table: str | None, tell: Tell) -> tuning.Tuned:
     """Releases a filesystem from its owner, and gives it a new identity if that is wanted. Raises ClusterError."""
 
@@ -165,7 +151,7 @@ def tune(path: Path, *, new_identity: bool, table: str | None, tell: Tell) -> tu
         return await tuning.recover(world, disk, claim)
 
     try:
-        return _on_disk(path, work, tell, writes=True)
+        return on_disk(path, work, tell, writes=True)
     except (MountRefused, JournalDamaged) as error:
         raise ClusterError(f"{path}: {error}") from None
     except OSError as error:
@@ -200,17 +186,9 @@ def grow(path: Path, size: int | None, *, dry_run: bool, tell: Tell) -> Growth:
         return await growing.grow(world, disk, size, claim, dry_run=dry_run)
 
     try:
-        return _on_disk(path, work, tell, writes=not dry_run)
+        return on_disk(path, work, tell, writes=not dry_run)
     except (MountRefused, JournalDamaged) as error:
         raise ClusterError(f"{path}: {error}") from None
     except OSError as error:
         advice = ". While it is mounted, run `corral gfs grow MOUNTPOINT` on a node that has it"
         raise ClusterError(f"{path} cannot grow: {error.strerror or error}" + advice * (error.errno == EBUSY)) from None
-
-
-def summary(report: Report) -> str:
-    """The result in one line."""
-    if report.clean:
-        return f"clean: {report.inodes} inodes, {report.directories} directories, {report.blocks_used} blocks used"
-    left = sum(not finding.repaired for finding in report.findings)
-    return f"{len(report.findings)} findings, {len(report.findings) - left} repaired, {left} left"

@@ -5,13 +5,14 @@ from typing import Any
 import pytest
 
 from corral.api.gfs import ROOT, Caller, Changes
+from corral.gfs.disk import format as fmt
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import Volume, VolumeOptions
 from tests.support.engines.gfs_crash import forget_removed
-from tests.support.gfs.world import MemoryDisk, SparseDisk, World
+from tests.support.gfs.world import BLOCK, MemoryDisk, SparseDisk, World
 
 ME = Caller(1000, 100, 1)
 O_RDONLY, O_WRONLY, O_RDWR = 0, 1, 2
@@ -77,6 +78,13 @@ class Mounted:
     def unmount_clean(self) -> None:
         self.run(self.fs.destroy())
         assert self.check().findings == []
+
+    def ruin(self, number: int) -> None:
+        """Damages a block and its images in the journals, so that fsck can neither correct nor replace it."""
+        content = self.disk.content
+        for at in range(0, len(content), BLOCK):
+            if at == number * BLOCK or fmt.HEADER.unpack_from(content, at)[::3] == (fmt.MAGIC, number):
+                content[at + 700] ^= 0xFF
 
     # --- calls named after shell commands -----------------------------------------------------------------------------
 

@@ -84,6 +84,9 @@ class World:
         self._wall += 1000
         return self._wall
 
+    def set_wall(self, wall_ns: int) -> None:
+        self._wall = wall_ns
+
     def wall_seconds(self) -> int:
         return self._wall // 1_000_000_000
 

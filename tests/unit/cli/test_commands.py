@@ -39,7 +39,7 @@ from corral.localcluster.layout import Layout, make
 from corral.localcluster.mounts import Mounts
 from corral.monitor import ownmounts
 from corral.mount import control as mounts
-from corral.mount import images, processes
+from corral.mount import images, processes, repairs
 from corral.mount import options as mountoptions
 from corral.node.config import load
 from corral.real import clock
@@ -223,7 +223,7 @@ def test_the_creation_of_an_image_replaces_no_other_file(tmp_path, monkeypatch):
     assert other.read_bytes() == b"another image"
 
     late = tmp_path / "late"
-    monkeypatch.setattr(images, "_on_disk", lambda *_, **__: late.write_bytes(b"in the meantime"))
+    monkeypatch.setattr(images, "on_disk", lambda *_, **__: late.write_bytes(b"in the meantime"))
     with pytest.raises(ClusterError, match="File exists"):
         images.mkfs(late, 1 << 26, cluster="c", name="n", journals=1, tell=print)
     assert late.read_bytes() == b"in the meantime"
@@ -254,7 +254,7 @@ def test_a_check_that_meets_an_unreadable_sector_says_what_to_do(tmp_path, monke
     async def unreadable(*_, **__):
         raise OSError(errno.EIO, "read of 4096 bytes at 0 failed: Input/output error")
 
-    monkeypatch.setattr(images.fsck, "check", unreadable)
+    monkeypatch.setattr(repairs.fsck, "check", unreadable)
     done = corral("gfs", "fsck", path)
     assert (done.exit_code, "with ddrescue, and repair the copy" in done.output) == (1, True)
 

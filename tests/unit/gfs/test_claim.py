@@ -11,6 +11,7 @@ from tests.support.gfs.world import MemoryDisk, World
 from corral.base.time import SECOND
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLAIM_AT
+from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.claim import SETTLE, WATCH, Claim
@@ -36,8 +37,8 @@ class Machines:
     def claim(self) -> Claim:
         return Claim(self.world, self.disk, self._watching, self._check)  # type: ignore[arg-type]
 
-    async def _check(self) -> None:
-        await refuse_mounted(self.world, self.disk, lambda: None)  # type: ignore[arg-type]
+    async def _check(self, superblock) -> None:
+        await refuse_mounted(self.world, self.disk, lambda: None, superblock)  # type: ignore[arg-type]
 
     def _watching(self) -> None:
         self.watched += 1
@@ -112,7 +113,7 @@ def test_a_repair_writes_nothing_to_a_disk_without_a_filesystem() -> None:
     machines = Machines()
     machines.disk.content[:] = b"x" * len(machines.disk.content)
     claim = machines.claim()
-    with pytest.raises(fsck.MountRefused):
+    with pytest.raises(MountRefused):
         machines.world.run(machines.repair(claim))
     machines.world.run(claim.end(quiet))
     assert machines.disk.content == b"x" * len(machines.disk.content)

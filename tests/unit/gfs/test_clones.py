@@ -432,7 +432,7 @@ def test_damaged_counts_are_refused_and_counted_again(damage: str, monkeypatch: 
     fill_disk(m)
     m.run(m.fs.destroy())
     if damage in ("head", "leaf"):
-        m.disk.content[(leaf if damage == "leaf" else family.number) * BLOCK + 300] ^= 1
+        m.disk.content[(leaf if damage == "leaf" else family.number) * BLOCK + 300] ^= 3
     else:
         rewrite(
             m,
@@ -465,7 +465,7 @@ def test_fsck_lowers_the_counts_of_a_lost_file_and_restores_the_feature() -> Non
     m = twins()
     number = m.ino("a")
     m.run(m.fs.destroy())
-    m.disk.content[number * BLOCK + 300] ^= 1
+    m.ruin(number)
     old = msgspec.structs.replace(m.volume.superblock, incompatible=fmt.FEATURES_INCOMPATIBLE)
     for place in (fmt.SUPERBLOCK_AT, old.copy_1, old.copy_2):
         m.disk.content[place * BLOCK : (place + 1) * BLOCK] = old.image(place)

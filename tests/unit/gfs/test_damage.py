@@ -276,7 +276,7 @@ def test_a_damaged_dinode_fails_no_listing_and_root_can_remove_it(kind: str) -> 
     m.write("d/5", b"new")
     m.remount()
     assert [m.read(f"d/{index}")[:3] for index in (4, 5, 6)] == [b"444", b"new", b"666"]
-    assert kind in ("unreadable", "foreign") or is_clean_after_a_repair(m)
+    assert is_clean_after_a_repair(m)
 
 
 def test_a_stand_in_outlasts_a_restart_of_the_mount() -> None:

@@ -103,8 +103,7 @@ def test_random_conversions_and_holes(monkeypatch: pytest.MonkeyPatch) -> None:
         if step % 50 == 0:
             tree = root_of(tree)
             assert not tree.height or tree.place(first, 1) == 0
-            World().run(tree.load_sound(blocks.read, []))
-            assert not tree.wrong_entries
+            World().run(tree.load(0, END, blocks.read))
             assert mapping(tree) == {block: 1000 + block for block in model}
             readable = {at + n for at, physical, count in tree.runs(0, 400) if physical for n in range(count)}
             assert readable == {block for block, written in model.items() if written}
@@ -186,24 +185,6 @@ def test_a_range_needs_only_its_own_nodes(seed: int, monkeypatch: pytest.MonkeyP
             model.update({first + at: place + at for at in range(runs[0][2])})
             place += 30
     assert mapping(reload(tree, blocks)) == model
-
-
-@pytest.mark.interpreted
-def test_the_hole_of_a_damaged_node_can_be_filled_from_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The damaged node is the first one below its parent, so the hole belongs to two subtrees."""
-    small_nodes(monkeypatch)
-    tree, blocks = ExtentTree(7, Glock(INODE, 7)), Blocks()
-    for number in range(30):
-        tree.insert(blocks, 10 * number, 5000 + 10 * number, 1)
-    assert tree.height == 2
-    parent = tree.root.children[1]
-    first = parent.starts[0]
-    parent.children[0].inode += 1
-    tree, lost = root_of(tree), []
-    World().run(tree.load_sound(blocks.read, lost))
-    assert [logical for logical, _ in lost] == [first]
-    tree.insert(blocks, first - 2, 9000, 5)
-    assert tree.runs(first, 3) == [(first, 9002, 3)]
 
 
 def test_neighbouring_leaves_are_loaded_together_and_need_little_memory() -> None:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from random import Random
 
 import pytest
 from tests.support.gfs.mounted import Mounted
@@ -89,6 +88,8 @@ def test_a_lost_superblock_is_found_in_its_copy(m: Mounted) -> None:
 def test_without_any_superblock_it_is_refused(m: Mounted) -> None:
     corrupt(m, fmt.SUPERBLOCK_AT, 40)
     corrupt(m, 8191, 40)
+    assert codes(m) == {"superblock", "superblock copy"}
+    corrupt(m, m.volume.superblock.copy_2, 40)
     with pytest.raises(MountRefused, match="no superblock found"):
         m.check()
 
@@ -105,8 +106,7 @@ def test_no_node_can_mount_during_a_repair(m: Mounted) -> None:
     m.disk.log = None
     after = bytes(m.disk.content)
     writes = [(offset, data) for kind, offset, data in log if kind == "write"]
-    assert log[0][1] // BLOCK == fmt.SUPERBLOCK_AT
-    assert log[1][0] == "flush"
+    assert [(kind, offset // BLOCK) for kind, offset, _ in log[1:3]] == [("write", fmt.SUPERBLOCK_AT), ("flush", 0)]
     m.disk.content[:] = before
     for offset, data in writes[:-1]:
         m.disk.content[offset : offset + len(data)] = data
@@ -141,7 +141,7 @@ def test_a_wrong_bitmap_and_its_counts(m: Mounted) -> None:
         block[fmt.BITMAP_AT + (big - rgrp - 1) // 4] = 0
 
     rewrite(m, rgrp, leak)
-    assert {"resource group", "bitmap"} <= codes(m)
+    assert codes(m) == {"resource group"}
     repaired(m)
 
 
@@ -152,14 +152,14 @@ def test_a_lost_bitmap_is_built_again(m: Mounted) -> None:
 
 
 def test_a_damaged_file_costs_that_file_only(m: Mounted) -> None:
-    corrupt(m, block_of(m, "d/sub/small"))
+    m.ruin(block_of(m, "d/sub/small"))
     m.mount()
     with pytest.raises(OSError, match="checksum"):
         m.stat("d/sub/small")
     assert m.read("big") == b"b" * 300_000
     assert m.fs.statistics()["damaged"] == 1
     m.run(m.fs.destroy())
-    assert {"inode", "dirent"} <= codes(m)
+    assert [finding.path for finding in m.check().findings if finding.code == "inode"] == ["/d/sub/small"]
     repaired(m)
     m.mount()
     assert m.ls("d/sub") == []
@@ -167,12 +167,15 @@ def test_a_damaged_file_costs_that_file_only(m: Mounted) -> None:
 
 def test_children_of_a_lost_directory_come_to_lost_and_found(m: Mounted) -> None:
     small = block_of(m, "d/sub/small")
-    corrupt(m, block_of(m, "d"))
+    d = block_of(m, "d")
+    for number in (*loaded(m, d).directory.pointers, d):
+        m.ruin(number)
     assert "orphan" in codes(m)
     repaired(m)
     m.mount()
     names = m.ls("lost+found")
     assert len(names) == 151  # the files, and the directory with its content
+    assert m.stat("lost+found").mode == 0o40700
     sub = next(name for name in names if m.stat(f"lost+found/{name}").mode & 0o40000)
     assert m.volume.kernel.number_of(m.ino(f"lost+found/{sub}/small")) == small
     assert m.read("big") == b"b" * 300_000
@@ -190,9 +193,9 @@ def test_a_damaged_root_directory_costs_no_file(m: Mounted, damaged: str) -> Non
     m.run(m.fs.destroy())
     formal = loaded(m, root).formal
     if damaged == "dinode":
-        corrupt(m, root)
+        m.ruin(root)
     elif damaged == "leaf":
-        corrupt(m, loaded(m, root).directory.pointers[0])
+        m.ruin(loaded(m, root).directory.pointers[0])
     else:
         rewrite(m, root, lambda block: block.__setitem__(fmt.HEADER_SIZE + 9, 0x81))  # a regular file
     assert not m.check().repaired
@@ -201,15 +204,16 @@ def test_a_damaged_root_directory_costs_no_file(m: Mounted, damaged: str) -> Non
     assert loaded(m, root).formal == formal
     m.mount()
     names = [name for name in m.ls("/") if name[0] == "r"]
-    names += [f"lost+found/{name}" for name in m.ls("lost+found") if m.stat(f"lost+found/{name}").size == 6000]
+    if damaged == "leaf":  # Otherwise the leaves that the scan finds have all names.
+        names += [f"lost+found/{name}" for name in m.ls("lost+found") if m.stat(f"lost+found/{name}").size == 6000]
     assert {m.read(name) for name in names} == contents
     m.unmount_clean()
 
 
 def test_a_damaged_leaf_costs_only_the_names_in_it(m: Mounted) -> None:
     d = block_of(m, "d")
-    corrupt(m, loaded(m, d).directory.pointers[0])
-    assert {"lost data", "orphan", "entries"} <= codes(m)
+    m.ruin(loaded(m, d).directory.pointers[0])
+    assert {"lost data", "orphan"} <= codes(m)
     assert m.check(repair=True).repaired
     m.mount()
     kept, found = m.ls("d"), m.ls("lost+found")
@@ -249,7 +253,6 @@ def test_no_leaf_is_replaced_in_a_block_that_only_the_bitmap_calls_free(m: Mount
                 block[at] = 0
 
         rewrite(m, rgrp, only_data_is_free)
-    assert "double" in codes(m, repair=True)
     assert m.check(repair=True).repaired
     assert not codes(m)
     m.mount()
@@ -257,7 +260,7 @@ def test_no_leaf_is_replaced_in_a_block_that_only_the_bitmap_calls_free(m: Mount
 
 
 @pytest.mark.parametrize("damaged", [0, 1, 10])
-def test_a_damaged_table_block_costs_only_its_part_of_the_names(m: Mounted, damaged: int) -> None:
+def test_a_damaged_table_block_costs_no_name(m: Mounted, damaged: int) -> None:
     """The hashes of the long names begin alike, so the table becomes large. The leaf with the upper half of all hashes
     belongs to half of the table blocks."""
     long = (name for number in range(1 << 20) if fmt.name_hash((name := f"{number:0240}").encode()) < 1 << 22)
@@ -270,16 +273,10 @@ def test_a_damaged_table_block_costs_only_its_part_of_the_names(m: Mounted, dama
     m.run(m.fs.destroy())
     tables = loaded(m, wide).directory.tables
     assert len(tables) == 16
-    corrupt(m, tables[damaged].number)
+    m.ruin(tables[damaged].number)
     assert "lost data" in codes(m)
     assert m.check(repair=True).repaired
     m.mount()
-    kept = set(m.ls("wide"))
-    assert kept == {name for name in names if fmt.name_hash(name.encode()) >> 28 != damaged or damaged == 10}
-    if kept != names:
-        assert len(m.ls("lost+found")) == len(names) - len(kept)
-    for name in sorted(names - kept):
-        m.touch(f"wide/{name}")
     assert set(m.ls("wide")) == names
     m.unmount_clean()
 
@@ -295,11 +292,11 @@ def test_a_damaged_extent_node_leaves_a_hole(m: Mounted) -> None:
     m.run(m.fs.destroy())
     root = loaded(m, image).extents.root
     first, end = root.starts[1:3]
-    corrupt(m, root.children[1].number)
+    m.ruin(root.children[1].number)
     assert "lost data" in codes(m)
     report = m.check(repair=True)
     assert report.repaired
-    assert f"from byte {first * BLOCK} to {end * BLOCK} " in report.findings[0].message
+    assert (report.findings[0].path, report.findings[0].lost) == ("/image", (first * BLOCK, end * BLOCK))
     m.mount()
     content = m.read("image")
     assert len(content) == 999 * BLOCK
@@ -323,7 +320,7 @@ def test_wrong_link_counts_and_parents(m: Mounted) -> None:
     repaired(m)
 
 
-def test_two_files_with_the_same_blocks_are_named(m: Mounted) -> None:
+def test_two_files_with_the_same_blocks_are_named_and_divided(m: Mounted) -> None:
     big, small = block_of(m, "big"), block_of(m, "d/f7")
     content = bytes(m.disk.content[big * BLOCK : (big + 1) * BLOCK])
 
@@ -333,7 +330,14 @@ def test_two_files_with_the_same_blocks_are_named(m: Mounted) -> None:
         block[32:40] = formal
 
     rewrite(m, small, steal)
-    assert "double" in codes(m)
+    assert {finding.path for finding in m.check().findings if finding.code == "double"} in (
+        {"/big", "/d/f7"},
+        {"/d/again", "/d/f7"},
+    )
+    repaired(m)
+    m.mount()
+    m.write("d/f7", b"x" * 300_000)
+    assert m.read("big") == b"b" * 300_000
 
 
 def test_wrong_totals(m: Mounted) -> None:
@@ -473,24 +477,3 @@ def test_a_damaged_header_of_an_empty_group_is_written_anew(m: Mounted) -> None:
     assert codes(m) == {"resource group"}
     repaired(m)
     assert not codes(m)
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_random_damage_never_ends_in_a_traceback(m: Mounted, seed: int) -> None:
-    rng = Random(seed)
-    for _ in range(rng.choice([1, 3, 10])):
-        number = rng.randrange(17, 2400)
-        if rng.random() < 0.5:
-            corrupt(m, number, rng.randrange(BLOCK))
-        elif fmt.verified(bytes(m.disk.content[number * BLOCK : (number + 1) * BLOCK])):
-            rewrite(m, number, lambda block: block.__setitem__(32 + rng.randrange(300), rng.randrange(256)))
-    try:
-        m.check()
-        if m.check(repair=True).repaired:
-            assert m.check().clean
-        m.check(repair=True)
-        again = m.check(repair=True)
-    except (MountRefused, OSError):
-        return
-    unrepairable = ("double", "inode", "formal number", "size", "hash", "journal", "system file")
-    assert all(finding.code in unrepairable for finding in again.findings)

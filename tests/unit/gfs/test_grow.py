@@ -185,7 +185,7 @@ def test_tools_know_the_new_size() -> None:
     m.run(m.fs.destroy())
     m.run(tune.new_identity(world, m.disk, None, None))
     for number in (fmt.SUPERBLOCK_AT, m.volume.superblock.master, m.volume.rgrps[-1].number):
-        m.disk.content[number * BLOCK + 700] ^= 1
+        m.disk.content[number * BLOCK + 700] ^= 3
         assert m.check(repair=True).repaired
         assert m.check().findings == []
     m.mount()

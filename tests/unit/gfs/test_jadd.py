@@ -71,19 +71,19 @@ def test_a_filesystem_gets_128_journals_also_in_an_area_that_was_added(made: int
     m.unmount_clean()
 
 
-@pytest.mark.parametrize(("made", "damaged", "left"), [(22, 0, 26), (30, 0, 34), (22, 1, 23), (22, 2, 23), (30, 4, 30)])
-def test_fsck_repairs_the_chain_of_slot_directories(made: int, damaged: int, left: int) -> None:
+@pytest.mark.parametrize(("made", "damaged"), [(22, 0), (30, 0), (22, 1), (22, 2), (30, 4)])
+def test_fsck_repairs_the_chain_of_slot_directories(made: int, damaged: int) -> None:
     m = Mounted(blocks=4096, journal_blocks=64, journals=made)
     m.touch("file")
     m.run(m.fs.add_journals(4))
     m.run(m.fs.destroy())
     chain = m.run(system.system_directories(m.volume.device, m.volume.superblock))
-    m.disk.content[chain[damaged].number * BLOCK + 700] ^= 1
+    m.ruin(chain[damaged].number)
     assert m.check(repair=True).repaired
     assert m.check().findings == []
-    m.mount(slot=left - 1)
+    m.mount(slot=made + 3)
     assert m.ls("/") == ["file"]
-    assert m.run(m.fs.add_journals(1)) == left + 1
+    assert m.run(m.fs.add_journals(1)) == made + 5
     m.unmount_clean()
 
 
@@ -225,7 +225,7 @@ def test_fsck_makes_system_blocks_anew_after_journals_were_added(name: str, adde
     numbers = {name.decode(): number for name, (_, number) in m.volume.system.items()} | {
         "master": m.volume.superblock.master
     }
-    m.disk.content[numbers[name] * BLOCK + 700] ^= 1
+    m.ruin(numbers[name])
     m.check(repair=True)
     assert m.check().findings == []
     for slot in range(2 + added):
@@ -235,17 +235,17 @@ def test_fsck_makes_system_blocks_anew_after_journals_were_added(name: str, adde
         m.unmount_clean()
 
 
-def test_fsck_gives_up_an_added_journal_that_cannot_be_found() -> None:
+def test_fsck_replaces_an_added_journal_that_cannot_be_found() -> None:
     m = Mounted(journal_blocks=64)
     m.touch("file")
     m.run(m.fs.add_journals(2))
     m.run(m.fs.destroy())
-    m.disk.content[m.volume.system[b"journal2"][1] * BLOCK + 700] ^= 1
+    m.ruin(m.volume.system[b"journal2"][1])
     assert m.check(repair=True).repaired
     assert m.check().findings == []
-    m.mount()
+    m.mount(slot=2)
     assert m.ls("/") == ["file"]
-    assert m.run(m.fs.add_journals(1)) == 3
+    assert m.run(m.fs.add_journals(1)) == 5
     m.unmount_clean()
 
 

@@ -11,8 +11,8 @@ from tests.support.gfs.world import BLOCK, SparseDisk, World
 from corral.gfs import allocation
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.tools import mkfs
-from corral.gfs.tools.fsck import bitmap as fsckbitmap
 from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.fsck import claims, groups
 
 GROUPS = 4000
 SAMPLED = 500  # transfers between two looks at the memory
@@ -57,14 +57,15 @@ def test_bitmaps_in_memory_do_not_grow_with_the_disk() -> None:
     assert disk.bitmaps < 20, "fsck"
 
 
+@pytest.mark.interpreted
 def test_fsck_finds_the_same_with_few_claimed_bitmaps_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     m = Mounted()
     for number in range(40):
         m.write(f"f{number}", b"x" * 400_000)
     m.run(m.fs.destroy())
     whole = m.check()
-    monkeypatch.setattr(fsckbitmap, "OPEN_MAX", 1)
-    monkeypatch.setattr(fsckbitmap, "STEP", 2)
+    monkeypatch.setattr(claims, "OPEN_MAX", 1)
+    monkeypatch.setattr(groups, "STEP", 2)
     assert m.check() == whole
     assert whole.clean
     assert whole.blocks_used > 40 * 97
@@ -110,8 +111,8 @@ def test_a_bitmap_stays_until_the_blocks_freed_in_it_may_be_used(monkeypatch: py
 
 def test_a_short_last_group_is_counted_as_it_was_made() -> None:
     for blocks in (100_000, 100_001, 100_063, 100_070):
-        groups = mkfs.NewGroups(blocks, 1024)
-        last = groups.empty(len(groups) - 1)
-        assert groups.blocks == sum(groups.empty(index).blocks for index in range(len(groups)))
+        made = mkfs.NewGroups(blocks, 1024)
+        last = made.empty(len(made) - 1)
+        assert made.blocks == sum(made.empty(index).blocks for index in range(len(made)))
         assert last.blocks % 4 == 0
         assert blocks - 64 - 4 <= last.data0 + last.blocks <= blocks - 1

@@ -151,7 +151,7 @@ def test_fsck_corrects_an_index_entry_that_hides_extents(m: Mounted, change: int
     inode.extents.root.starts[1] += change
     m.volume.touch(inode)
     m.run(m.fs.destroy())
-    (finding,) = m.check(repair=True).findings
+    finding = m.check(repair=True).findings[0]
     assert "a wrong index entry" in finding.message
     m.mount()
     assert m.read("image") == before

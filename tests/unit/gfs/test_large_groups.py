@@ -169,7 +169,7 @@ def test_fsck_repairs_a_large_group(damage: str) -> None:
     elif damage == "lost write":
         m.disk.content[changed] = before[changed]
     else:
-        m.disk.content[(at if damage == "header" else changed.start) + 200] ^= 1
+        m.disk.content[(at if damage == "header" else changed.start) + 200] ^= 3
     assert "resource group" in {finding.code for finding in m.check().findings}
     assert m.check(repair=True).repaired
     m.mount()

@@ -134,7 +134,7 @@ def test_a_repair_makes_lost_and_found_in_an_immutable_root():
     m.touch("directory/file")
     chattr(m, "", FLAG_IMMUTABLE)
     m.unmount_clean()
-    m.disk.content[directory * 4096 + 100] ^= 1
+    m.ruin(directory)
     assert m.check(repair=True).repaired
     m.mount()
     assert (len(m.ls("lost+found")), m.run(m.fs.get_flags(ROOT))) == (1, FLAG_IMMUTABLE)

@@ -328,7 +328,7 @@ def test_an_added_journal_has_a_tally(m: Mounted) -> None:
     m.mount(2)
     m.touch("f")
     end(m)
-    m.disk.content[m.volume.superblock.master * BLOCK + 100] ^= 1
+    m.ruin(m.volume.superblock.master)
     assert m.check(repair=True).repaired
     m.mount()
     assert use(m, "user", ME.uid) == (1, 1)
@@ -433,7 +433,7 @@ def test_damage_is_refused_and_repaired(
     number = place(tree, what)
     tree.run(tree.fs.destroy())
     block = tree.disk.content[number * BLOCK : (number + 1) * BLOCK]
-    block[offset] ^= 0x40
+    block[offset] ^= 0x40 if is_sealed else 0x60  # fsck would correct one bit.
     _, kind, _, _, generation = fmt.HEADER.unpack_from(block)
     tree.disk.content[number * BLOCK : (number + 1) * BLOCK] = (
         fmt.seal(block, kind, number, generation) if is_sealed else block

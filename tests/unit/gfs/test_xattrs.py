@@ -173,7 +173,7 @@ def reseal(block, at, content):
 
 DAMAGE = {
     "zeros": lambda block: bytes(4096),
-    "a bit": lambda block: block[:99] + bytes([block[99] ^ 1]) + block[100:],
+    "two bits": lambda block: block[:99] + bytes([block[99] ^ 3]) + block[100:],
     "another inode": lambda block: reseal(block, 32, b"\xff"),
     "a loop": lambda block: reseal(block, 40, block[16:24]),
     "a far block": lambda block: reseal(block, 40, b"\xff" * 8),

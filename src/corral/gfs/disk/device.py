@@ -52,7 +52,6 @@ class Device:
         "may_write",
         "read_bytes",
         "reads",
-        "unplaced",
         "world",
         "write_bytes",
         "writes",
@@ -72,7 +71,6 @@ class Device:
         self.discard_bytes = 0
         self.flushes = 0  # the number of flushes begun
         self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
-        self.unplaced: dict[int, bytes] = {}  # images in a journal that a check without repair reads as the blocks
         self._blocks = 0  # the newest known size, because asking for it is a system call
         self._under_way: list[Instant] = []  # when each transfer began, oldest first
         self._written = 0  # writes completed
@@ -106,11 +104,6 @@ class Device:
         finally:
             self._under_way.remove(since)
         self.read_bytes += count * BLOCK
-        if self.unplaced:
-            for at in range(count):
-                image = self.unplaced.get(number + at)
-                if image is not None:
-                    content[at * BLOCK : (at + 1) * BLOCK] = image
         return content
 
     async def read_metadata(self, number: int, fsid: int) -> bytearray:

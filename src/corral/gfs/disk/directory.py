@@ -154,16 +154,10 @@ class Directory:
         numbers = Struct(f"<{count}Q").unpack_from(payload)
         self.tables = [TableBlock(number, self.glock, self.number, index, []) for index, number in enumerate(numbers)]
 
-    async def load_tables(self, read: Read, lost: list[tuple[int, BlockDamaged]] | None = None) -> None:
-        """Reads all table blocks. Raises BlockDamaged. If `lost` is a list, damaged blocks stay without pointers, and
-        the list gets the index of each with the error."""
+    async def load_tables(self, read: Read) -> None:
+        """Reads all table blocks. Raises BlockDamaged."""
         for table in self.tables:
-            try:
-                await _load_table(table, read)
-            except BlockDamaged as error:
-                if lost is None:
-                    raise
-                lost.append((table.index, error))
+            await _load_table(table, read)
 
     def pack_payload(self) -> bytes | bytearray:
         if self.area is not None:

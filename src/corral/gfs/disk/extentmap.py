@@ -20,7 +20,7 @@ BESIDE: Final = 32  # leaves that `load_beside` reads together
 class ExtentMap:
     """The extents of one file. `root` has the dinode's items, and `height` levels of nodes lie below it."""
 
-    __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root", "wrong_entries")
+    __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root")
 
     def __init__(self, inode: int, glock: Glock) -> None:
         self._blocks = 0  # the size of the filesystem, if nodes may have to be read
@@ -28,7 +28,6 @@ class ExtentMap:
         self.inode = inode
         self.glock = glock
         self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True)  # It is journaled only as a part of the dinode.
-        self.wrong_entries = 0  # index entries that hid extents from lookups, and that `load_sound` has corrected
 
     @property
     def height(self) -> int:
@@ -84,31 +83,6 @@ class ExtentMap:
             pass
         finally:
             self._loads_beside = False
-
-    async def load_sound(self, read: Read, lost: list[tuple[int, BlockDamaged]]) -> None:
-        """Reads all nodes, and leaves the damaged ones out. `lost` gets the first block of each within the file, with
-        the error."""
-        if self.root.level:
-            await self._keep_sound(self.root, read, lost)
-        if not self.root.count:
-            self.root.level = 0
-
-    async def _keep_sound(self, parent: ExtentNode, read: Read, lost: list[tuple[int, BlockDamaged]]) -> None:
-        entries = parent.split_off(0, parent.number)
-        for logical, node in zip(entries.starts, entries.children, strict=True):
-            try:
-                await self._load_node(node, parent, read)
-            except BlockDamaged as error:
-                lost.append((logical, error))
-                continue
-            if node.level:
-                await self._keep_sound(node, read, lost)
-            if not node.count:
-                continue
-            self.wrong_entries += bool(parent.count) and not _end_of(parent.children[-1]) <= logical <= node.starts[0]
-            # The entry gets the first block of the node, not `logical`. If `logical` lay in a hole, a new extent of the
-            # node before could reach beyond it, where no lookup would find it.
-            parent.adopt(parent.count, node)
 
     async def _load_node(self, node: ExtentNode, parent: ExtentNode, read: Read) -> bool:
         """Returns whether this call has loaded the node."""
@@ -288,14 +262,6 @@ def _check_place(node: ExtentNode, parent: ExtentNode, limit: int) -> None:
     if not fits or borders != sorted(set(borders)):
         node.unload()
         raise BlockDamaged(node.number, f"does not match its index entry in block {parent.number}")
-
-
-def _end_of(node: ExtentNode) -> int:
-    """The block behind the last extent below this node."""
-    if node.level:
-        return _end_of(node.children[-1])
-    logical, _, count = node.item(-1)
-    return logical + count
 
 
 def _is_loaded(parent: ExtentNode, first: int, end: int) -> bool:

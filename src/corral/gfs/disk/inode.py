@@ -185,16 +185,13 @@ class Inode(ExtentOwner):
             block[fmt.PAYLOAD_AT : fmt.PAYLOAD_AT + len(payload)] = payload
         return block
 
-    async def load(
-        self, block: bytearray, read: Read, blocks: int, lost: list[tuple[int, BlockDamaged]] | None = None
-    ) -> None:
-        """Takes the content of a block as `take` does, and reads the whole extent tree or hash table. `lost`: as in
-        `ExtentTree.load_sound` and `Directory.load_tables`."""
+    async def load(self, block: bytearray, read: Read, blocks: int) -> None:
+        """Takes the content of a block as `take` does, and reads the whole extent tree or hash table."""
         self.take(block, blocks)
         if self.directory is not None:
-            await self.directory.load_tables(read, lost)
+            await self.directory.load_tables(read)
         elif self.extents is not None:
-            await (self.extents.load(0, END, read) if lost is None else self.extents.load_sound(read, lost))
+            await self.extents.load(0, END, read)
 
     def take(self, block: bytearray, blocks: int) -> None:
         """Takes the content of a block that was just read. `blocks`: the size of the filesystem. Raises BlockDamaged,

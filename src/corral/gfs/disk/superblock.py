@@ -167,7 +167,7 @@ async def read(device: Device, *, repair: bool = False, copy: int = 0) -> tuple[
             continue
         try:
             superblock = parse(await device.read_metadata(number, 0), number, device.blocks, repair=repair)
-            if number != SUPERBLOCK_AT and await _is_left_over(device, superblock):
+            if number != SUPERBLOCK_AT and await is_left_over(device, superblock):
                 raise BlockDamaged(number, "belongs to an earlier filesystem")
             return superblock, problems
         except BlockDamaged as error:
@@ -179,7 +179,7 @@ async def read(device: Device, *, repair: bool = False, copy: int = 0) -> tuple[
     )
 
 
-async def _is_left_over(device: Device, copy: Superblock) -> bool:
+async def is_left_over(device: Device, copy: Superblock) -> bool:
     """Returns whether a later mkfs has written the master directory. The new end of an enlarged device may contain the
     copy of any earlier filesystem."""
     block = await device.read_readable(copy.master)

@@ -1,4 +1,4 @@
-"""System files read straight from the device, without caches or locks: by mount, recovery and fsck.
+"""System files read straight from the device, without caches or locks: by a mount and its recovery.
 
 While the filesystem is mounted, only the addition of journals changes them (ops/jadd.py). It does so in steps that
 allow other nodes to read them at any time.
@@ -52,33 +52,27 @@ async def saved_master(device: Device, superblock: Superblock) -> bytearray | No
     return block
 
 
-async def system_directories(device: Device, superblock: Superblock, *, partial: bool = False) -> list[Inode]:
-    """Returns the master directory, and then the slot directories, the newest first. With `partial`, the list ends
-    before a damaged slot directory. Raises BlockDamaged."""
+async def system_directories(device: Device, superblock: Superblock) -> list[Inode]:
+    """Returns the master directory, and then the slot directories, the newest first. Raises BlockDamaged."""
     read = _reader(device, superblock)
     with suppress(BlockDamaged):
-        return await read_chain(device, superblock, await read(superblock.master))
+        return await _read_chain(device, superblock, await read(superblock.master))
     # A journal is being added, or was added completely since the first read.
-    block = await saved_master(device, superblock) or await read(superblock.master)
-    return await read_chain(device, superblock, block, partial=partial)
+    return await _read_chain(
+        device, superblock, await saved_master(device, superblock) or await read(superblock.master)
+    )
 
 
-async def read_chain(
-    device: Device, superblock: Superblock, master: bytearray, *, partial: bool = False
-) -> list[Inode]:
+async def _read_chain(device: Device, superblock: Superblock, master: bytearray) -> list[Inode]:
     """Returns the result of `system_directories` for this block of the master directory."""
     chain = [await _load(device, superblock, superblock.master, master)]
     if chain[0].directory is None:
         raise BlockDamaged(superblock.master, "the master directory is not a directory")
-    try:
-        while superblock.incompatible & fmt.SLOT_DIRECTORIES and (number := chain[-1].goal_data):
-            inode = await read_system_inode(device, superblock, number)
-            if inode.directory is None or len(chain) > JOURNALS_MAX:
-                raise BlockDamaged(number, "is not a slot directory")
-            chain.append(inode)
-    except BlockDamaged:
-        if not partial:
-            raise
+    while superblock.incompatible & fmt.SLOT_DIRECTORIES and (number := chain[-1].goal_data):
+        inode = await read_system_inode(device, superblock, number)
+        if inode.directory is None or len(chain) > JOURNALS_MAX:
+            raise BlockDamaged(number, "is not a slot directory")
+        chain.append(inode)
     return chain
 
 
@@ -93,10 +87,10 @@ async def names_in(device: Device, inode: Inode, read: Read | None = None) -> di
     return names
 
 
-async def read_master(device: Device, superblock: Superblock, *, partial: bool = False) -> dict[bytes, tuple[int, int]]:
-    """Returns the names of all system files. `partial` is passed to `system_directories`. Raises BlockDamaged."""
+async def read_master(device: Device, superblock: Superblock) -> dict[bytes, tuple[int, int]]:
+    """Returns the names of all system files. Raises BlockDamaged."""
     names: dict[bytes, tuple[int, int]] = {}
-    for inode in await system_directories(device, superblock, partial=partial):
+    for inode in await system_directories(device, superblock):
         names |= await names_in(device, inode, _reader(device, superblock))
     for name in (b"rindex", b"statfs", b"inum"):
         if name not in names:

@@ -141,7 +141,7 @@ async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalSta
         if error.errno != ENODATA:
             raise
         raise JournalDamaged(f"journal {slot}: a block that its replay needs cannot be read; run fsck") from None
-    raise JournalDamaged(f"journal {slot}: no whole commit at its head; run fsck, which can discard the journal")
+    raise JournalDamaged(f"journal {slot}: no whole commit at its head; run fsck, which uses what is left of it")
 
 
 async def _confirm_head(device: Device, ring: Ring, state: JournalState) -> None:
@@ -229,7 +229,7 @@ async def _collect(device: Device, ring: Ring, slot: int, uuid: bytes, state: Jo
             commit = await _read_commit(device, ring, header)
         if header is None or commit is None:
             raise JournalDamaged(
-                f"journal {slot}: commit {sequence} at position {position} is damaged; run fsck, which can discard it"
+                f"journal {slot}: commit {sequence} at position {position} is damaged; run fsck, which uses the others"
             )
         images, revokes = commit
         for number, image in images:

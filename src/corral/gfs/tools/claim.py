@@ -10,7 +10,7 @@ claim before it writes anything else.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from errno import EBADE, EBUSY
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.base.world import Disk, Timer, World
@@ -18,20 +18,21 @@ from corral.gfs.commits import SIGN_INTERVAL
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import CLAIM_AT, BlockDamaged
+from corral.gfs.disk.superblock import Superblock
 
 WATCH: Final = 2 * SIGN_INTERVAL + 5 * SECOND  # a busy device may delay a header or a claim
 SETTLE: Final = 2 * SECOND
 POLL: Final = 20 * MILLISECOND
 
+Check: TypeAlias = Callable[[Superblock | None], Awaitable[None]]
+
 
 @final
 class Claim:
     """The claim of one command. `watching()` is called before a wait of WATCH, which is necessary if there is an
-    earlier claim. `check()` raises an error if the device is in use otherwise."""
+    earlier claim. `check(superblock)` raises an error if the device is in use otherwise."""
 
-    def __init__(
-        self, world: World, disk: Disk, watching: Callable[[], None], check: Callable[[], Awaitable[None]]
-    ) -> None:
+    def __init__(self, world: World, disk: Disk, watching: Callable[[], None], check: Check) -> None:
         self._world: Final = world
         self._device: Final = Device(world, disk)
         self._watching: Final = watching
@@ -43,9 +44,9 @@ class Claim:
         self._timer: Timer | None = None
         self._renewing = False
 
-    async def take(self) -> None:
-        """Claims the device before the first write. Raises OSError if another command writes to the device, and the
-        errors of `check`."""
+    async def take(self, superblock: Superblock | None = None) -> None:
+        """Claims the device before the first write. `superblock` is given if it may not be in its place. Raises OSError
+        if another command writes to the device, and the errors of `check`."""
         earlier, certain = 0, True
         looked = self._world.now()
         try:
@@ -76,8 +77,12 @@ class Claim:
                 await self._sleep(WATCH)  # if another command has gone on, it shows itself by its next claim
         if self._lost:
             raise _busy()
-        await self._check()
+        await self._check(superblock)
         self._after = fmt.ZERO_BLOCK  # the command may write over everything from now on
+
+    async def leave(self, block: bytes) -> None:
+        """Chooses what the block of the claim contains after its end."""
+        self._after = block
 
     async def end(self, quiet: Callable[[], Awaitable[None]]) -> None:
         """Gives the claim up after the last write, or after an error. `quiet()` returns when no write is under way: the

@@ -13,10 +13,10 @@ A frozen disk and its copy differ only in the proof block, which the mounts of t
 nothing to lose, so such a disk is watched too, and needs no operator.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from errno import EBUSY
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 
 from corral.base.time import SECOND
 from corral.base.world import Disk, World
@@ -41,6 +41,7 @@ from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.journal.replay import JournalDamaged, LogHeader, read_headers
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.claim import WATCH
+from corral.gfs.tools.readable import Readable
 
 POLL: Final = SECOND
 
@@ -126,13 +127,16 @@ async def revoke(device: Device, superblock: Superblock, before: Signs) -> str:
     return _written(before._replace(record=Record(UNNAMED, False, after.record.ticket), claim=after.claim), after)
 
 
-async def refuse_mounted(world: World, disk: Disk, watching: Callable[[], None]) -> None:
+async def refuse_mounted(
+    world: World, disk: Disk, watching: Callable[[], None], superblock: Superblock | None = None
+) -> None:
     """Raises OSError if a node has the filesystem on this disk mounted; otherwise no earlier mount writes to it again.
     The caller is a command that has the claim. `watching()` is called before a wait of WATCH, which is necessary only
-    if a journal or the record is open. A disk without a readable filesystem is not in use."""
-    device = Device(world, disk)
+    if a journal or the record is open. A disk without a readable filesystem is not in use. A repair passes the
+    `superblock` that it has found."""
+    device = Device(world, Readable(disk))
     try:
-        superblock, _ = await read_superblock(device, repair=True)
+        superblock = superblock or (await read_superblock(device, repair=True))[0]
     except DeviceTooSmall as error:  # the filesystem may have grown on the nodes that use it
         superblock = error.superblock
     except MountRefused:
@@ -149,13 +153,30 @@ async def refuse_mounted(world: World, disk: Disk, watching: Callable[[], None])
         raise OSError(EBUSY, f"{user} has it mounted and writes to {written}: unmount it on every node first{node}")
 
 
-async def close_record(world: World, disk: Disk) -> None:
+async def close_record(world: World, disk: Disk, superblock: Superblock | None = None) -> None:
     """Takes the place of `refuse_mounted` for an image that no other machine can have, and no other process has."""
-    device = Device(world, disk)
+    device = Device(world, Readable(disk))
     with suppress(MountRefused):
-        superblock, _ = await read_superblock(device, repair=True)
+        superblock = superblock or (await read_superblock(device, repair=True))[0]
         if (await read_record(device, superblock.uuid)).is_open:
             await write_record(device, superblock.uuid, UNNAMED, is_open=False)
+
+
+@final
+class Sole:
+    """Takes the place of a `Claim` for the same kind of image."""
+
+    def __init__(self, world: World, disk: Disk) -> None:
+        self._device: Final = Device(world, disk)
+
+    async def take(self, superblock: Superblock | None = None) -> None:
+        await close_record(self._device.world, self._device.disk, superblock)
+
+    def guard(self) -> Awaitable[None] | None:
+        return None
+
+    async def leave(self, block: bytes) -> None:
+        await self._device.write(CLAIM_AT, [block], flush=True)
 
 
 def refuse_foreign(ownership: Ownership, signs: Signs) -> None:
@@ -206,8 +227,5 @@ async def _heads(device: Device, superblock: Superblock, slots: Iterable[int]) -
 
 def _journals_as_made(superblock: Superblock) -> dict[bytes, tuple[int, int]]:
     """The names of the journals as in the master directory, with their places on a new filesystem."""
-    try:
-        numbers = mkfs.fixed(superblock, mkfs.JOURNAL_LEAST).journals
-    except OSError:
-        return {}
-    return {b"journal%d" % slot: (0, number) for slot, number in enumerate(numbers)}
+    plan = mkfs.planned(superblock, superblock.journals, mkfs.JOURNAL_LEAST)
+    return {} if plan is None else plan.names

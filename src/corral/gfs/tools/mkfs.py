@@ -11,7 +11,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
-from corral.gfs.disk.grown import bitmaps_for
+from corral.gfs.disk.grown import Entry, bitmaps_for
 from corral.gfs.disk.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
@@ -69,11 +69,15 @@ class NewGroups:
     def blocks(self) -> int:
         return self._whole * self._each + self._rest
 
-    def empty(self, index: int) -> Rgrp:
-        """The group as it is before any block is taken."""
+    def entry(self, index: int) -> Entry:
         at = _FIRST + index * (self._bitmaps + self._each)
         bitmaps, count = (self._bitmaps, self._each) if index < self._whole else (self._rest_bitmaps, self._rest)
-        return Rgrp(at, at + bitmaps, count, index, Glock(RGRP, at))
+        return at, at + bitmaps, count
+
+    def empty(self, index: int) -> Rgrp:
+        """The group as it is before any block is taken."""
+        at, data0, count = self.entry(index)
+        return Rgrp(at, data0, count, index, Glock(RGRP, at))
 
     def __getitem__(self, index: int) -> Rgrp:
         """The group to take blocks from."""
@@ -125,7 +129,9 @@ class _Builder:
         raise OSError(ENOSPC, "the device is too small for these journals: ask for fewer or smaller ones")
 
     def inode(self, mode: int, *, system: bool) -> Inode:
-        number = next(n for rgrp in self.rgrps if (n := rgrp.allocate_dinode(0)))
+        number = next((n for rgrp in self.rgrps if (n := rgrp.allocate_dinode(0))), 0)
+        if not number:
+            raise OSError(ENOSPC, "the device is too small for these journals: ask for fewer or smaller ones")
         inode = Inode(number, self.glock, self.formal)
         self.formal += 1
         inode.mode = mode
@@ -162,7 +168,7 @@ async def format(
     table = lock_table(f"{cluster}:{name}")
     if total < 4 * RGRP_MIN or not 1 <= journals <= 128:
         raise OSError(EINVAL, f"a filesystem needs at least {4 * RGRP_MIN * BLOCK >> 20} MiB and 1 to 128 journals")
-    log = journal_blocks or max(JOURNAL_MIN, min(JOURNAL_MAX, total // (8 * journals)))
+    log = journal_blocks or default_journal(total, journals)
     if log < JOURNAL_LEAST:
         raise OSError(EINVAL, f"a journal has at least {JOURNAL_LEAST} blocks")
     size, bitmaps = _group_size(total, log, rgrp_blocks, bitmaps)
@@ -216,24 +222,29 @@ def _group_size(total: int, log: int, size: int | None, bitmaps: int | None) -> 
     return size, bitmaps
 
 
-class Fixed(NamedTuple):
-    """The blocks that mkfs writes and that no mount changes. `journals`: the dinodes of the journals; `blocks`: number
-    -> image."""
+class Plan(NamedTuple):
+    """The places that mkfs gives to the system files. `names` has the formal number and the block of each."""
 
-    journals: list[int]
-    blocks: dict[int, bytes]
+    master: int
+    root: int
+    root_formal: int
+    names: dict[bytes, tuple[int, int]]
+    rings: list[Ring]
 
 
-def fixed(superblock: Superblock, journal_blocks: int) -> Fixed:
-    """The master directory, the rindex and the journals' dinodes as they were made, for fsck. Raises OSError(ENOSPC)
-    when no filesystem of this size can have been made so."""
-    builder, _, rings = _system(groups_of(superblock), superblock.journals, journal_blocks, superblock.created_ns)
-    inodes = [meta for meta in builder.metas if isinstance(meta, Inode)]
-    records = {inode.number for inode in inodes if inode.extents is None and inode.directory is None}
-    return Fixed(
-        [inode.number for inode in inodes if inode.extents is not None][1:],  # the first is the rindex
-        {meta.number: meta.seal() for meta in builder.metas if meta.number not in records} | dict(rings.rindex),
-    )
+def planned(superblock: Superblock, journals: int, journal_blocks: int) -> Plan | None:
+    """Returns the places on a new filesystem of this geometry, or None if it cannot have such journals."""
+    try:
+        builder, _, rings = _system(groups_of(superblock), journals, journal_blocks, superblock.created_ns)
+        root = _root(builder, (0, 0))
+    except OSError:
+        return None
+    return Plan(rings.master, root, builder.formal - 1, rings.names, rings.rings)
+
+
+def default_journal(blocks: int, journals: int) -> int:
+    """Returns the length of each journal on a device of so many blocks."""
+    return max(JOURNAL_MIN, min(JOURNAL_MAX, blocks // (8 * journals)))
 
 
 def groups_of(superblock: Superblock) -> NewGroups:
@@ -256,15 +267,18 @@ class _Rings(NamedTuple):
     statfs: Inode
     inum: Inode
     rindex: list[tuple[int, bytes]]
+    names: dict[bytes, tuple[int, int]]
 
 
 def _system_files(builder: _Builder, journals: int, log: int) -> _Rings:
     master = builder.inode(S_IFDIR | 0o700, system=True)
     master.parent, master.parent_formal = master.number, master.formal
+    names: dict[bytes, tuple[int, int]] = {}
 
     def enter(name: bytes, inode: Inode) -> Inode:
         directory = master.directory
         assert directory is not None
+        names[name] = inode.formal, inode.number
         directory.add(builder, name, fmt.name_hash(name), inode.formal, inode.number, inode.mode >> 12)
         master.blocks = 1 + directory.leaf_count + len(directory.tables)
         if directory.area is None:
@@ -298,22 +312,26 @@ def _system_files(builder: _Builder, journals: int, log: int) -> _Rings:
         stuffed(b"statfs_change%d" % slot, fmt.STATFS.size)
         stuffed(b"inum_range%d" % slot, fmt.INUM_RANGE.size)
         stuffed(b"quota_change%d" % slot, 0)
-    return _Rings(master.number, rings, statfs, inum, _rindex_blocks(builder, rindex))
+    return _Rings(master.number, rings, statfs, inum, _rindex_blocks(builder, rindex), names)
 
 
 def _rindex_blocks(builder: _Builder, runs: list[tuple[int, int, int]]) -> list[tuple[int, bytes]]:
     numbers = [number + index for _, number, count in runs for index in range(count)]
-    out: list[tuple[int, bytes]] = []
-    for index, number in enumerate(numbers):
-        part = range(len(builder.rgrps))[index * fmt.RINDEX_MAX : (index + 1) * fmt.RINDEX_MAX]
-        block = bytearray(BLOCK)
-        fmt.RINDEX_HEAD.pack_into(block, fmt.HEADER_SIZE, len(part), index)
-        at = fmt.RINDEX_AT
-        for rgrp in map(builder.rgrps.empty, part):
-            fmt.RINDEX_ENTRY.pack_into(block, at, rgrp.number, rgrp.data0, rgrp.blocks, 0)
-            at += fmt.RINDEX_ENTRY.size
-        out.append((number, fmt.seal(block, fmt.RINDEX, number, 1, fmt.fsid_at(builder.now_ns))))
-    return out
+    fsid = fmt.fsid_at(builder.now_ns)
+    return [
+        (number, fmt.seal(rindex_block(builder.rgrps, index), fmt.RINDEX, number, 1, fsid))
+        for index, number in enumerate(numbers)
+    ]
+
+
+def rindex_block(groups: NewGroups, index: int) -> bytearray:
+    """Returns one block of the rindex, without its header."""
+    part = range(len(groups))[index * fmt.RINDEX_MAX : (index + 1) * fmt.RINDEX_MAX]
+    block = bytearray(BLOCK)
+    fmt.RINDEX_HEAD.pack_into(block, fmt.HEADER_SIZE, len(part), index)
+    for position, group in enumerate(part):
+        fmt.RINDEX_ENTRY.pack_into(block, fmt.RINDEX_AT + position * fmt.RINDEX_ENTRY.size, *groups.entry(group), 0)
+    return block
 
 
 def _root(builder: _Builder, owner: tuple[int, int]) -> int:

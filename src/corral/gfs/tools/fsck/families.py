@@ -5,178 +5,151 @@ anew, and loses nothing.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
 from itertools import pairwise
-from typing import Final, Protocol, final
+from typing import Final, final
 
+from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.family import Family
-from corral.gfs.disk.format import USED, BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.disk.meta import Meta
+from corral.gfs.disk.format import FREE, BlockDamaged
 from corral.gfs.locking.glock import FAMILY, Glock
-from corral.gfs.tools.fsck.bitmap import Bitmaps, Findings
+from corral.gfs.tools.fsck.build import Builder
+from corral.gfs.tools.fsck.parts import Tree
+from corral.gfs.tools.fsck.space import Space
+from corral.gfs.tools.fsck.survey import Survey
 
-Claim = Callable[[int, int, int, int], None]  # claims (first block, count, state) for an inode
-
-
-class Checker(Findings, Protocol):
-    """The parts of `check.Checker` that this module uses."""
-
-    bitmaps: Bitmaps
-    formals: dict[int, int]
-
-    def read_inode(self, number: int, lost: list[tuple[int, BlockDamaged]]) -> Awaitable[Inode]: ...
-    def write_meta(self, meta: Meta) -> Awaitable[None]: ...
+Named = tuple[int, int]  # the block and the formal number of a family
 
 
 @final
-class Counted:
-    """One family as its files show it. `files` has the block and the formal number that each of them names."""
+class Stored:
+    """A family as the disk has it. `blocks` are those of its tree that are sound, and have been claimed."""
 
     def __init__(self) -> None:
-        self.files: Final[dict[int, tuple[int, int]]] = {}
-        self.borders: Final[Counter[int]] = Counter()  # The count changes by so much at each end of an extent.
-
-    def runs(self) -> list[Extent]:
-        """Returns the fewest runs of which every extent consists, each as (first block, references, length)."""
-        runs: list[Extent] = []
-        references = 0
-        for first, end in pairwise(sorted(self.borders)):
-            references += self.borders[first]
-            if references:
-                runs.append((first, references, end - first))
-        return runs
-
-    def overlaps(self, other: "Counted") -> bool:
-        ranges = sorted((first, first + count) for first, _, count in (*self.runs(), *other.runs()))
-        return any(before[1] > after[0] for before, after in pairwise(ranges))
+        self.files = 0
+        self.runs: list[Extent] = []
+        self.blocks: list[int] = []
+        self.damage: BlockDamaged | None = None
 
 
 @final
-class _Nodes:
-    """The `BlockSource` of a new family. It raises StopIteration if no block is left."""
+class Families:
+    def __init__(self, survey: Survey) -> None:
+        self._survey: Final = survey
+        self._stored: Final[dict[Named, Stored]] = {}
+        self._files: list[list[int]] = []  # Each list has the files of one family.
 
-    def __init__(self, numbers: Iterator[int]) -> None:
-        self._numbers: Final = numbers
-
-    def allocate_block(self) -> int:
-        return next(self._numbers)
-
-    def free_block(self, meta: Meta) -> None:
-        raise AssertionError("GFS-10: a growing tree frees no node")
-
-    def add(self, meta: Meta) -> None:
-        """Ignores a changed node of the tree, because the repair writes the whole new family at its end."""
-
-
-@final
-class FamilyCheck:
-    """Collects the shared extents of all files, and then claims each shared block once."""
-
-    def __init__(self, checker: Checker, claim: Claim) -> None:
-        self._checker: Final = checker
-        self._claim: Final = claim
-        self._by_formal: Final[dict[int, Counted]] = {}
-        self._strays: Final[list[Counted]] = []  # Each is a file with shared extents that names no family.
-
-    def add(self, inode: Inode) -> set[Extent]:
-        """Counts the shared extents of a file, and returns them. The caller does not claim their blocks."""
-        shared = inode.extents.shared() if inode.extents is not None else []
-        if inode.family and inode.family_formal:
-            counted = self._by_formal.setdefault(inode.family_formal, Counted())
-        elif shared or inode.family:
-            counted = Counted()
-            self._strays.append(counted)
-        else:
-            return set()
-        counted.files[inode.number] = inode.family, inode.family_formal
-        for _, physical, count in shared:
-            counted.borders[physical] += 1
-            counted.borders[physical + count] -= 1
-        return set(shared)
-
-    async def run(self, blocks: int) -> None:
-        """Checks all families, after every other block has been claimed. `blocks`: the size of the filesystem."""
-        checker = self._checker
-        self._place_strays()
-        for counted in self._by_formal.values():
-            for first, _, count in counted.runs():
-                self._claim(first, count, USED, min(counted.files))
-        wrong: list[tuple[int, BlockDamaged]] = []
-        for formal, counted in sorted(self._by_formal.items()):
-            checker.formals.setdefault(formal, min(counted.files))
+    async def read(self) -> None:
+        """Claims the blocks of the families that the entered files name. It may be called again."""
+        for named in sorted({member.family for member in self._survey.members.values()} - self._stored.keys()):
+            stored = self._stored[named] = Stored()
             try:
-                await self._compare(formal, counted, blocks)
+                await self._read(named, stored)
             except BlockDamaged as error:
-                wrong.append((formal, error))
-        for formal, damage in wrong:  # Only now is it known which blocks are unused.
-            counted = self._by_formal[formal]
-            repaired = checker.repair and await self._write_anew(formal, counted)
-            message = f"the counts of the blocks that inode {min(counted.files)} shares are wrong: {damage}"
-            checker.found("family", damage.number, message, repaired=repaired)
+                stored.damage = error
 
-    def _place_strays(self) -> None:
-        """Puts each file without a family into the one that has its blocks, or into a new one."""
-        for stray in self._strays:
-            home = next((counted for counted in self._by_formal.values() if counted.overlaps(stray)), None)
-            if home is None:
-                self._by_formal[max([*self._checker.formals, *self._by_formal]) + 1] = stray
+    async def _read(self, named: Named, stored: Stored) -> None:
+        survey, (number, formal) = self._survey, named
+        if not survey.claims.covers(number) or not formal:
+            raise BlockDamaged(number, "is not the block of a family")
+        family, tree = Family(number, Glock(FAMILY, formal), formal), Tree()
+        family.take(await survey.blocks.read(number, fmt.FAMILY, formal), survey.blocks.end)
+        await survey.reader.tree(tree, family.counts.root)
+        stored.files, stored.runs, stored.blocks = family.files, tree.items, [number, *sorted(tree.nodes)]
+        survey.formals.append(formal)
+        for each in stored.blocks:
+            survey.reserve(each)
+        if tree.gaps or tree.misplaced:
+            raise tree.gaps[0].error if tree.gaps else BlockDamaged(number, "has a wrong index entry")
+
+    def _borders(self, files: list[int]) -> Counter[int]:
+        """Returns by how much the count changes at each end of an extent of these files."""
+        borders: Counter[int] = Counter()
+        for number in files:
+            ends = self._survey.members[number].ends
+            borders.update(ends[::2])
+            borders.subtract(ends[1::2])
+        return borders
+
+    def claim_shared(self) -> None:
+        """Claims each shared block once. Files that share a block, but name different families, get the same one."""
+        survey = self._survey
+        by_family: dict[Named, list[int]] = {}
+        for number, member in sorted(survey.members.items()):
+            by_family.setdefault(member.family if member.family[0] else (0, number), []).append(number)
+        self._files = list(by_family.values())
+        runs = sorted(
+            (first, first + count, files[0]) for files in self._files for first, _, count in _runs(self._borders(files))
+        )
+        reached, owner = 0, 0
+        for first, end, number in runs:
+            if first < reached:
+                self.unite([owner, number])
+            if end > reached:
+                survey.claims.claim(max(first, reached), end - max(first, reached))
+                survey.shared.mark(first, end - first, FREE)
+                reached, owner = end, number
+
+    def unite(self, numbers: list[int]) -> None:
+        """Puts those of these files that have a family or shared blocks into one family."""
+        members, wanted = self._survey.members, set(numbers)
+        joined = {number for files in self._files if not wanted.isdisjoint(files) for number in files} | wanted
+        self._files = [files for files in self._files if wanted.isdisjoint(files)]
+        if joined & members.keys():
+            self._files.append(sorted(joined & members.keys()))
+
+    async def settle(self, builder: Builder, space: Space) -> None:
+        survey = self._survey
+        wrong: list[list[int]] = []
+        for files in self._files:
+            damage = self._compare(files)
+            if damage is None:
+                del self._stored[survey.members[files[0]].family]
             else:
-                home.files.update(stray.files)
-                home.borders.update(stray.borders)
+                message = f"the counts of the blocks that it shares are wrong: {damage}"
+                survey.findings.add("family", damage.number, message, files[0])
+                wrong.append(files)
+        for stored in self._stored.values():
+            for number in stored.blocks:
+                space.release(number)
+        for files in wrong:
+            formal = survey.new_formal()
+            family = Family(await space.block(), Glock(FAMILY, formal), formal)
+            family.files = len(files)
+            await builder.tree(family.counts.root, _runs(self._borders(files)))
+            survey.blocks.write(family)
+            for number in files:
+                await survey.blocks.edit(number, {"family": family.number, "family_formal": formal})
 
-    async def _compare(self, formal: int, counted: Counted, blocks: int) -> None:
-        """Claims the blocks of a family that is right. Raises BlockDamaged otherwise."""
-        bitmaps = self._checker.bitmaps
-        number = next(iter(counted.files.values()))[0]
-        for inode, named in counted.files.items():
-            if named != (number, formal) or not bitmaps.covers(number):
-                raise BlockDamaged(inode, "does not name the block of its family")
-        family = Family(number, Glock(FAMILY, formal), formal)
-        family.take(await bitmaps.device.read(number), blocks)
-        lost: list[tuple[int, BlockDamaged]] = []
-        await family.counts.load_sound(bitmaps.device.read, lost)
-        if lost:
-            raise lost[0][1]
-        if family.files != len(counted.files):
-            raise BlockDamaged(number, f"counts {family.files} files instead of {len(counted.files)}")
-        if family.counts.wrong_entries or _joined(family.counts.extents(), counted) != counted.runs():
-            raise BlockDamaged(number, "its runs differ from the extents of its files")
-        numbers = [number, *(node.number for node in family.counts.nodes())]
-        if not all(map(bitmaps.is_unclaimed, numbers)):
-            raise BlockDamaged(number, "has a block that belongs to something else")
-        for each in numbers:
-            bitmaps.claim(each, 1, USED)
-
-    async def _write_anew(self, formal: int, counted: Counted) -> bool:
-        """Writes a family to unclaimed blocks, which include those that it had. Returns False if they are too few, or
-        if an extent lies outside the resource groups."""
-        checker, runs = self._checker, counted.runs()
-        if not all(checker.bitmaps.covers(first, count) for first, _, count in runs):
-            return False
-        nodes = _Nodes(checker.bitmaps.take_unclaimed())
-        try:
-            family = Family(nodes.allocate_block(), Glock(FAMILY, formal), formal)
-            for first, references, count in runs:
-                family.counts.add(nodes, first, count, references)
-        except StopIteration:
-            return False
-        family.files = len(counted.files)
-        for meta in (*family.counts.nodes(), family):
-            await checker.write_meta(meta)
-        for number in counted.files:
-            inode = await checker.read_inode(number, [])
-            inode.family, inode.family_formal = family.number, formal
-            await checker.write_meta(inode)
-        return True
+    def _compare(self, files: list[int]) -> BlockDamaged | None:
+        named = {self._survey.members[number].family for number in files}
+        stored = self._stored.get(min(named))
+        if len(named) > 1 or stored is None or not min(named)[0]:
+            return BlockDamaged(files[0], "does not name the family of its blocks")
+        number, borders = min(named)[0], self._borders(files)
+        if stored.damage is None and stored.files != len(files):
+            return BlockDamaged(number, f"counts {stored.files} files instead of {len(files)}")
+        if stored.damage is None and _joined(stored.runs, borders) != _runs(borders):
+            return BlockDamaged(number, "its runs differ from the extents of its files")
+        return stored.damage
 
 
-def _joined(recorded: list[Extent], counted: Counted) -> list[Extent]:
+def _runs(borders: Counter[int]) -> list[Extent]:
+    """Returns the fewest runs of which every extent consists, each as (first block, references, length)."""
+    runs: list[Extent] = []
+    references = 0
+    for first, end in pairwise(sorted(borders)):
+        references += borders[first]
+        if references:
+            runs.append((first, references, end - first))
+    return runs
+
+
+def _joined(recorded: list[Extent], borders: Counter[int]) -> list[Extent]:
     """Joins the recorded runs between which no extent begins or ends any more."""
     runs: list[Extent] = []
     for first, references, count in recorded:
-        if runs and first not in counted.borders and runs[-1][1:] == (references, first - runs[-1][0]):
+        if runs and first not in borders and runs[-1][1:] == (references, first - runs[-1][0]):
             runs[-1] = (runs[-1][0], references, runs[-1][2] + count)
         else:
             runs.append((first, references, count))

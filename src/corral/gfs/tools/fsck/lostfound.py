@@ -1,74 +1,53 @@
-"""The last repair of fsck: inodes that have lost their names get new ones. A mount does this, so it is journaled."""
+"""The directory lost+found, in which the inodes without a name get one. Only root can read it, because these files have
+lost the protection of the directories above them."""
 
-from errno import ENOENT
-from typing import Final, NamedTuple
+from typing import Final
 
-from corral.api.gfs import FLAG_IMMUTABLE, ROOT, Caller
-from corral.base.world import Disk, World
-from corral.gfs.disk.format import name_hash
-from corral.gfs.filesystem import GfsFilesystem
-from corral.gfs.locking.glock import EX
-from corral.gfs.mount import mount
+from corral.gfs.disk import format as fmt
+from corral.gfs.tools.fsck.build import Builder
+from corral.gfs.tools.fsck.names import DIRECTORY, Name, directory_fields, name_at, offsets
+from corral.gfs.tools.fsck.space import Space
+from corral.gfs.tools.fsck.survey import Survey
 
 NAME: Final = b"lost+found"
-SUPERUSER: Final = Caller(0, 0, 0)
 
 
-class Orphan(NamedTuple):
-    """An inode that no directory below the root names. `links`: its names in other orphans."""
-
-    number: int
-    links: int
-    subdirectories: int
-
-
-async def reattach(world: World, disk: Disk, orphans: list[Orphan]) -> None:
-    """Gives each orphan the name `/lost+found/#NUMBER`. The bitmaps must be right and the journals clean."""
-    filesystem = await mount(world, disk, None, slot=0, repair=True)
-    await filesystem.start(None)
-    # The gate stays closed, so that nothing else happens here. Without a lock manager it does not stop this mount.
-    filesystem.recovery.give_up_work()
-    await filesystem.go_live()
-    number = await _directory(filesystem)
-    for orphan in orphans:
-        await _attach(filesystem, number, orphan)
-    await filesystem.destroy()
-
-
-async def _directory(filesystem: GfsFilesystem) -> int:
-    try:
-        return (await filesystem.lookup(ROOT, NAME, SUPERUSER)).ino
-    except OSError as error:
-        if error.errno != ENOENT:
-            raise
-    flags = await filesystem.get_flags(ROOT)
-    if flags & FLAG_IMMUTABLE:
-        await filesystem.set_flags(ROOT, flags & ~FLAG_IMMUTABLE, SUPERUSER)
-    made = await filesystem.mkdir(ROOT, NAME, 0o700, SUPERUSER)
-    if flags & FLAG_IMMUTABLE:
-        await filesystem.set_flags(ROOT, flags, SUPERUSER)
-    return made.ino
+async def attach(survey: Survey, space: Space, builder: Builder, orphans: bytearray) -> int:
+    """Builds lost+found with these entries and those that it has. Returns the number of new ones."""
+    home = await _directory(survey, space)
+    names = await survey.names_of(home.number)
+    del survey.directories[home.number]
+    renamed = bytearray()
+    count = 0
+    for at in offsets(orphans):
+        entry = name_at(orphans, at)
+        while entry.name in names:
+            entry = entry._replace(name=entry.name + b"+")
+        if names:
+            renamed += entry.pack()
+        if entry.type == DIRECTORY:
+            await survey.blocks.edit(entry.number, {"parent": home.number, "parent_formal": home.formal})
+        message = f"inode {entry.number} has lost its name, or had been removed"
+        survey.findings.add("orphan", entry.number, message, 0, b"/%s/%s" % (home.name, entry.name))
+        count += 1
+    row = renamed + b"".join(entry.pack() for entry in names.values()) if names else orphans
+    await builder.directory(home.number, row)
+    return count
 
 
-async def _attach(filesystem: GfsFilesystem, into: int, orphan: Orphan) -> None:
-    volume, names = filesystem.volume, filesystem.names
-    name = b"#%d" % orphan.number
-    hashed = name_hash(name)
-    parent, directory = await names.hold_directory(into, EX)
-    try:
-        await names.prepare(directory, hashed)
-        inode = await volume.hold_named(orphan.number, 0, EX)
-        space = await filesystem.allocation.space(await names.growth(directory, name, hashed), parent.number, parent)
-        directory.add(space, name, hashed, inode.formal, inode.number, inode.mode >> 12)
-        if inode.is_directory:
-            inode.parent, inode.parent_formal = parent.number, parent.formal
-            inode.nlink = 2 + orphan.subdirectories
-            parent.nlink += 1
-        else:
-            inode.nlink = 1 + orphan.links
-        volume.touch(inode)
-        names.directory_changed(parent, directory)
-        space.done()
-        volume.drop(inode, EX)
-    finally:
-        volume.drop(parent, EX)
+async def _directory(survey: Survey, space: Space) -> Name:
+    """Returns the entry of a directory in the root that belongs to root, and closes it to all others."""
+    blocks, root = survey.blocks, survey.superblock.root
+    names = await survey.names_of(root)
+    name, attempt = NAME, 0
+    while (entry := names.get(name)) is not None:
+        head = await blocks.head(entry.number)
+        if entry.type == DIRECTORY and not head["uid"]:
+            await blocks.edit(entry.number, {"mode": head["mode"] & ~0o077})
+            return entry
+        attempt += 1
+        name = b"%s.%d" % (NAME, attempt)
+    entry = names[name] = Name(name, survey.new_formal(), await space.block(fmt.DINODE_STATE), DIRECTORY)
+    fields = directory_fields(entry.formal, 0o700, root, (await blocks.head(root))["formal"])
+    blocks.put(entry.number, blocks.new_dinode(entry.number, fields))
+    return entry

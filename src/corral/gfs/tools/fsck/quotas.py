@@ -1,213 +1,157 @@
-"""Compares the quota table and the tallies with the inodes, and repairs them.
-
-A repair keeps the limits in all sound blocks, cuts each chain before a damaged block, and begins a new epoch. A mount
-then counts all files again, in the same way as when quotas are turned on.
-"""
+"""Compares the quota table and the tallies with the inodes. A repair keeps the limits in all sound blocks, counts the
+use again, and writes a new table."""
 
 from collections import Counter
-from typing import Final, Protocol, final
+from typing import Final, final
 
-from corral.base.world import World
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import USED, BlockDamaged
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
-from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.quota import (
+    BUCKETS,
     COUNT,
     DIRECTORY,
     ID_MASK,
     NO_WALK,
     OFF,
     ON,
+    RECORDS_MAX,
     UNKNOWN,
     Entry,
     Head,
     QuotaBlock,
     Record,
     Tally,
+    bucket_of,
+    key_of,
     keys_of,
     name_key,
 )
-from corral.gfs.disk.superblock import Superblock
-from corral.gfs.mount import mount
-from corral.gfs.tools.fsck.bitmap import Bitmaps
+from corral.gfs.locking.glock import INODE, Glock
+from corral.gfs.tools.fsck.names import DIRECTORY as IS_DIRECTORY
+from corral.gfs.tools.fsck.names import by_block, name_at
+from corral.gfs.tools.fsck.space import Space
+from corral.gfs.tools.fsck.survey import Survey
+from corral.gfs.tools.fsck.system import System
 
 
-class Check(Protocol):
-    """The run of fsck of which this check is a part."""
-
-    world: World
-    device: Device
-    repair: bool
-    superblock: Superblock
-    system: dict[bytes, tuple[int, int]]
-    bitmaps: Bitmaps
-
-    def found(self, code: str, block: int, message: str, *, repaired: bool = False) -> None: ...
-    async def allow(self, feature: int, use: str) -> None: ...
-    async def read_inode(self, number: int) -> Inode: ...
-    async def write_meta(self, meta: Meta) -> None: ...
+def _empty_head() -> Head:
+    inode = Inode(0, Glock(INODE, 0))
+    inode.payload = bytearray(fmt.PAYLOAD)
+    return Head(inode)
 
 
 @final
-class QuotaCheck:
-    """`add` gets every inode. `compare` follows when all other blocks are claimed, and `recount` after all repairs."""
+class Quotas:
+    """`read` claims the blocks of the table. `settle` follows when the tree of files is final."""
 
-    def __init__(self, check: Check) -> None:
-        self._check: Final = check
-        self._blocks: Final[Counter[tuple[int, int]]] = Counter()  # These two sums are stored by epoch and key.
-        self._files: Final[Counter[tuple[int, int]]] = Counter()
-        self._named: Final[Counter[int]] = Counter()  # This counts the inodes with a name, by their epoch.
-        self._last_directory = 0
-        self._has_lag = False  # An inode has other blocks than it is charged for. That is no damage.
+    def __init__(self, survey: Survey, system: System) -> None:
+        self._survey: Final = survey
+        self._system: Final = system
+        self._head = _empty_head()
+        self._records: Final[dict[int, Record]] = {}
+        self._blocks: Final[list[int]] = []
+        self._tallies: Final[list[Tally]] = []
         self._is_wrong = False
-        self._must_count = False
-
-    def add(self, inode: Inode) -> None:
-        if inode.flags & fmt.SYSTEM:
-            return
-        self._named[inode.quota_epoch] += inode.nlink > 0
-        self._last_directory = max(self._last_directory, inode.quota_directory)
-        if inode.quota_epoch:
-            self._has_lag = self._has_lag or inode.quota_blocks != inode.blocks
-            for key in keys_of(inode.uid, inode.gid, inode.quota_directory):
-                self._blocks[inode.quota_epoch, key] += inode.quota_blocks
-                self._files[inode.quota_epoch, key] += 1
 
     def _found(self, block: int, message: str) -> None:
         self._is_wrong = True
-        self._check.found("quota", block, message, repaired=self._check.repair)
+        self._survey.findings.add("quota", block, message)
 
-    async def compare(self, *, has_orphans: bool) -> None:
-        """Claims the blocks of the table, and reports every difference. Orphans may get another directory quota."""
-        check = self._check
-        head = await self._read_head()
-        if head is None:
-            return
-        newest = max(self._named, default=0)
-        if head.epoch < newest or head.last_directory < self._last_directory:
+    async def read(self) -> None:
+        files = self._system.files
+        if b"quota" in files:
+            try:
+                self._head = Head(files[b"quota"].inode)
+            except BlockDamaged as error:
+                self._found(error.number, f"all limits are lost: {error}")
+        for bucket, number in enumerate(self._head.buckets):
+            try:
+                await self._read_chain(bucket, number)
+            except BlockDamaged as error:
+                advice = "compare `corral gfs quota list` with yours"
+                self._found(error.number, f"some limits are lost: {error}; {advice}")
+        head = self._head
+        for slot in range(self._survey.superblock.journals):
+            parts = files.get(b"quota_change%d" % slot)
+            try:
+                if parts is not None:
+                    self._tallies.append(tally := Tally(parts.inode, slot))
+                    if head.state == ON and tally.state != UNKNOWN and (tally.state, tally.epoch) != (ON, head.epoch):
+                        raise BlockDamaged(parts.inode.number, "belongs to another state of the quota table")
+            except BlockDamaged as error:
+                self._found(error.number, f"quota_change{slot} cannot be used: {error}")
+
+    async def _read_chain(self, bucket: int, number: int) -> None:
+        survey, head = self._survey, self._head
+        while number:
+            if not survey.claims.covers(number) or number in survey.reserved:
+                raise BlockDamaged(number, "lies in no resource group, or is used twice")
+            block = QuotaBlock(number, head.inode.glock, bucket, head.epoch)
+            block.take(await survey.blocks.read(number, fmt.QUOTA_BLOCK))
+            if not self._records.keys().isdisjoint(block.records):
+                raise BlockDamaged(number, "has a quota that an earlier block has too")
+            if block.epoch > head.epoch:
+                self._found(number, "is newer than the head of the quota table")
+            survey.reserve(number)
+            self._blocks.append(number)
+            self._records.update(block.records)
+            number = block.next
+
+    async def settle(self, space: Space, *, has_changed: bool) -> None:
+        """`has_changed`: the repair has changed files, so their use may differ from what the walk has counted."""
+        survey, head = self._survey, self._head
+        newest = max((key[0] for key in survey.charges), default=0)
+        last_directory = max((key[3] for key in survey.charges), default=0)
+        if head.epoch < newest or head.last_directory < last_directory:
             self._found(head.inode.number, "the quota table is lost, or older than the inodes: check all limits")
             head.state = ON
         if head.state != UNKNOWN:
-            await check.allow(fmt.QUOTAS, "the filesystem has quotas")
-        records = await self._read_table(head)
-        tallies = await self._read_tallies(head)
+            survey.allow(fmt.QUOTAS, "the filesystem has quotas")
         if head.state == ON and not self._is_wrong:
-            self._compare_use(head, records, tallies)
-        if check.repair and (self._is_wrong or (head.state == ON and (self._has_lag or has_orphans))):
-            directories = [key & ID_MASK for key in records if key >> 32 == DIRECTORY]
-            head.last_directory = max(head.last_directory, self._last_directory, *directories)
-            await self._begin_epoch(head, max(head.epoch, newest, *(each.block.epoch for each in records.values())))
-            for tally in tallies:
-                tally.reset()
-                await check.write_meta(tally.inode)
+            self._compare()
+        if not self._is_wrong and not (head.state == ON and has_changed):
+            return
+        directories = [key & ID_MASK for key in self._records if key >> 32 == DIRECTORY]
+        head.last_directory = max(head.last_directory, last_directory, *directories)
+        head.epoch = max(head.epoch, newest, head.state == ON)
+        if head.state == UNKNOWN and survey.superblock.incompatible & fmt.QUOTAS:
+            head.state = OFF
+        await self._write(space, await self._count() if head.state == ON else {})
 
-    async def _begin_epoch(self, head: Head, last: int) -> None:
-        self._must_count = head.state == ON
-        head.epoch, head.walk, head.walk_directory = last + 1, COUNT if self._must_count else NO_WALK, 0
-        head.state = ON if self._must_count else OFF
-        if not self._check.superblock.incompatible & fmt.QUOTAS:
-            head.state, head.epoch = UNKNOWN, 0
-        head.store()
-        await self._check.write_meta(head.inode)
+    def _use(self) -> tuple[Counter[int], Counter[int]]:
+        """Returns the blocks and the files of each key in the current epoch."""
+        blocks: Counter[int] = Counter()
+        files: Counter[int] = Counter()
+        for (epoch, uid, gid, directory), sums in self._survey.charges.items():
+            for key in keys_of(uid, gid, directory) if epoch == self._head.epoch else ():
+                blocks[key] += sums[0]
+                files[key] += sums[1]
+        return blocks, files
 
-    # --- reading -----------------------------------------------------------------------------------------------------
-
-    async def _read_file(self, name: bytes) -> Inode | None:
-        """Returns None for a damaged file, which the check of the system files has reported."""
-        try:
-            inode = await self._check.read_inode(self._check.system[name][1])
-        except (BlockDamaged, KeyError):
-            return None
-        if len(inode.payload) != fmt.PAYLOAD:
-            self._found(inode.number, f"{name.decode()} is not stuffed")
-            inode.flags, inode.extents, inode.directory = fmt.STUFFED | fmt.SYSTEM, None, None
-            inode.payload = bytearray(fmt.PAYLOAD)
-        return inode
-
-    async def _read_head(self) -> Head | None:
-        inode = await self._read_file(b"quota")
-        if inode is None:
-            return None
-        try:
-            return Head(inode)
-        except BlockDamaged as error:
-            self._found(inode.number, f"all limits are lost: {error}")
-            inode.payload = bytearray(fmt.PAYLOAD)
-            return Head(inode)
-
-    async def _read_tallies(self, head: Head) -> list[Tally]:
-        tallies = []
-        for slot in range(self._check.superblock.journals):
-            inode = await self._read_file(b"quota_change%d" % slot)
-            if inode is None:
-                continue
-            try:
-                tally = Tally(inode, slot)
-                if head.state == ON and tally.state != UNKNOWN and (tally.state, tally.epoch) != (ON, head.epoch):
-                    raise BlockDamaged(inode.number, "belongs to another state of the quota table")
-            except BlockDamaged as error:
-                self._found(inode.number, f"quota_change{slot} cannot be used: {error}")
-                inode.payload = bytearray(fmt.PAYLOAD)
-                tally = Tally(inode, slot)
-            tallies.append(tally)
-        return tallies
-
-    async def _read_table(self, head: Head) -> dict[int, Record]:
-        """Returns all records. A repair unlinks each damaged block, with the rest of its chain."""
-        records: dict[int, Record] = {}
-        for bucket, first in enumerate(head.buckets):
-            number, before = first, None
-            while number:
-                try:
-                    block = await self._read_block(head, bucket, number, records)
-                except BlockDamaged as error:
-                    self._found(number, f"some limits are lost: {error}; compare `corral gfs quota list` with yours")
-                    if before is None:
-                        head.buckets[bucket] = 0
-                    elif self._check.repair:
-                        before.next = 0
-                        await self._check.write_meta(before)
-                    break
-                records.update(block.records)
-                number, before = block.next, block
-        return records
-
-    async def _read_block(self, head: Head, bucket: int, number: int, records: dict[int, Record]) -> QuotaBlock:
-        check = self._check
-        if not check.bitmaps.covers(number):
-            raise BlockDamaged(number, "lies in no resource group")
-        block = QuotaBlock(number, head.inode.glock, bucket, head.epoch)
-        block.take(await check.device.read(number))
-        if not records.keys().isdisjoint(block.records) or check.bitmaps.claim(number, 1, USED):
-            raise BlockDamaged(number, "or one of its quotas is used twice")
-        if block.epoch > head.epoch:
-            self._found(number, "is newer than the head of the quota table")
-        return block
-
-    # --- sums --------------------------------------------------------------------------------------------------------
-
-    def _compare_use(self, head: Head, records: dict[int, Record], tallies: list[Tally]) -> None:
+    def _compare(self) -> None:
         """Checks GFS-62 and GFS-66, and that each record has promised what the tallies have."""
-        uncounted = sum(count for epoch, count in self._named.items() if epoch != head.epoch)
+        head, records = self._head, self._records
+        uncounted = sum(sums[2] for key, sums in self._survey.charges.items() if key[0] != head.epoch)
         if uncounted and head.walk != COUNT:
             self._found(head.inode.number, f"{uncounted} inodes are not counted for quotas")
         entries: dict[int, dict[int, Entry]] = {}
-        for tally in tallies:
+        for tally in self._tallies:
             for key, entry in tally.entries.items():
                 entries.setdefault(key, {})[tally.slot] = entry
-        for key in sorted({*records, *entries, *(key for epoch, key in self._files if epoch == head.epoch)}):
+        blocks, files = self._use()
+        for key in sorted({*records, *entries, *files}):
             record, unmerged = records.get(key), entries.get(key, {})
             if record is None:
                 self._found(head.inode.number, f"the quota of {name_key(key)} has no record")
                 continue
             record.block.enter_epoch(head.epoch)
-            blocks = record.blocks + sum(entry.blocks for entry in unmerged.values())
-            files = record.files + sum(entry.files for entry in unmerged.values())
-            real = self._blocks[head.epoch, key], self._files[head.epoch, key]
-            if (blocks, files) != real:
-                self._found(record.block.number, f"blocks and files of {name_key(key)} say {blocks, files}, are {real}")
+            said = (
+                record.blocks + sum(entry.blocks for entry in unmerged.values()),
+                record.files + sum(entry.files for entry in unmerged.values()),
+            )
+            if said != (real := (blocks[key], files[key])):
+                self._found(record.block.number, f"blocks and files of {name_key(key)} say {said}, are {real}")
             elif (record.holders(), record.promised_blocks, record.promised_files) != (
                 sorted(unmerged),
                 sum(entry.promised_blocks for entry in unmerged.values()),
@@ -215,18 +159,76 @@ class QuotaCheck:
             ):
                 self._found(record.block.number, f"the quota of {name_key(key)} differs from the tallies of the slots")
 
-    async def recount(self) -> None:
-        """Counts all files in the new epoch. The bitmaps must be right and the journals clean."""
-        if not self._must_count:
-            return
-        check = self._check
-        filesystem = await mount(check.world, check.device.disk, None, slot=0, repair=True)
-        await filesystem.start(None)
-        filesystem.recovery.give_up_work()
-        await filesystem.go_live()
-        try:
-            await filesystem.switch_quotas(on=True)
-        except OSError as error:
-            advice = "mount it, and run `corral gfs quota on`"
-            check.found("quota", check.system[b"quota"][1], f"the count has failed: {error.strerror}; {advice}")
-        await filesystem.destroy()
+    # --- repairing ---------------------------------------------------------------------------------------------------
+
+    async def _count(self) -> dict[int, tuple[int, int]]:
+        """Charges every inode for its blocks. Returns the block and the formal number of each quota's directory."""
+        survey, epoch = self._survey, self._head.epoch
+        tops = await self._assign() if self._head.last_directory else {}
+        survey.charges.clear()
+        for index in range(len(survey.claims.groups)):
+            survey.progress("quotas", index, len(survey.claims.groups))
+            for number in survey.entered(index):
+                fields = await survey.blocks.head(number)
+                if fields["flags"] & fmt.SYSTEM:
+                    continue
+                charge = {"quota_epoch": epoch, "quota_blocks": fields["blocks"]}
+                if (fields["nlink"] or fields["quota_epoch"] == epoch) and fields | charge != fields:
+                    await survey.blocks.edit(number, charge)
+                    fields |= charge
+                survey.count(tuple(fields.values()))
+        return tops
+
+    async def _assign(self) -> dict[int, tuple[int, int]]:
+        """Gives each inode the directory quota of its parent. A file with several names keeps the one that it has."""
+        survey = self._survey
+        recorded = {(each.top, each.top_formal): key & ID_MASK for key, each in self._records.items() if each.top}
+        tops: dict[int, tuple[int, int]] = {}
+        waiting = [(survey.superblock.root, 0)]
+        while waiting:
+            number, quota = waiting.pop()
+            parts = await survey.reader.parts(number)
+            inode = parts.inode
+            own = inode.quota_directory if inode.flags & fmt.QUOTA_TOP else 0
+            if not own and not inode.quota_epoch:  # Its dinode is new.
+                own = recorded.get((number, inode.formal), 0)
+            flags = inode.flags & ~fmt.QUOTA_TOP
+            if own and own not in tops:
+                quota, flags, tops[own] = own, flags | fmt.QUOTA_TOP, (number, inode.formal)
+            await survey.blocks.edit(number, {"quota_directory": quota, "flags": flags})
+            for entry in (name_at(parts.names, at) for at in by_block(parts.names)):
+                if entry.type == IS_DIRECTORY:
+                    waiting.append((entry.number, quota))
+                elif (await survey.blocks.head(entry.number))["nlink"] == 1:
+                    await survey.blocks.edit(entry.number, {"quota_directory": quota})
+        return tops
+
+    async def _write(self, space: Space, tops: dict[int, tuple[int, int]]) -> None:
+        survey, head, names = self._survey, self._head, self._system.names
+        blocks, files = self._use() if head.state == ON else (Counter(), Counter())
+        for number in self._blocks:
+            space.release(number)
+        limited = {key for key, each in self._records.items() if each.limit_blocks or each.limit_files}
+        keys = {*files, *(key for key in limited if key >> 32 != DIRECTORY or head.state != ON)}
+        if head.state == ON:
+            head.walk, head.walk_directory = NO_WALK, 0
+        head.buckets[:] = [0] * BUCKETS
+        chains: dict[int, list[QuotaBlock]] = {}
+        for key in sorted(keys):
+            chain = chains.setdefault(bucket_of(key), [])
+            if not chain or len(chain[-1].records) == RECORDS_MAX:
+                chain.append(QuotaBlock(await space.block(), head.inode.glock, bucket_of(key), head.epoch))
+                chain[-1].next, head.buckets[bucket_of(key)] = head.buckets[bucket_of(key)], chain[-1].number
+            record = chain[-1].records[key] = Record(key, chain[-1])
+            if (old := self._records.get(key)) is not None:
+                record.limit_blocks, record.limit_files = old.limit_blocks, old.limit_files
+                record.top, record.top_formal = (old.top, old.top_formal) if head.state != ON else (0, 0)
+            record.blocks, record.files = blocks[key], files[key]
+            if key == key_of(DIRECTORY, key & ID_MASK) and key & ID_MASK in tops:
+                record.top, record.top_formal = tops[key & ID_MASK]
+        for block in (block for chain in chains.values() for block in chain):
+            survey.blocks.write(block)
+        head.store()
+        await survey.blocks.edit(names[b"quota"][1], {"size": fmt.PAYLOAD}, bytes(head.payload))
+        for slot in range(survey.superblock.journals):
+            await survey.blocks.edit(names[b"quota_change%d" % slot][1], {}, b"")

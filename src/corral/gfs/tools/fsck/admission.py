@@ -1,0 +1,100 @@
+"""Decides which of the dinodes that a scan has found may come back.
+
+A scan also finds removed files, the files of a former filesystem, and blocks of a guest that look like metadata. A
+dinode is *vouched for* if a sound bitmap records it. Any other one is *doubtful*, and is left out if a reachable file
+has one of its blocks, because that shows that it was removed or forged.
+"""
+
+from typing import Any, Final, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extentnode import NUMBER, SHARE, Extent
+from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
+from corral.gfs.disk.inode import S_IFDIR, S_IFMT
+from corral.gfs.tools.fsck.claims import Claims, Range, merged
+from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.scan import Found
+from corral.gfs.tools.fsck.survey import Survey
+
+VOUCHED: Final = DINODE_STATE
+DOUBTFUL: Final = USED
+
+
+def taken_pieces(survey: Survey, extent: Extent) -> list[Range]:
+    """Returns the blocks of an extent that something else has. A shared extent may have shared blocks."""
+    number, count = extent[1] & NUMBER, extent[2]
+    pieces = survey.claims.divide(number, count) + ([] if extent[1] & SHARE else survey.shared.divide(number, count))
+    return merged([(first, end) for first, end, is_claimed in pieces if is_claimed])
+
+
+@final
+class Admission:
+    """`parents` has the admitted directories, each with the parent that it names."""
+
+    def __init__(self, survey: Survey, groups: Groups) -> None:
+        self._survey: Final = survey
+        self._groups: Final = groups
+        self._trust: Final = Claims(survey.claims.groups)
+        self.parents: Final[dict[int, int]] = {}
+
+    def trust(self, number: int) -> int:
+        """Returns VOUCHED, DOUBTFUL, or FREE for a block that is not admitted."""
+        return self._trust.state(number) if self._trust.covers(number) else FREE
+
+    def has(self, number: int) -> bool:
+        return self.trust(number) != FREE
+
+    def add(self, number: int, trust: int) -> None:
+        self._trust.mark(number, 1, trust)
+
+    async def examine(self, found: Found) -> None:
+        survey = self._survey
+        contested: list[tuple[int, dict[str, Any], list[Range]]] = []
+        for done, number in enumerate(found.dinodes):
+            if not done % 4096:
+                survey.progress("found inodes", done, len(found.dinodes))
+            try:
+                block = await survey.blocks.read(number, fmt.DINODE)
+                head, is_marked = fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE), bool(fmt.fsid_of(block))
+                trust = self._judge(head, await self._groups.state(number), is_marked=is_marked)
+                items = (await survey.reader.parts(number)).tree.items if trust == DOUBTFUL else []
+            except BlockDamaged:
+                continue
+            taken = [piece for item in items for piece in taken_pieces(survey, item)]
+            if trust != FREE and not taken:
+                self._admit(number, head, trust)
+            elif taken and is_marked:
+                contested.append((number, head, taken))
+        await self._admit_newer(contested)
+
+    def _judge(self, head: dict[str, Any], recorded: int | None, *, is_marked: bool) -> int:
+        are_trusted = self._groups.are_trusted
+        if head["flags"] & fmt.SYSTEM:
+            return FREE
+        if recorded in (DINODE_STATE, UNLINKED):
+            return VOUCHED if head["nlink"] or (are_trusted and recorded == DINODE_STATE) else FREE
+        is_former = not is_marked and head["btime_ns"] < self._survey.superblock.created_ns
+        return FREE if are_trusted or is_former or not head["nlink"] else DOUBTFUL
+
+    def _admit(self, number: int, head: dict[str, Any], trust: int) -> None:
+        self.add(number, trust)
+        if head["mode"] & S_IFMT == S_IFDIR:
+            self.parents[number] = head["parent"]
+
+    async def _admit_newer(self, contested: list[tuple[int, dict[str, Any], list[Range]]]) -> None:
+        """Admits the dinodes that have changed after all files with their blocks, since these files may be outdated. A
+        guest cannot forge such a dinode, because it does not know the fsid."""
+        if not contested:
+            return
+        changed: list[tuple[int, int, int]] = []
+        async for parts, extents in claimants(self._survey, merged([each for item in contested for each in item[2]])):
+            changed += [(at & NUMBER, (at & NUMBER) + count, parts.inode.ctime_ns) for _, at, count in extents]
+        newest = Claims(self._survey.claims.groups)
+        changed.sort(key=lambda each: each[2])
+        for number, head, taken in sorted(contested, key=lambda each: -each[1]["ctime_ns"]):
+            while changed and changed[-1][2] >= head["ctime_ns"]:
+                first, end, _ = changed.pop()
+                newest.mark(first, end - first, USED)
+            if all(newest.is_free(first, end - first) for first, end in taken):
+                self._admit(number, head, DOUBTFUL)

@@ -1,0 +1,391 @@
+"""Gives what the scan has found a place in the tree: under its own name where that has survived, otherwise in
+lost+found. Directories come first, because they have the names of the others.
+
+  GFS-106  A file whose dinode, lowest extent nodes and data are intact comes back, under its name if that is intact.
+"""
+
+from contextlib import suppress
+from typing import Final, NamedTuple, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Leaf
+from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
+from corral.gfs.disk.inode import S_IFREG
+from corral.gfs.locking.glock import INODE, Glock
+from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission, taken_pieces
+from corral.gfs.tools.fsck.blocks import number_of, owner_of
+from corral.gfs.tools.fsck.extents import FoundExtents
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
+from corral.gfs.tools.fsck.replay import Journals
+from corral.gfs.tools.fsck.scan import Found
+from corral.gfs.tools.fsck.survey import Missing, Survey
+from corral.gfs.tools.fsck.walk import Parent, Walk
+from corral.gfs.tools.mkfs import ROOT_MODE
+
+SET_ID: Final = 0o6000
+
+
+class FoundName(NamedTuple):
+    """An entry in the leaf in `block`, or in an old image of it. `is_proven`: a guest cannot have forged it."""
+
+    entry: Name
+    block: int
+    is_proven: bool
+    is_old: bool
+
+
+def _row(entries: list[FoundName]) -> bytearray:
+    return bytearray(b"".join(each.entry.pack() for each in entries))
+
+
+async def enter_unlinked(survey: Survey, groups: Groups, walk: Walk) -> None:
+    """Claims the removed files that are still open, which the next mount frees. A damaged one is freed at once."""
+    for number in groups.unlinked:
+        with suppress(BlockDamaged):
+            if survey.is_unclaimed(number):
+                parts = await survey.reader.parts(number)
+                is_sound = not parts.is_torn and parts.attributes_lost is None and not parts.entries
+                if is_sound and not parts.inode.nlink and not any(taken_pieces(survey, i) for i in parts.tree.items):
+                    await walk.enter_parts(parts, UNLINKED)
+
+
+@final
+class Adoption:
+    """`orphans` gets the entries for lost+found. `root_formal` is the formal number for a new root directory."""
+
+    def __init__(
+        self, survey: Survey, groups: Groups, walk: Walk, journals: Journals, found: Found, root_formal: int
+    ) -> None:
+        self._survey: Final = survey
+        self._groups: Final = groups
+        self._walk: Final = walk
+        self._journals: Final = journals
+        self._found: Final = found
+        self._root_formal: Final = root_formal
+        self._admission: Final = Admission(survey, groups)
+        self._extents: Final = FoundExtents(survey, groups, journals, found)
+        self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
+        self._outdated: Final[set[int]] = set()  # These directories have a new or an old dinode.
+        self._searched: Final[set[int]] = set()  # The found leaves of these directories have been used.
+        self._unproven: Final[dict[int, list[FoundName]]] = {}
+        self._reported: Final[set[int]] = set()  # These dinodes are lost, and a finding has that.
+        self.orphans: Final = bytearray()
+
+    async def run(self) -> None:
+        await self._admission.examine(self._found)
+        await self._directories()
+        for parent, entry in self._walk.old_names:
+            await self._walk.visit(parent, bytearray(entry.pack()))
+        await self._restore_directories([])
+        for trust in (VOUCHED, DOUBTFUL):
+            await self._orphan_files(trust)
+            await self._restore_files()
+        await self._nameless_losses()
+        for number in self._found.dinodes:
+            if self._admission.trust(number) == DOUBTFUL and self._survey.is_entered(number):
+                await self._disarm(number, only_unmarked=True)
+
+    # --- directories -------------------------------------------------------------------------------------------------
+
+    async def _directories(self) -> None:
+        survey, leaves, parents = self._survey, self._found.leaves, self._admission.parents
+        self._walk.walked = []
+        await self._restore_directories([*leaves, *self._walk.assembled])
+        for is_late in (False, True):  # A directory may lie below one of which only the leaves are left.
+            for number in parents:
+                while self._admission.has(number) and not survey.is_entered(number):
+                    top = self._top(number)
+                    if parents[top] in leaves and not is_late:
+                        break
+                    if parents[top] not in leaves or not await self._gather(parents[top]):
+                        await self._orphan(top)
+                        await self._restore_directories([])
+        for owner in [*leaves]:
+            await self._gather(owner)
+        while self._unproven:
+            await self._new_directory(*self._unproven.popitem())
+
+    def _top(self, number: int) -> int:
+        """Returns the highest found directory above this one."""
+        parents, seen = self._admission.parents, {number}
+        while (above := parents[number]) not in seen and self._admission.has(above) and above in parents:
+            if self._survey.is_entered(above):
+                break
+            seen.add(number := above)
+        return number
+
+    async def _restore_directories(self, owners: list[int]) -> None:
+        """Walks what waits, and completes the directories on the way. `owners` may have been entered before."""
+        survey, walk = self._survey, self._walk
+        assert walk.walked is not None
+        while True:
+            await walk.run()
+            owners += walk.walked
+            walk.walked.clear()
+            if survey.missing:
+                missing = survey.missing.pop()
+                if missing.entry.type == DIRECTORY:
+                    await self._restore_directory(missing)
+                else:
+                    self._files.append(missing)
+            elif owners:
+                owner = owners.pop()
+                if owner in self._found.leaves or owner in walk.assembled or owner in self._outdated:
+                    await self._merge(owner)
+            else:
+                return
+
+    async def _old_dinode(self, entry: Name) -> bytes | None:
+        """Returns the newest image of the dinode of an entry in any journal, unless it shows a removed file."""
+        images = await self._journals.old(fmt.DINODE, entry.number)
+        image = next((each for each in images if owner_of(each) == entry.formal), None)
+        if image is None:
+            return None
+        head = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
+        return image if head["nlink"] and head["mode"] >> 12 == entry.type and not head["flags"] & fmt.SYSTEM else None
+
+    async def _is_vacant(self, number: int) -> bool:
+        """Returns whether a lost dinode can be made anew in its block. A trusted bitmap may show its removal."""
+        if not self._survey.is_unclaimed(number) or self._admission.has(number):
+            return False
+        return not self._groups.are_trusted or await self._groups.state(number) == DINODE_STATE
+
+    async def _restore_directory(self, missing: Missing) -> None:
+        survey, walk, entry = self._survey, self._walk, missing.entry
+        number, is_root = entry.number, not missing.directory
+        if is_root:
+            entry = Name(b"", self._root_formal or survey.new_formal(), number, DIRECTORY)
+            survey.findings.add("root", number, f"the root directory is built anew: {missing.error}")
+        elif walk.is_taken(missing.directory, entry) or not await self._is_vacant(number):
+            await self._give_up(missing)
+            return
+        above = Parent(number, entry.formal) if is_root else await self._parent(missing.directory)
+        is_old = await self._propose(number, await self._old_dinode(entry))
+        if not is_old:
+            if not is_root and not await self._entries(number):
+                await self._give_up(missing)
+                return
+            fields = directory_fields(entry.formal, ROOT_MODE if is_root else 0o700, above.number, above.formal)
+            survey.blocks.propose(number, survey.blocks.new_dinode(number, fields))
+            survey.rebuilt[number] = f"its inode is lost, and with it its owner and permissions: {missing.error}"
+        await walk.enter(await survey.reader.inode(number), self._admission.has, is_old=is_old)
+        self._outdated.add(number)
+        await walk.set_parent(number, above)
+        if not is_root:
+            await walk.keep(missing.directory, entry, DIRECTORY)
+
+    async def _propose(self, number: int, image: bytes | None) -> bool:
+        """Lets an old image stand in for a dinode, if it can be used."""
+        blocks = self._survey.blocks
+        if image is None:
+            return False
+        blocks.propose(number, image)
+        with suppress(BlockDamaged):
+            await self._survey.reader.parts(number)
+            return True
+        del blocks.pending[number]
+        return False
+
+    async def _parent(self, number: int) -> Parent:
+        return Parent(number, (await self._survey.blocks.head(number))["formal"], self._admission.has)
+
+    async def _entries(self, directory: int) -> list[FoundName]:
+        """Returns the entries in the found leaves of a directory that name something which lacks a name."""
+        survey = self._survey
+        leaves: list[tuple[bytes, bool]] = []
+        for number in self._found.leaves.get(directory, ()):
+            with suppress(BlockDamaged):
+                leaves.append((bytes(await survey.blocks.read(number, fmt.LEAF, directory)), False))
+        if directory in self._walk.assembled or directory in self._outdated:
+            leaves += [(image, True) for image in await self._journals.old(fmt.LEAF, directory)]
+        entries: list[FoundName] = []
+        for block, is_old in leaves:
+            leaf = Leaf(number_of(block), Glock(INODE, directory), directory, 0)
+            with suppress(BlockDamaged):
+                leaf.load(bytearray(block))
+                is_proven = is_old or bool(fmt.fsid_of(block))
+                names = [Name(each.name, *each[2:]) for each in leaf.area.listing()]
+                entries += [FoundName(name, leaf.number, is_proven, is_old) for name in names]
+        wanted: list[FoundName] = []
+        for each in sorted(entries, key=lambda each: each.entry.number):
+            recorded = await self._groups.state(each.entry.number)
+            if await self._lacks_name(each.entry, recorded):
+                wanted.append(each._replace(is_proven=each.is_proven or recorded == DINODE_STATE))
+        return wanted
+
+    async def _lacks_name(self, entry: Name, recorded: int | None) -> bool:
+        survey, number = self._survey, entry.number
+        if survey.is_entered(number) and survey.links.get(number, 0) <= 0:
+            return False
+        try:
+            await survey.blocks.read(number, fmt.DINODE, entry.formal)
+        except BlockDamaged:
+            return recorded in (None, DINODE_STATE) and await self._is_vacant(number)
+        return survey.is_entered(number) or self._admission.has(number)
+
+    async def _merge(self, directory: int) -> None:
+        """Adds the names in found leaves to a directory that is entered."""
+        survey, walk = self._survey, self._walk
+        if directory in self._searched or directory in survey.reserved or not survey.is_entered(directory):
+            return
+        if survey.claims.state(directory) != DINODE_STATE or not (await survey.reader.inode(directory)).is_directory:
+            return
+        entries = await self._entries(directory)
+        self._searched.add(directory)
+        self._found.leaves.pop(directory, None)
+        unproven = [each for each in entries if not each.is_proven]
+        if unproven:
+            self._unproven[directory] = unproven
+        if len(unproven) < len(entries):
+            await survey.names_of(directory)
+            for missing in self._files if directory not in walk.assembled else ():
+                if missing.directory == directory:  # Its name is not taken until its file is restored.
+                    await walk.remove(directory, missing.entry, "")
+            walk.assembled.add(directory)
+            parent = await self._parent(directory)
+            for is_old in (False, True):
+                row = _row([each for each in entries if each.is_proven and each.is_old == is_old])
+                await walk.visit(parent._replace(is_old=is_old), row)
+
+    async def _gather(self, owner: int) -> bool:
+        """Makes a directory for the found leaves of one that has neither a dinode nor a name."""
+        entries = await self._entries(owner)
+        self._found.leaves.pop(owner, None)
+        return await self._new_directory(owner, entries)
+
+    async def _new_directory(self, owner: int, entries: list[FoundName]) -> bool:
+        survey, walk, admission = self._survey, self._walk, self._admission
+        if not any(admission.has(entry.number) and not survey.is_entered(entry.number) for entry, *_ in entries):
+            return False
+        places = (owner, *(each.block for each in entries))
+        number = next((each for each in places if survey.is_unclaimed(each) and not admission.has(each)), 0)
+        if not number:
+            return False
+        fields = directory_fields(survey.new_formal(), 0o700, number, 0)
+        survey.blocks.propose(number, survey.blocks.new_dinode(number, fields))
+        survey.rebuilt[number] = f"it has the names that were found of the directory in block {owner}"
+        self._searched.add(number)
+        await self._orphan(number)
+        await walk.run()
+        await survey.names_of(number)
+        walk.assembled.add(number)
+        await walk.visit(await self._parent(number), _row(entries))
+        await self._restore_directories([])
+        return True
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    async def _orphan(self, number: int) -> bool:
+        """Enters an inode with a name in lost+found. Returns False if it cannot be read after all."""
+        survey, walk = self._survey, self._walk
+        window = await survey.blocks.load_window(number)
+        head = fmt.DINODE_HEAD.unpack_from(window, number % CLUSTER * BLOCK + fmt.HEADER_SIZE)
+        formal, mode, flags = head[0], head[1], head[12]
+        if not survey.claims.is_free(number) or not walk.enter_plain(window, number, formal, mode >> 12):
+            try:
+                inode = await survey.reader.inode(number)
+                await walk.enter(inode, self._admission.has)
+            except BlockDamaged as error:
+                survey.findings.add("inode", number, f"inode {number} has no name, and cannot be read: {error}")
+                self._admission.add(number, FREE)
+                self._reported.add(number)
+                return False
+            formal, mode, flags = inode.formal, inode.mode, inode.flags
+        self.orphans.extend(Name(b"#%d" % number, formal, number, mode >> 12 & 15).pack())
+        if mode & SET_ID or flags & fmt.CAPABLE:
+            await self._disarm(number, only_unmarked=False)
+        return True
+
+    async def _disarm(self, number: int, *, only_unmarked: bool) -> None:
+        """Removes the privileges of a file that may have been removed or forged."""
+        blocks = self._survey.blocks
+        block = await blocks.read(number, fmt.DINODE)
+        head = fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE)
+        if head["mode"] >> 12 != DIRECTORY and not (only_unmarked and fmt.fsid_of(block)):
+            await blocks.edit(number, {"mode": head["mode"] & ~SET_ID, "flags": head["flags"] & ~fmt.CAPABLE})
+
+    async def _orphan_files(self, trust: int) -> None:
+        admission = self._admission
+        for number in self._found.dinodes:
+            if admission.trust(number) == trust and not self._survey.is_entered(number):
+                await self._orphan(number)
+
+    async def _restore_files(self) -> None:
+        await self._extents.complete_torn()
+        while self._files:
+            await self._restore_file(self._files.pop())
+            await self._extents.complete_torn()
+
+    async def _restore_file(self, missing: Missing) -> None:
+        survey, walk, entry = self._survey, self._walk, missing.entry
+        number = entry.number
+        if walk.is_taken(missing.directory, entry):
+            return
+        if survey.is_entered(number) and await self._is_restored(entry):
+            await walk.visit(Parent(missing.directory, 0), bytearray(entry.pack()))
+        elif await self._is_vacant(number) and await self._restore(entry, missing.error):
+            await walk.keep(missing.directory, entry, entry.type)
+        else:
+            await self._give_up(missing)
+
+    async def _is_restored(self, entry: Name) -> bool:
+        """Returns whether another name of the file has brought it back."""
+        head = await self._survey.blocks.head(entry.number)
+        return bool(head["formal"] == entry.formal and head["mode"] >> 12 == entry.type)
+
+    async def _restore(self, entry: Name, error: BlockDamaged) -> bool:
+        """Enters a file whose dinode is lost, from its extent nodes or from an old image."""
+        survey, number = self._survey, entry.number
+        image = await self._old_dinode(entry)
+        extents = await self._extents.of_lost(number) if entry.type == REGULAR else []
+        if extents:
+            fields = {"formal": entry.formal, "mode": S_IFREG | 0o600, "flags": 0, "size": 0}
+            if image is not None:
+                old = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
+                fields |= {name: old[name] for name in ("uid", "gid", "size")} | {"mode": old["mode"] & ~0o6077}
+            fields["size"] = self._extents.size_of(extents, fields["size"])
+            survey.blocks.propose(number, survey.blocks.new_dinode(number, fields))
+            survey.rebuilt[number] = (
+                f"it is rebuilt from its extent nodes; check its content, size, owner and permissions: {error}"
+            )
+            await self._walk.enter_parts(await survey.reader.parts(number))
+            self._extents.give(number, extents, (0, 0))
+            return True
+        if not await self._propose(number, image):
+            return False
+        parts = await survey.reader.parts(number)
+        self._extents.clip(parts)
+        await self._walk.enter_parts(parts)
+        return True
+
+    async def _give_up(self, missing: Missing) -> None:
+        survey, entry = self._survey, missing.entry
+        if not self._walk.is_taken(missing.directory, entry):
+            await self._walk.remove(missing.directory, entry, "")
+        is_removed = await self._groups.state(entry.number) == FREE
+        if missing.is_found and (is_removed or not survey.is_unclaimed(entry.number)):
+            return
+        self._reported.add(entry.number)
+        what = "directory" if entry.type == DIRECTORY else "file"
+        message = f"this {what} is lost{', or had been removed' * is_removed}: {missing.error}"
+        survey.findings.add("inode", entry.number, message, missing.directory, entry.name)
+
+    async def _nameless_losses(self) -> None:
+        """Restores or reports the files that have lost both their dinodes and their names."""
+        survey, groups = self._survey, self._groups
+        numbers = set(self._found.nodes)
+        for index in groups.differing() if groups.are_trusted else ():
+            numbers.update(filter(survey.is_unclaimed, await groups.recorded_dinodes(index)))
+        for number in sorted(numbers - self._reported):
+            if await groups.state(number) not in (None, DINODE_STATE) or not await self._is_vacant(number):
+                continue
+            error = BlockDamaged(number, "is no sound dinode")
+            with suppress(BlockDamaged):
+                if (await survey.blocks.head(number))["flags"] & fmt.SYSTEM:
+                    continue
+            entry = Name(b"#%d" % number, survey.new_formal(), number, REGULAR)
+            if await self._restore(entry, error):
+                self.orphans.extend(entry.pack())
+            elif groups.are_trusted and number not in survey.system_places:
+                survey.findings.add("inode", number, f"inode {number} is lost, and so is its name")

@@ -1,0 +1,231 @@
+"""Reads metadata blocks for fsck, and writes them to the overlay of the repair.
+
+A block that is not the expected one may have a *substitute*: the same block with one bit corrected, or its image in a
+damaged journal. A substitute is written only when its block is claimed as metadata, because it may be a file's data.
+"""
+
+from functools import cache
+from struct import Struct
+from typing import Any, Final, final
+
+import google_crc32c
+
+from corral.base.world import World
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK, CLUSTER, BlockDamaged
+from corral.gfs.disk.meta import Meta, Read
+from corral.gfs.disk.overlay import Overlay
+from corral.gfs.disk.superblock import Superblock
+
+WINDOWS: Final = 32  # clusters of dinodes that stay in memory: 8 MiB
+
+_WORD: Final = Struct("<Q")
+_HEADER: Final = Struct("<IIQ")  # checksum, fsid and number, from offset 8
+_DINODE: Final = fmt.HEADER.pack(fmt.MAGIC, fmt.DINODE, 0, 0, 0)[:12]
+_DINODE_CRC: Final[int] = google_crc32c.value(_DINODE)
+_DINODE_START: Final = _DINODE[:8]
+# These kinds have their owner at this offset. For a dinode and a family, that is the formal number.
+_OWNER_AT: Final = {
+    fmt.DINODE: 32, fmt.FAMILY: 32, fmt.XATTR: 32, fmt.EXTENT_NODE: 40, fmt.COUNT_NODE: 40, fmt.TABLE: 40, fmt.LEAF: 48,
+}  # fmt: skip
+
+
+def kind_of(block: bytes) -> int:
+    return int(fmt.HEADER.unpack_from(block)[1])
+
+
+def number_of(block: bytes) -> int:
+    return int(fmt.HEADER.unpack_from(block)[3])
+
+
+def generation_of(block: bytes) -> int:
+    return int(fmt.HEADER.unpack_from(block)[4])
+
+
+def owner_of(block: bytes) -> int:
+    at = _OWNER_AT.get(kind_of(block))
+    return 0 if at is None else int(_WORD.unpack_from(block, at)[0])
+
+
+@cache
+def _flips() -> dict[int, int]:
+    """Returns the position of each bit by the difference between the checksums that its flip causes."""
+    flips: dict[int, int] = {}
+    block, plain = bytearray(BLOCK), google_crc32c.value(fmt.ZERO_BLOCK)
+    for bit in range(8 * BLOCK):
+        block[bit >> 3] = 1 << (bit & 7)
+        flips[1 << bit - 64 if 64 <= bit < 96 else google_crc32c.value(bytes(block)) ^ plain] = bit
+        block[bit >> 3] = 0
+    return flips
+
+
+def corrected(block: bytes) -> bytes | None:
+    """Returns a block if it is sound, or if one flipped bit explains its checksum. CRC-32C never takes two flipped bits
+    of a block for one."""
+    if (int(fmt.HEADER.unpack_from(block)[0]) ^ fmt.MAGIC).bit_count() > 1:
+        return None
+    difference = google_crc32c.value(block[:8] + bytes(4) + block[12:]) ^ fmt.checksum_of(block)
+    if difference:
+        bit = _flips().get(difference)
+        if bit is None:
+            return None
+        flipped = bytearray(block)
+        flipped[bit >> 3] ^= 1 << (bit & 7)
+        block = bytes(flipped)
+    return block if fmt.verified(block) else None
+
+
+@final
+class Blocks:
+    """`pending` has the images of damaged journals that may be newer than their blocks, and `unreadable` the blocks
+    that the device cannot read."""
+
+    def __init__(
+        self, world: World, overlay: Overlay, superblock: Superblock, pending: dict[int, bytes], unreadable: set[int]
+    ) -> None:
+        self.device: Final = Device(world, overlay)
+        self.overlay: Final = overlay
+        self.fsid: Final = superblock.fsid
+        self.end: Final = superblock.blocks
+        self.pending: Final = pending
+        self.unreadable: Final = unreadable
+        self.proposed: Final[set[int]] = set()  # Their pending images replace whatever is in their places.
+        self.substitutes: Final[dict[int, bytes]] = {}
+        self._windows: Final[dict[int, bytes]] = {}
+
+    def is_ours(self, block: bytes) -> bool:
+        """Returns whether a block may be of this filesystem."""
+        fsid = fmt.fsid_of(block)
+        return fsid in (0, self.fsid)
+
+    def fits(self, block: bytes, number: int, kind: int, owner: int) -> bool:
+        """Returns whether a sound block is the expected one. The owner 0 stands for any."""
+        is_placed = number_of(block) == number and kind_of(block) == kind
+        return is_placed and self.is_ours(block) and (not owner or owner_of(block) == owner)
+
+    async def read(self, number: int, kind: int, owner: int = 0, placed: bytes | None = None) -> bytearray:
+        """Returns the block, or its substitute. `placed` is its content if that has been read. Raises BlockDamaged if
+        neither is of this kind and owner."""
+        if not fmt.SUPERBLOCK_AT < number < self.end:
+            raise BlockDamaged(number, "lies outside the filesystem")
+        if placed is None and kind == fmt.DINODE:
+            window = await self.load_window(number)
+            placed = window[number % CLUSTER * BLOCK : (number % CLUSTER + 1) * BLOCK]
+        elif placed is None:
+            placed = bytes(await self.device.read(number))
+        best = self._best(placed, number, kind, owner)
+        if best is None:
+            raise self._damage(placed, number, kind)
+        if best != placed:
+            self.substitutes[number] = best
+        elif self.substitutes:
+            self.substitutes.pop(number, None)
+        return bytearray(best)
+
+    def _best(self, placed: bytes, number: int, kind: int, owner: int) -> bytes | None:
+        best = corrected(placed)
+        if best is not None and (number_of(best) != number or not self.is_ours(best)):
+            best = None
+        image = self.pending.get(number)
+        if image is not None and self.fits(image, number, kind, owner):
+            is_proposed = number in self.proposed
+            if best is None or is_proposed or _is_newer(image, best):
+                return image
+        if best is None or not self.fits(best, number, kind, owner):
+            return None
+        return best
+
+    def reader(self, kind: int, owner: int) -> Read:
+        async def read(number: int) -> bytearray:
+            return await self.read(number, kind, owner)
+
+        return read
+
+    def _damage(self, block: bytes, number: int, kind: int) -> BlockDamaged:
+        if number in self.unreadable and block == fmt.ZERO_BLOCK:
+            return BlockDamaged(number, "cannot be read from the device")
+        try:
+            fmt.check(block, kind, number)
+        except BlockDamaged as error:
+            return error
+        return BlockDamaged(number, f"belongs to another {'file' if self.is_ours(block) else 'filesystem'}")
+
+    # --- dinodes, which are read with their neighbours ---------------------------------------------------------------
+
+    async def load_window(self, number: int) -> bytes:
+        """Returns the aligned run of blocks in which this one lies."""
+        index = number // CLUSTER
+        window = self._windows.pop(index, None)
+        if window is None:
+            first = index * CLUSTER
+            window = bytes(await self.device.read(first, min(CLUSTER, self.end - first)))
+            if len(self._windows) >= WINDOWS:
+                del self._windows[next(iter(self._windows))]
+        self._windows[index] = window
+        return window
+
+    def is_plain_dinode(self, window: bytes, number: int) -> bool:
+        """Returns whether a block of a window is a sound dinode that needs no substitute. Each file passes here."""
+        at = number % CLUSTER * BLOCK
+        if window[at : at + 8] != _DINODE_START or number in self.pending:
+            return False
+        header = _HEADER.unpack_from(window, at + 8)
+        if header[2] != number or (header[1] and header[1] != self.fsid):
+            return False
+        return bool(google_crc32c.extend(_DINODE_CRC, window[at + 12 : at + BLOCK]) == header[0])
+
+    async def head(self, number: int) -> dict[str, Any]:
+        """Returns the fields of a dinode by name. Raises BlockDamaged."""
+        return fmt.DINODE_HEAD.read(await self.read(number, fmt.DINODE), fmt.HEADER_SIZE)
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def propose(self, number: int, image: bytes) -> None:
+        """Offers a dinode for a block that is known to be vacant."""
+        self.pending[number] = image
+        self.proposed.add(number)
+
+    def put(self, number: int, block: bytes) -> None:
+        self.overlay.put(number, block)
+        self.pending.pop(number, None)
+        self.substitutes.pop(number, None)
+        window = self._windows.get(number // CLUSTER)
+        if window is not None:
+            at = number % CLUSTER * BLOCK
+            self._windows[number // CLUSTER] = window[:at] + block + window[at + BLOCK :]
+
+    def write(self, meta: Meta) -> None:
+        self.put(meta.number, meta.seal(self.fsid))
+
+    async def edit(self, number: int, fields: dict[str, int], payload: bytes | None = None) -> None:
+        """Changes fields of a sound dinode, and its payload if one is given."""
+        block = await self.read(number, fmt.DINODE)
+        before = bytes(block)
+        fmt.DINODE_HEAD.pack_into(
+            block, fmt.HEADER_SIZE, *(fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE) | fields).values()
+        )
+        if payload is not None:
+            block[fmt.PAYLOAD_AT :] = payload.ljust(fmt.PAYLOAD, b"\0")
+        if block != before:
+            self.put(number, fmt.seal(block, fmt.DINODE, number, (generation_of(before) + 1) % (1 << 63), self.fsid))
+
+    def new_dinode(self, number: int, fields: dict[str, int]) -> bytes:
+        """Returns an empty dinode that belongs to root, unless `fields` differ."""
+        values = dict.fromkeys(fmt.DINODE_HEAD.names(), 0) | {"nlink": 1, "blocks": 1, "flags": fmt.STUFFED}
+        values |= dict.fromkeys(["atime_ns", "mtime_ns", "ctime_ns", "btime_ns"], self.device.world.wall_ns())
+        block = bytearray(BLOCK)
+        fmt.DINODE_HEAD.pack_into(block, fmt.HEADER_SIZE, *(values | fields).values())
+        return fmt.seal(block, fmt.DINODE, number, 1, self.fsid)
+
+
+def _is_newer(image: bytes, placed: bytes) -> bool:
+    """Returns whether an image is known to be later than the sound block in its place."""
+    if kind_of(image) != kind_of(placed):
+        return False
+    if owner_of(image) == owner_of(placed):
+        return generation_of(image) > generation_of(placed)
+    if kind_of(image) != fmt.DINODE:
+        return False
+    changed = [fmt.DINODE_HEAD.read(each, fmt.HEADER_SIZE)["ctime_ns"] for each in (image, placed)]
+    return bool(changed[0] > changed[1])

@@ -1,0 +1,199 @@
+"""The resource groups as the disk records them. They are only evidence: a repair derives them from the claims.
+
+A large device has very many groups. So only a digest of each stays in memory, and its bitmap is read again if that
+differs from the claims.
+"""
+
+from hashlib import blake2b
+from typing import Final, NamedTuple, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, USED, BlockDamaged
+from corral.gfs.disk.rgrp import Rgrp, count_state
+from corral.gfs.locking.glock import RGRP, Glock
+from corral.gfs.tools.fsck.claims import ranges_in, select, spread
+from corral.gfs.tools.fsck.survey import Survey
+
+NAMED_MAX: Final = 20  # differing blocks that are named one by one for each group
+KEPT: Final = 16  # groups whose states stay in memory
+STEP: Final = 256  # headers that are read at a time
+
+
+class Totals(NamedTuple):
+    free: int
+    dinodes: int
+
+
+class _Summary(NamedTuple):
+    digest: bytes  # This is empty if all blocks are free.
+    free: int
+    dinodes: int
+
+
+def _summary(bits: bytes | bytearray, blocks: int, free: int, dinodes: int) -> _Summary:
+    return _Summary(b"" if free == blocks else blake2b(bits, digest_size=16).digest(), free, dinodes)
+
+
+@final
+class Groups:
+    """`unlinked` has the dinodes that wait for their last close. `are_trusted` is set by `judge`."""
+
+    def __init__(self, survey: Survey) -> None:
+        self._survey: Final = survey
+        self._entries: Final = survey.claims.groups
+        self.blocks: Final = sum(entry[2] for entry in self._entries)
+        self.damaged: Final[dict[int, BlockDamaged]] = {}
+        self.recorded = Totals(0, 0)
+        self.unlinked: Final[list[int]] = []
+        self.are_trusted = False
+        self.is_overwritten = False  # A header has been replaced by something that is no block of corral.
+        self._recorded: Final[dict[int, _Summary]] = {}
+        self._claimed: Final[dict[int, _Summary]] = {}
+        self._states: Final[dict[int, bytes]] = {}
+
+    async def load(self) -> None:
+        survey, entries = self._survey, self._entries
+        for first in range(0, len(entries), STEP):
+            survey.progress("resource groups", first, len(entries))
+            step = range(first, min(first + STEP, len(entries)))
+            headers = await survey.blocks.device.read_runs([(entries[index][0], 1) for index in step])
+            for index, header in zip(step, headers, strict=True):
+                await self._load(index, bytes(header))
+        summaries = self._recorded.values()
+        self.recorded = Totals(sum(each.free for each in summaries), sum(each.dinodes for each in summaries))
+
+    async def _load(self, index: int, header: bytes) -> None:
+        survey = self._survey
+        try:
+            rgrp = await self._read(index, header)
+        except BlockDamaged as error:
+            self.damaged[index] = error
+            survey.findings.add("resource group", error.number, str(error))
+            self.is_overwritten |= fmt.HEADER.unpack_from(header)[0] != fmt.MAGIC
+            return
+        for number in range(rgrp.number, rgrp.data0):
+            survey.confirm(number)
+        self._recorded[index] = _summary(rgrp.bits, rgrp.blocks, rgrp.free, rgrp.dinodes)
+        self.unlinked.extend(rgrp.unlinked_numbers())
+
+    def _empty(self, index: int) -> Rgrp:
+        number, data0, count = self._entries[index]
+        return Rgrp(number, data0, count, index, Glock(RGRP, number))
+
+    async def _read(self, index: int, placed: bytes | None = None) -> Rgrp:
+        blocks, rgrp = self._survey.blocks, self._empty(index)
+        header = await blocks.read(rgrp.number, fmt.RGRP, 0, placed)
+        further = rgrp.stored(header)
+        contents = await blocks.device.read_blocks(further)
+        pairs = zip(further, contents, strict=True)
+        rgrp.load(header, [await blocks.read(at, fmt.RGRP_BITMAP, 0, bytes(content)) for at, content in pairs])
+        return rgrp
+
+    async def states(self, index: int) -> bytes | None:
+        """Returns the recorded state of each block of a group, or None if the group is damaged."""
+        if index in self.damaged:
+            return None
+        states = self._states.pop(index, None)
+        if states is None:
+            count = self._entries[index][2]
+            states = spread((await self._read(index)).bits, count) if self._recorded[index].digest else bytes(count)
+            if len(self._states) >= KEPT:
+                del self._states[next(iter(self._states))]
+        self._states[index] = states
+        return states
+
+    async def recorded_dinodes(self, index: int) -> list[int]:
+        try:
+            return (await self._read(index)).numbers_in(DINODE_STATE)
+        except BlockDamaged:
+            return []
+
+    async def state(self, number: int) -> int | None:
+        """Returns the recorded state of a data block, or None if that is not known."""
+        claims = self._survey.claims
+        if not claims.covers(number):
+            return FREE
+        index = claims.index_of(number)
+        states = await self.states(index)
+        return None if states is None else states[number - self._entries[index][1]]
+
+    # --- comparing ---------------------------------------------------------------------------------------------------
+
+    def _bits(self, index: int) -> bytearray:
+        """Returns the claims on a group, with the shared blocks."""
+        claims, shared = self._survey.claims, self._survey.shared
+        bits = claims.bits(index)
+        if not shared.has(index):
+            return bytearray(bits)
+        both = int.from_bytes(bits, "little") | int.from_bytes(shared.bits(index), "little")
+        return bytearray(both.to_bytes(len(bits), "little"))
+
+    def claimed(self) -> Totals:
+        claims, shared = self._survey.claims, self._survey.shared
+        for index in sorted(claims.touched | shared.touched):
+            bits = self._bits(index)
+            counts = count_state(bits, FREE), count_state(bits, DINODE_STATE)
+            self._claimed[index] = _summary(bits, self._entries[index][2], *counts)
+        claims.touched.clear()
+        shared.touched.clear()
+        used = sum(self._entries[index][2] - each.free for index, each in self._claimed.items())
+        return Totals(self.blocks - used, sum(each.dinodes for each in self._claimed.values()))
+
+    def differing(self) -> list[int]:
+        """Returns the sound groups whose bitmaps differ from the claims."""
+        self.claimed()
+        unclaimed = _Summary(b"", 0, 0)
+        return [
+            index for index, each in self._recorded.items() if each.digest != self._claimed.get(index, unclaimed).digest
+        ]
+
+    async def judge(self, counted: Totals | None) -> bool:
+        """Decides whether the bitmaps can be trusted, and returns whether anything may be left to find. `counted` is
+        what the statfs files have, which a lost write of a bitmap does not change."""
+        survey = self._survey
+        is_whole = not (survey.is_suspect or survey.missing or survey.blocks.pending or self.differing())
+        if is_whole and self.claimed() == counted:
+            return False
+        if is_whole and not self.damaged and (counted is None or counted.dinodes <= self.recorded.dinodes):
+            return False
+        self.are_trusted = not self.damaged and self.recorded == counted and await self._cover_claims()
+        return True
+
+    async def _cover_claims(self) -> bool:
+        for index in self.differing():
+            claimed = spread(self._bits(index), self._entries[index][2])
+            if select(claimed, (USED, UNLINKED, DINODE_STATE)) & select(await self.states(index) or b"", (FREE,)):
+                return False
+        return True
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    async def rewrite(self) -> list[int]:
+        """Writes the groups that are damaged or differ from the claims. Returns their blocks."""
+        written: list[int] = []
+        for index in sorted([*self.differing(), *self.damaged]):
+            bits = self._bits(index)
+            if index in self.damaged:
+                rgrp = self._empty(index)
+                rgrp.make_empty()
+            else:
+                rgrp = await self._read(index)
+                self._report(rgrp, bits)
+            rgrp.correct(bits)
+            for meta in rgrp.changes():
+                meta.generation %= 1 << 63
+                self._survey.blocks.write(meta)
+                written.append(meta.number)
+        return written
+
+    def _report(self, rgrp: Rgrp, bits: bytearray) -> None:
+        findings = self._survey.findings
+        recorded, claimed = spread(rgrp.bits, rgrp.blocks), spread(bits, rgrp.blocks)
+        ranges = ranges_in(int.from_bytes(recorded, "little") ^ int.from_bytes(claimed, "little"), 0)
+        for first, end in ranges[:NAMED_MAX]:
+            message = f"is recorded as {STATE_NAMES[recorded[first]]}, is {STATE_NAMES[claimed[first]]}"
+            more = f"; the next {end - first - 1} blocks are wrong too" * (end > first + 1)
+            findings.add("bitmap", rgrp.data0 + first, message + more)
+        if len(ranges) > NAMED_MAX:
+            rest = sum(end - first for first, end in ranges[NAMED_MAX:])
+            findings.add("bitmap", rgrp.number, f"and {rest} more in this group")

@@ -1,0 +1,197 @@
+"""The stage locate: finds the superblock, and the geometry that follows from it.
+
+Its places are tried in the order of their cost: the superblock and the copies that it names, the last block of the
+device, the first block of each resource group that mkfs can have made, and then every block.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from corral.base.text import printable
+from corral.base.time import SECOND
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK, CLUSTER, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.grown import Entry
+from corral.gfs.disk.superblock import MountRefused, Superblock, is_left_over, parse
+from corral.gfs.disk.system import JOURNALS_MAX
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck.blocks import corrected
+from corral.gfs.tools.fsck.findings import Progress
+from corral.gfs.tools.fsck.scan import PIECE, metadata_in
+
+PROBES: Final = 256  # places that are read at a time
+
+IsEmpty = Callable[[int, int], bool]  # returns whether the blocks [first, end) are known to be zeros
+
+
+class Located(NamedTuple):
+    """`problem` is what is wrong with block 16, if anything. `is_overwritten`: another program has written there."""
+
+    superblock: Superblock
+    problem: str
+    is_overwritten: bool
+
+
+def groups_in(superblock: Superblock) -> list[Entry]:
+    made = mkfs.groups_of(superblock)
+    return [*map(made.entry, range(len(made))), *superblock.grown]
+
+
+def _check_geometry(superblock: Superblock, number: int) -> None:
+    """Raises BlockDamaged unless the fields that follow from each other agree."""
+    bitmaps, size = 1 + superblock.bitmap_blocks, superblock.rgrp_blocks
+    if not 4 * CLUSTER <= size <= bitmaps * fmt.RGRP_BLOCKS_MAX or (bitmaps > 1 and size % (bitmaps * CLUSTER)):
+        raise BlockDamaged(number, "has an impossible size of the resource groups")
+    groups = mkfs.groups_of(superblock)
+    if superblock.blocks_at_mkfs < 4 * mkfs.RGRP_MIN or not 0 < len(groups) == superblock.rgrps:
+        raise BlockDamaged(number, "has an impossible number of resource groups")
+    places = (superblock.blocks - 1, groups.entry(len(groups) // 2)[1])
+    if (superblock.copy_1, superblock.copy_2) != places or not 1 <= superblock.journals <= JOURNALS_MAX:
+        raise BlockDamaged(number, "has impossible copies or journals")
+    plan = mkfs.planned(superblock, 1, mkfs.JOURNAL_LEAST)
+    in_group = any(0 <= superblock.root - groups.entry(at)[1] < groups.entry(at)[2] for at in range(len(groups)))
+    if plan is None or plan.master != superblock.master or not in_group or superblock.root in (plan.master, places[1]):
+        raise BlockDamaged(number, "has an impossible place of a directory")
+
+
+@final
+class _Search:
+    def __init__(self, device: Device) -> None:
+        self.device: Final = device
+        self.found: Final[dict[int, Superblock]] = {}
+        self.problems: Final[dict[int, str]] = {}
+        self.refusal: MountRefused | None = None  # This comes from a superblock that is sound, but cannot be used.
+
+    async def look(self, number: int) -> None:
+        if SUPERBLOCK_AT <= number < self.device.blocks and number not in self.found and number not in self.problems:
+            await self.take(number, bytes(await self.device.read(number)))
+
+    async def take(self, number: int, block: bytes) -> None:
+        """Notes the superblock in this block, if it has one, and the copies that it names."""
+        sound = corrected(block)
+        try:
+            superblock = parse(sound or block, number, self.device.blocks, repair=True)
+            _check_geometry(superblock, number)
+        except BlockDamaged as error:
+            self.problems[number] = error.reason
+            return
+        except MountRefused as error:
+            self.problems[number] = "is that of a filesystem that cannot be used here"
+            self.refusal = self.refusal or error
+            return
+        if sound != block:
+            self.problems[number] = "has one flipped bit"
+        self.found[number] = superblock
+        for copy in (superblock.copy_1, superblock.copy_2):
+            await self.look(copy)
+
+    async def current(self) -> dict[int, Superblock]:
+        """Returns the superblocks that are not known to be those of an earlier filesystem."""
+        return {number: each for number, each in self.found.items() if not await is_left_over(self.device, each)}
+
+    def _likely(self) -> Iterator[int]:
+        """Yields the first data block of each group of the sizes that mkfs chooses by itself."""
+        blocks = self.device.blocks
+        for bitmaps in range(1, fmt.RGRP_BITMAPS_MAX + 1):
+            stride = bitmaps * (1 + fmt.RGRP_BLOCKS_MAX)
+            if bitmaps == 1 or stride * 256 < blocks:
+                yield from range(SUPERBLOCK_AT + 1 + bitmaps, blocks // 2 + stride, stride)
+
+    async def probe(self, progress: Progress) -> None:
+        places = sorted({number for number in self._likely() if number < self.device.blocks})
+        for at in range(0, len(places), PROBES):
+            progress("likely places of a superblock", at, len(places))
+            part = places[at : at + PROBES]
+            for number, block in zip(part, await self.device.read_blocks(part), strict=True):
+                await self._sift(number, block)
+
+    async def read_all(self, progress: Progress, is_empty: IsEmpty) -> None:
+        blocks = self.device.blocks
+        for first in range(0, blocks, PIECE):
+            progress("all blocks for a superblock", first, blocks)
+            if not is_empty(first, first + PIECE):
+                await self._sift(first, await self.device.read(first, min(PIECE, blocks - first)))
+
+    async def _sift(self, first: int, content: bytearray) -> None:
+        for number, kind, _ in metadata_in(content, first):
+            if kind == fmt.SUPERBLOCK and number not in self.found:
+                await self.take(number, bytes(content[(number - first) * BLOCK :][:BLOCK]))
+
+
+async def locate(device: Device, chosen: int | None, progress: Progress, is_empty: IsEmpty) -> Located:
+    """Returns the newest state of the superblock. `chosen` is the block of the one whose filesystem the operator
+    wants. Raises MountRefused."""
+    search = _Search(device)
+    await search.look(SUPERBLOCK_AT)
+    if search.refusal is not None and chosen is None:
+        raise search.refusal
+    if chosen is not None:
+        await search.look(chosen)
+        await search.look(device.blocks - 1)
+        if chosen not in search.found:
+            raise MountRefused(f"block {chosen} has no superblock: it {search.problems.get(chosen, 'is outside')}")
+        found = {at: each for at, each in search.found.items() if each.created_ns == search.found[chosen].created_ns}
+    else:
+        found = await _find(search, progress, is_empty)
+    superblock = _newest(found)
+    problem = search.problems.get(SUPERBLOCK_AT, "")
+    if not problem and found.get(SUPERBLOCK_AT) != superblock:
+        problem = "is outdated, or differs from both copies"
+    head = await device.read(SUPERBLOCK_AT)
+    return Located(superblock, problem, is_overwritten=fmt.HEADER.unpack_from(head)[0] != fmt.MAGIC)
+
+
+async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[int, Superblock]:
+    # The last block counts beside a sound superblock only if it is of the same filesystem, which may have grown.
+    made = {each.created_ns for each in (await search.current()).values()}
+    await search.look(search.device.blocks - 1)
+    if not await search.current():
+        await search.probe(progress)
+    if not search.found and search.refusal is None:
+        await search.read_all(progress, is_empty)
+    found = {at: each for at, each in (await search.current()).items() if not made or each.created_ns in made}
+    found = found or search.found  # Otherwise the master directory is the block that is left over.
+    if SUPERBLOCK_AT in search.found:
+        found[SUPERBLOCK_AT] = search.found[SUPERBLOCK_AT]
+    if not found:
+        raise search.refusal or MountRefused(
+            "no superblock found in any block: is this the right device, and a corral filesystem? If so, all three "
+            "copies are overwritten, and it must be restored from a backup"
+        )
+    if len({each.created_ns for each in found.values()}) > 1:
+        choices = "; ".join(f"block {number}: {_describe(each)}" for number, each in sorted(found.items()))
+        raise MountRefused(f"it has superblocks of several filesystems ({choices}): choose one with --superblock BLOCK")
+    return found
+
+
+def _describe(superblock: Superblock) -> str:
+    made = datetime.fromtimestamp(superblock.created_ns // SECOND, UTC)
+    return f"{printable(superblock.table)}, made on {made:%Y-%m-%d at %H:%M:%S} UTC"
+
+
+def _newest(found: dict[int, Superblock]) -> Superblock:
+    """Joins the superblocks of one filesystem. The majority decides what never changes, and all else only grows."""
+
+    def fixed(superblock: Superblock) -> tuple[int, ...]:
+        return superblock.root, superblock.blocks_at_mkfs, superblock.rgrp_blocks, superblock.bitmap_blocks
+
+    order = sorted(found, key=lambda number: (number != SUPERBLOCK_AT, -number))
+    common = Counter(fixed(found[number]) for number in order).most_common(1)[0][0]
+    agreeing = [found[number] for number in order if fixed(found[number]) == common]
+    first, largest = agreeing[0], max(agreeing, key=lambda each: each.blocks)
+    features = first.incompatible
+    for each in agreeing:
+        features |= each.incompatible & ~fmt.UNDER_REPAIR & ~fmt.LARGE_GROUPS
+    return msgspec.structs.replace(
+        first,
+        incompatible=features,
+        journals=max(each.journals for each in agreeing),
+        blocks=largest.blocks,
+        copy_1=largest.copy_1,
+        made_blocks=largest.made_blocks,
+    )

@@ -1,0 +1,69 @@
+"""The entries of a directory as a row of dirents, which needs a fifth of the memory of as many objects."""
+
+from typing import Final, NamedTuple
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.dirents import dirent_length
+from corral.gfs.disk.format import DIRENT
+from corral.gfs.disk.inode import S_IFDIR, S_IFREG
+
+DIRECTORY: Final = S_IFDIR >> 12
+REGULAR: Final = S_IFREG >> 12
+
+
+def directory_fields(formal: int, mode: int, parent: int, parent_formal: int) -> dict[str, int]:
+    """Returns the fields in which an empty directory differs from an empty file."""
+    place = {"parent": parent, "parent_formal": parent_formal}
+    return {"formal": formal, "mode": S_IFDIR | mode, "nlink": 2, "size": fmt.PAYLOAD} | place
+
+
+class Name(NamedTuple):
+    """One entry. `type` is the file's mode >> 12."""
+
+    name: bytes
+    formal: int
+    number: int
+    type: int
+
+    def pack(self) -> bytes:
+        length = dirent_length(self.name)
+        head = DIRENT.pack(self.formal, self.number, fmt.name_hash(self.name), length, len(self.name), self.type)
+        return (head + self.name).ljust(length, b"\0")
+
+
+def name_at(row: bytearray, at: int) -> Name:
+    values = DIRENT.unpack_from(row, at)
+    return Name(bytes(row[at + DIRENT.size : at + DIRENT.size + values[4]]), values[0], values[1], values[5])
+
+
+def offsets(row: bytearray) -> list[int]:
+    found: list[int] = []
+    at = 0
+    while at < len(row):
+        found.append(at)
+        at += row[at + 20] | row[at + 21] << 8
+    return found
+
+
+def by_block(row: bytearray) -> list[int]:
+    """Returns the offsets in the order of the blocks that the entries name, in which they are read fastest."""
+    keys = offsets(row)
+    size = len(row) + 1
+    for index in range(len(keys)):
+        keys[index] += DIRENT.unpack_from(row, keys[index])[1] * size
+    keys.sort()
+    for index in range(len(keys)):
+        keys[index] %= size
+    return keys
+
+
+def halves(row: bytearray, bit: int) -> tuple[bytearray, bytearray]:
+    """Divides a row by one bit of the hashes."""
+    low, high = bytearray(), bytearray()
+    at = 0
+    while at < len(row):
+        values = DIRENT.unpack_from(row, at)
+        end: int = at + values[3]
+        (high if values[2] >> bit & 1 else low).extend(row[at:end])
+        at = end
+    return low, high

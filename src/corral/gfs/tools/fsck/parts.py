@@ -1,0 +1,228 @@
+"""Reads all that is sound of one inode: its extents or its names, its attributes, and the blocks that store them."""
+
+from bisect import bisect_right
+from typing import Final, NamedTuple, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.directory import Directory, Leaf
+from corral.gfs.disk.dirents import Dirents
+from corral.gfs.disk.extentnode import END, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.inode import Inode
+from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
+from corral.gfs.locking.glock import INODE, Glock
+from corral.gfs.tools.fsck.blocks import Blocks
+from corral.gfs.tools.fsck.claims import Claims, divide
+
+_UNUSED: Final = Glock(INODE, 0)  # The decoders need a glock, which fsck never holds.
+
+
+class Gap(NamedTuple):
+    """The blocks [first, end) of a file, whose extents were below a damaged node of this level. The level is -1 for an
+    extent that lies outside the resource groups."""
+
+    first: int
+    end: int
+    level: int
+    error: BlockDamaged
+
+
+@final
+class Tree:
+    """The sound part of a tree of extents or counts. Its items have the bits MARK and SHARE, as in a node."""
+
+    def __init__(self) -> None:
+        self.items: list[Extent] = []
+        self.nodes: Final[set[int]] = set()
+        self.gaps: Final[list[Gap]] = []
+        self.misplaced: Final[list[Extent]] = []  # No lookup would find these items, because of the index entries.
+
+
+@final
+class Parts:
+    """`meta` has the sound blocks besides the dinode that are no data. `names` has the dirents of a directory, without
+    holes. `damage` is that of its leaves and its table, and `attributes_lost` that of its attributes."""
+
+    def __init__(self, inode: Inode) -> None:
+        self.inode: Final = inode
+        self.meta: Final[list[int]] = []
+        self.tree: Final = Tree()
+        self.names: Final = bytearray()
+        self.entries = 0
+        self.leaves = 0
+        self.damage: Final[list[BlockDamaged]] = []
+        self.attributes = 0  # the number of their blocks
+        self.attributes_lost: BlockDamaged | None = None
+
+    @property
+    def is_torn(self) -> bool:
+        """True if its tree or its table must be built anew."""
+        return bool(self.damage or self.tree.gaps or self.tree.misplaced)
+
+
+def fill(extents: list[Extent], extent: Extent) -> list[Extent]:
+    """Adds the pieces of an extent that fall into holes of sorted extents, and returns these pieces."""
+    logical, physical, count = extent
+    low, high = max(0, bisect_right(extents, (logical, 0, 0)) - 1), bisect_right(extents, (logical + count, 0, 0))
+    mapped = [(each[0], each[0] + each[2]) for each in extents[low:high]]
+    holes = [piece for piece in divide(logical, logical + count, mapped) if not piece[2]]
+    added = [(first, physical + first - logical, end - first) for first, end, _ in holes]
+    extents[low:high] = sorted(extents[low:high] + added)
+    return added
+
+
+def items_of(leaf: ExtentNode) -> list[Extent]:
+    return [leaf.item(index) for index in range(leaf.count)]
+
+
+@final
+class Reader:
+    def __init__(self, blocks: Blocks, claims: Claims) -> None:
+        self._blocks: Final = blocks
+        self._claims: Final = claims
+
+    async def _read(self, number: int, kind: int, owner: int) -> bytearray:
+        if not self._claims.covers(number):
+            raise BlockDamaged(number, "lies in no resource group")
+        return await self._blocks.read(number, kind, owner)
+
+    async def inode(self, number: int, formal: int = 0) -> Inode:
+        """Reads only the dinode. Raises BlockDamaged."""
+        inode = Inode(number, _UNUSED)
+        inode.take(await self._read(number, fmt.DINODE, formal), self._blocks.end)
+        return inode
+
+    async def parts(self, number: int, formal: int = 0) -> Parts:
+        """Raises BlockDamaged if nothing of the inode can be kept."""
+        inode = await self.inode(number, formal)
+        parts = Parts(inode)
+        await self._attributes(parts)
+        if inode.directory is not None:
+            await self._directory(parts, inode.directory)
+        elif inode.extents is not None:
+            tree = parts.tree
+            await self.tree(tree, inode.extents.root)
+            parts.meta.extend(tree.nodes)
+            for extent in tree.misplaced:
+                fill(tree.items, extent)
+            tree.items = [extent for extent in tree.items if self._is_inside(tree, number, extent)]
+        return parts
+
+    def _is_inside(self, tree: Tree, number: int, extent: Extent) -> bool:
+        logical, physical, count = extent
+        if self._claims.covers(physical & NUMBER, count):
+            return True
+        error = BlockDamaged(number, "has an extent outside the resource groups")
+        tree.gaps.append(Gap(logical, logical + count, -1, error))
+        return False
+
+    async def _attributes(self, parts: Parts) -> None:
+        inode = parts.inode
+        if not inode.xattr and not inode.flags & FLAGS:
+            return
+        chain = XattrChain(inode.number, _UNUSED)
+        try:
+            await chain.load(inode.xattr, self._blocks.reader(fmt.XATTR, inode.number), self._blocks.end)
+            values = chain.values(inode.flags)
+            if inode.flags & FLAGS != flags_for(values):
+                raise BlockDamaged(inode.number, "has the flag of an extended attribute that is missing")
+            if inode.is_long_link and len(values.get(LINK_REST, b"")) != inode.size - fmt.PAYLOAD:
+                raise BlockDamaged(inode.number, "lacks the end of its target")
+            if not all(self._claims.covers(block.number) for block in chain.blocks):
+                raise BlockDamaged(inode.xattr, "leads to a block outside the resource groups")
+        except BlockDamaged as error:
+            if inode.is_long_link:
+                raise
+            parts.attributes_lost = error
+            return
+        inode.xattrs = chain
+        parts.meta.extend([block.number for block in chain.blocks])
+        parts.attributes = len(chain.blocks)
+
+    # --- trees -------------------------------------------------------------------------------------------------------
+
+    async def tree(self, tree: Tree, node: ExtentNode, first: int = 0, end: int = END) -> None:
+        """Adds what lies below a node that is responsible for the blocks [first, end)."""
+        if not node.level:
+            for item in items_of(node):
+                is_placed = first <= item[0] and item[0] + item[2] <= end
+                is_ordered = not tree.items or tree.items[-1][0] + tree.items[-1][2] <= item[0]
+                (tree.items if is_placed and is_ordered else tree.misplaced).append(item)
+            return
+        children, node.children = node.children, []  # So a large tree is never in memory as a whole.
+        starts = [first, *node.starts[1:], end]
+        for index, child in enumerate(children):
+            low, high = max(first, starts[index]), min(end, starts[index + 1])
+            try:
+                if child.number in tree.nodes:
+                    raise BlockDamaged(child.number, "is twice in its tree")
+                child.load(await self._read(child.number, child.kind, child.inode), self._blocks.end)
+            except BlockDamaged as error:
+                tree.gaps.append(Gap(low, max(low, high), child.level, error))
+                continue
+            tree.nodes.add(child.number)
+            await self.tree(tree, child, low, high)
+
+    # --- directories -------------------------------------------------------------------------------------------------
+
+    async def _directory(self, parts: Parts, directory: Directory) -> None:
+        if directory.area is not None:
+            add_names(parts, directory.area)
+            return
+        pointers = list(directory.pointers)
+        for table in directory.tables:
+            try:
+                table.load(await self._read(table.number, fmt.TABLE, directory.number))
+                parts.meta.append(table.number)
+            except BlockDamaged as error:
+                parts.damage.append(error)
+            pointers += table.pointers or [-1] * fmt.TABLE_POINTERS
+        seen = {-1}
+        index = 0
+        while index < len(pointers):
+            end = index + 1
+            while end < len(pointers) and pointers[end] == pointers[index]:
+                end += 1
+            if pointers[index] >= 0:
+                await self._chain(parts, pointers[index], seen, index, end, directory.depth)
+            index = end
+
+    async def _chain(self, parts: Parts, number: int, seen: set[int], first: int, end: int, depth: int) -> None:
+        """Adds the leaves of the pointers [first, end) of a table of this depth."""
+        names: set[bytes] = set()
+        while True:
+            leaf = Leaf(number, _UNUSED, parts.inode.number, 0)
+            try:
+                if number in seen:
+                    raise BlockDamaged(number, "is twice in its directory")
+                seen.add(number)
+                leaf.load(await self._read(number, fmt.LEAF, leaf.directory))
+            except BlockDamaged as error:
+                parts.damage.append(error)
+                return
+            parts.meta.append(number)
+            parts.leaves += 1
+            low, high = add_names(parts, leaf.area)
+            share = 1 << depth - leaf.depth if leaf.depth <= depth else 0
+            if share != end - first or first % share or (leaf.next and leaf.depth != fmt.DEPTH_MAX):
+                parts.damage.append(BlockDamaged(number, "does not match the hash table, so one of them is outdated"))
+            elif low <= high and not first <= low >> 32 - depth <= high >> 32 - depth < end:
+                parts.damage.append(BlockDamaged(number, "has a name that belongs into another leaf"))
+            elif not names.isdisjoint(leaf.area.names):
+                parts.damage.append(BlockDamaged(number, "has a name that an earlier leaf has too"))
+            if not leaf.next:
+                return
+            names.update(leaf.area.names)
+            number = leaf.next
+
+
+def add_names(parts: Parts, area: Dirents) -> tuple[int, int]:
+    """Appends the dirents of an area to `parts.names`. Returns their lowest and their highest hash."""
+    low, high = 1 << 32, -1
+    for at in area.names.values():
+        values = fmt.DIRENT.unpack_from(area.buffer, at)
+        hashed: int = values[2]
+        parts.names.extend(area.buffer[at : at + values[3]])
+        low, high = min(low, hashed), max(high, hashed)
+    parts.entries += area.entries
+    return low, high

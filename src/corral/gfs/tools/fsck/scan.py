@@ -1,0 +1,86 @@
+"""The stage scan: searches unclaimed blocks for dinodes, leaves and extent nodes. Each of them has a checksum and its
+own address, and the latter two have their owner."""
+
+from array import array
+from collections.abc import Callable, Iterator
+from typing import Final, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
+from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of, owner_of
+from corral.gfs.tools.fsck.claims import merged, ranges_in, select
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.survey import Survey
+
+PIECE: Final = 512  # blocks in one read
+PIECES: Final = 16  # reads between two looks at their content
+GAP: Final = 32  # So many claimed blocks are read too, instead of beginning another read.
+
+_MAGIC: Final = fmt.MAGIC.to_bytes(4, "little")
+
+
+def metadata_in(content: bytearray, first: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yields the number, the kind and the content of each metadata block that lies at its own address. `first` is the
+    first block of `content`. One of two bytes of the magic is enough for a closer look, because a bit may have
+    flipped."""
+    likely: set[int] = set()
+    for at in (0, 1):
+        column, index = content[at::BLOCK], -1
+        while (index := column.find(_MAGIC[at], index + 1)) >= 0:
+            likely.add(index)
+    for index in sorted(likely):
+        block = corrected(bytes(content[index * BLOCK : (index + 1) * BLOCK]))
+        if block is not None and number_of(block) == first + index:
+            yield first + index, kind_of(block), block
+
+
+@final
+class Found:
+    """The blocks that a scan has found. `leaves` and `nodes` are ordered by the inodes that they name as owners."""
+
+    def __init__(self) -> None:
+        self.dinodes: Final[array[int]] = array("Q")
+        self.leaves: Final[dict[int, list[int]]] = {}
+        self.nodes: Final[dict[int, list[int]]] = {}
+
+    def add(self, number: int, block: bytes) -> None:
+        kind = kind_of(block)
+        if kind == fmt.DINODE:
+            self.dinodes.append(number)
+        elif kind in (fmt.LEAF, fmt.EXTENT_NODE):
+            (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
+
+
+async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
+    """Reads the unclaimed blocks. If the bitmaps are trusted, it leaves out those that they record as free."""
+    found, blocks = Found(), survey.blocks
+    total = groups.claimed().free - (groups.recorded.free if groups.are_trusted else 0)
+    done = 0
+    for index in groups.differing() if groups.are_trusted else range(len(survey.claims.groups)):
+        _, first, count = survey.claims.groups[index]
+        if is_empty(first, first + count):
+            continue
+        wanted = select(survey.claims.states(index), (FREE,)) & select(survey.shared.states(index), (FREE,))
+        if groups.are_trusted:
+            wanted &= select(await groups.states(index) or b"", (USED, UNLINKED, DINODE_STATE))
+        runs = [
+            (at, min(PIECE, end - at))
+            for begin, end in merged(ranges_in(wanted, first), GAP)
+            for at in range(begin, end, PIECE)
+            if not is_empty(at, at + PIECE)
+        ]
+        for at in range(0, len(runs), PIECES):
+            survey.progress("unclaimed blocks", min(done, total), total)
+            batch = runs[at : at + PIECES]
+            for (start, length), content in zip(batch, await blocks.device.read_runs(batch), strict=True):
+                done += length
+                for number, _, block in metadata_in(content, start):
+                    if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
+                        found.add(number, block)
+    for number, image in sorted(blocks.pending.items()):
+        if survey.is_unclaimed(number):
+            found.add(number, image)
+            placed = corrected(bytes(await blocks.device.read(number)))
+            if placed is not None and kind_of(placed) != kind_of(image) and number_of(placed) == number:
+                found.add(number, placed)
+    return found

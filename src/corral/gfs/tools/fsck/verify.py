@@ -1,0 +1,156 @@
+"""Prepares a repair in overlays, and verifies it: the result is checked again as if it were a new filesystem.
+
+GFS-100  A repair writes nothing but its mark before a check of its result has found no error.
+"""
+
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from corral.base.world import World
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.overlay import Overlay
+from corral.gfs.disk.superblock import Superblock
+from corral.gfs.disk.system import saved_master
+from corral.gfs.journal.ring import Ring
+from corral.gfs.tools.fsck import formals
+from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
+from corral.gfs.tools.fsck.blocks import Blocks
+from corral.gfs.tools.fsck.claims import Range
+from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.locate import IsEmpty, groups_in
+from corral.gfs.tools.fsck.parts import Reader
+from corral.gfs.tools.fsck.replay import Journals
+from corral.gfs.tools.fsck.scan import scan
+from corral.gfs.tools.fsck.settle import Settlement, settle_superblock
+from corral.gfs.tools.fsck.survey import Survey, Unrepairable
+from corral.gfs.tools.fsck.system import System
+from corral.gfs.tools.fsck.walk import Walk
+from corral.gfs.tools.readable import Readable
+
+PASSES: Final = 3  # The second pass verifies the first. If it finds more to repair, a third one verifies that.
+
+
+class Means(NamedTuple):
+    """What all stages need from their caller."""
+
+    world: World
+    progress: Progress
+    scratch: Scratch
+    is_empty: IsEmpty
+
+
+@final
+class Repair:
+    """A repair that is not written yet. `replayed` has the images of the journals, and `repaired` all else, above them.
+    `closings`, `fresh` and `last` are blocks whose order matters (apply.py)."""
+
+    def __init__(self, means: Means, disk: Readable, superblock: Superblock, findings: Findings) -> None:
+        self._means: Final = means
+        self._disk: Final = disk
+        self.superblock = msgspec.structs.replace(superblock, incompatible=superblock.incompatible & ~fmt.UNDER_REPAIR)
+        self.findings: Final = findings
+        self.report: Final = Report()
+        self.replayed: Final = Overlay(disk, means.scratch())
+        self.repaired: Final = Overlay(self.replayed, means.scratch())
+        self.closings: Final[dict[int, bytes]] = {}
+        self.fresh: Final[list[Range]] = []
+        self.last: Final[set[int]] = set()
+        self.rings: dict[int, list[tuple[int, int, int]]] = {}
+        self.rings_found: dict[int, Ring] = {}  # These are the journals before the repair.
+        self.is_overwritten = False
+
+    def _survey(self, overlay: Overlay, pending: dict[int, bytes], prefix: str) -> Survey:
+        means = self._means
+
+        def progress(stage: str, done: int, total: int) -> None:
+            means.progress(prefix + stage, done, total)
+
+        blocks = Blocks(means.world, overlay, self.superblock, pending, self._disk.unreadable)
+        return Survey(blocks, self.superblock, groups_in(self.superblock), self.findings, progress)
+
+    def reader(self, overlay: Overlay) -> Reader:
+        return self._survey(overlay, {}, "").reader
+
+    async def prepare(self) -> None:
+        """Raises Unrepairable if no pass finds a sound filesystem, and OSError if the device fails."""
+        for attempt in range(PASSES):
+            prefix = "the result: " * bool(attempt)
+            before = self.findings.count
+            journals = await self._replay(self.repaired if attempt else self.replayed, prefix)
+            before += journals.unclean
+            await self._pass(journals, before, prefix, is_first=not attempt)
+            if self.findings.count == before:
+                return
+        raise Unrepairable("the check of the repaired filesystem has found errors; report this with `corral gfs dump`")
+
+    async def _replay(self, overlay: Overlay, prefix: str) -> Journals:
+        survey = self._survey(overlay, {}, prefix)
+        await self._restore_master(survey)
+        system = System(survey)
+        await system.find()
+        journals = Journals(Device(self._means.world, overlay), self.superblock)
+        await journals.replay(survey, system)
+        self.rings_found = self.rings_found or journals.rings
+        self.report.journals_replayed += journals.replayed
+        self.closings.update(journals.closings)
+        for number, header in journals.closings.items():
+            self.repaired.put(number, header)
+        return journals
+
+    async def _restore_master(self, survey: Survey) -> None:
+        """Restores the master directory from its saved block. A power failure while a journal was added can leave it
+        torn, and its earlier content in the place of a copy of the superblock (ops/jadd.py)."""
+        number = self.superblock.master
+        saved = await saved_master(survey.blocks.device, self.superblock)
+        if saved is None:
+            return
+        try:
+            await survey.reader.parts(number)
+        except BlockDamaged:
+            self.findings.add("system file", number, "the master directory was being written")
+            survey.blocks.put(number, bytes(saved))
+
+    async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
+        survey = self._survey(self.repaired, journals.pending, prefix)
+        survey.replayed = set(self.replayed.numbers()) if is_first else set()
+        system, groups = System(survey), Groups(survey)
+        await system.find()
+        await groups.load()
+        system.claim()
+        walk, settlement = Walk(survey, groups.recorded.dinodes), Settlement(survey, system, groups)
+        survey.progress("directories", 0, groups.recorded.dinodes)
+        await walk.from_root()
+        await enter_unlinked(survey, groups, walk)
+        await settlement.read()
+        survey.next_formal = formals.first_unused(survey, system)
+        orphans, counted = bytearray(), system.statfs()
+        if await groups.judge(None if counted is None else counted[1]):
+            found = await scan(survey, groups, self._means.is_empty)
+            root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
+            adoption = Adoption(survey, groups, walk, journals, found, root_formal)
+            await adoption.run()
+            orphans = adoption.orphans
+        located = self.superblock
+        settled = await settlement.run(journals, orphans, Device(self._means.world, self._disk), before)
+        await settle_superblock(survey, located)
+        self._keep_data(survey)
+        self.superblock = survey.superblock
+        self.fresh.extend(settled.fresh)
+        self.last.update(settled.last)
+        self.rings = {slot: ring.extents for slot, ring in system.rings.items()}
+        self.is_overwritten |= groups.is_overwritten
+        report = self.report
+        report.inodes, report.directories = survey.inodes, survey.directory_count
+        report.blocks_free, report.blocks_used = settled.totals.free, groups.blocks - settled.totals.free
+        report.lost_and_found += settled.orphans
+
+    def _keep_data(self, survey: Survey) -> None:
+        """Takes back the images that a replay has written over the data of files. That happens only if the newest
+        commits of a journal are gone, with the revokes of these blocks."""
+        for number in survey.replayed:
+            if survey.claims.covers(number) and survey.claims.state(number) == fmt.USED:
+                self.replayed.forget(number)

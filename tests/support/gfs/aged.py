@@ -1,0 +1,292 @@
+"""Builds a filesystem with every feature and a past, and a model of its files that shares no code with fsck."""
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from random import Random
+from stat import S_ISDIR, S_ISLNK
+from struct import unpack_from
+from unittest.mock import patch
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, ROOT, Caller, Changes
+from corral.gfs.disk import extent
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.acl import ACCESS
+from corral.gfs.tools import mkfs
+from tests.support.gfs.acls import acl_of
+from tests.support.gfs.mounted import ME, O_RDONLY, O_WRONLY, Mounted
+from tests.support.gfs.world import BLOCK
+
+SUPERUSER = Caller(0, 0, 1)
+SECRET = b"content of a user"  # Every file has this text.
+BLOCKS = 4096
+
+
+@dataclass
+class File:
+    """`needs` has the blocks without which it cannot come back whole. `data` is a part of them."""
+
+    content: bytes
+    paths: list[str] = field(default_factory=list)
+    needs: set[int] = field(default_factory=set)
+    data: set[int] = field(default_factory=set)
+
+
+@dataclass
+class Model:
+    """`files` and `directories` are ordered by their dinodes. A directory has its path and all its blocks. `entries`
+    has the block in which each path is stored."""
+
+    files: dict[int, File] = field(default_factory=dict)
+    directories: dict[int, tuple[str, set[int]]] = field(default_factory=dict)
+    entries: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass
+class Aged:
+    """`earlier` has images of the same disk from its past. The first is of a former filesystem."""
+
+    image: bytes
+    earlier: list[bytes]
+    model: Model
+    journals: set[int]
+    has_crashed: bool
+
+
+def clone(m: Mounted, source: str, target: str) -> None:
+    m.touch(target)
+    reader, writer = m.open(source, O_RDONLY)[1], m.open(target, O_WRONLY)[1]
+    try:
+        m.run(m.fs.clone(reader, 0, writer, 0, 1 << 62, kill_suidgid=True))
+    finally:
+        m.close(reader)
+        m.close(writer)
+
+
+def fallocate(m: Mounted, path: str, first: int, count: int, mode: int = 0) -> None:
+    ino, handle = m.open(path)
+    try:
+        m.run(m.fs.fallocate(ino, handle, first * BLOCK, count * BLOCK, mode))
+    finally:
+        m.close(handle)
+
+
+def fill(m: Mounted, name: str) -> None:
+    """Uses every free block."""
+    with suppress(OSError):
+        m.touch(name)
+        _, handle = m.open(name)
+        try:
+            m.put(handle, 0, (SECRET * BLOCK)[:BLOCK] * m.run(m.fs.statfs()).blocks_free)
+        finally:
+            m.close(handle)
+    with suppress(OSError):
+        for index in range(200):
+            m.touch(f"{name}{index}")
+
+
+def contents(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
+    """Returns the dinode and the content of everything by its path. A directory has no content."""
+    found: dict[str, tuple[int, bytes | None]] = {}
+    waiting = [("", ROOT)]
+    while waiting:
+        above, directory = waiting.pop()
+        offset = 0
+        while entries := m.run(m.fs.readdir(directory, 0, offset, 1 << 16, plus=False)):
+            offset = entries[-1].cookie
+            for name in (entry.name for entry in entries if entry.name not in (b".", b"..")):
+                path = f"{above}/{name.decode(errors='backslashreplace')}"
+                ino = m.run(m.fs.lookup(directory, name, SUPERUSER)).ino
+                mode, content = m.run(m.fs.getattr(ino, None))[0].mode, None
+                if S_ISDIR(mode):
+                    waiting.append((path, ino))
+                elif S_ISLNK(mode):
+                    content = m.run(m.fs.readlink(ino))
+                else:
+                    handle = m.run(m.fs.open(ino, O_RDONLY, SUPERUSER)).handle
+                    content = m.get(handle)
+                    m.close(handle)
+                found[path] = m.volume.kernel.number_of(ino), content
+    return found
+
+
+class _Life:
+    """Makes random changes."""
+
+    def __init__(self, m: Mounted, rng: Random, *, clones: bool) -> None:
+        self.m, self.rng, self.count = m, rng, 0
+        self.directories, self.files = [""], []
+        self.steps = [self.small] * 4 + [self.large, self.sparse, self.change, self.remove, self.remove, self.move]
+        self.steps += [self.mkdir, self.mkdir, self.link, self.symlink, self.attributes] + [self.clone] * 2 * clones
+
+    def name(self, directory: str | None = None) -> str:
+        self.count += 1
+        directory = self.rng.choice(self.directories) if directory is None else directory
+        return f"{directory}/private-{self.count}" + "n" * self.rng.choice([0, 0, 30, 200])
+
+    def text(self, length: int) -> bytes:
+        return ((SECRET + self.rng.randbytes(15)) * (length // 32 + 1))[:length]
+
+    def small(self, directory: str | None = None) -> None:
+        self.m.write(path := self.name(directory), self.text(self.rng.randrange(40, 3000)))
+        self.files.append(path)
+
+    def large(self) -> None:
+        self.m.write(path := self.name(), self.text(self.rng.randrange(4000, 80_000)))
+        self.files.append(path)
+
+    def sparse(self) -> None:
+        self.files.append(path := self.name())
+        for block in range(0, self.rng.choice([6, 24, 70]), 2):
+            self.m.write(path, self.text(BLOCK), block * BLOCK)
+
+    def change(self) -> None:
+        path, first, count = self.rng.choice(self.files), self.rng.randrange(12), self.rng.randrange(1, 20)
+        match self.rng.randrange(4):
+            case 0:
+                fallocate(self.m, path, first, count, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+            case 1:
+                fallocate(self.m, path, first, count)
+            case 2:
+                self.m.truncate(path, first * 3000 + 40)
+            case _:
+                self.m.write(path, self.text(count * 1000), first * BLOCK)
+
+    def remove(self) -> None:
+        if len(self.files) > 3:
+            self.m.rm(self.files.pop(self.rng.randrange(len(self.files))))
+
+    def move(self) -> None:
+        index, path = self.rng.randrange(len(self.files)), self.name()
+        self.m.mv(self.files[index], path)
+        self.files[index] = path
+
+    def mkdir(self) -> None:
+        self.m.mkdir(path := self.name())
+        self.directories.append(path)
+        for _ in range(self.rng.choice([0, 0, 0, 2, 45])):
+            self.small(path)
+
+    def link(self) -> None:
+        self.m.link(self.rng.choice(self.files), path := self.name())
+        self.files.append(path)
+
+    def symlink(self) -> None:
+        self.m.symlink("private" * self.rng.choice([2, 580]), self.name())
+
+    def attributes(self) -> None:
+        ino = self.m.ino(self.rng.choice(self.files))
+        self.m.run(self.m.fs.setxattr(ino, b"user.private", self.text(self.rng.choice([30, 6000])), 0, ME))
+        self.m.run(self.m.fs.setxattr(ino, ACCESS, acl_of(0o664), 0, ME))
+        self.m.run(self.m.fs.setattr(ino, Changes(uid=self.rng.randrange(1000, 1003)), None, SUPERUSER))
+
+    def clone(self) -> None:
+        clone(self.m, self.rng.choice(self.files), path := self.name())
+        self.files.append(path)
+
+    def live(self, steps: int) -> None:
+        self.small()
+        for _ in range(steps):
+            with suppress(OSError):  # A link or a move between quotas is refused.
+                self.rng.choice(self.steps)()
+
+
+def _mount(m: Mounted, slot: int, *, is_released: bool) -> None:
+    m.mount(slot)
+    if is_released:
+        m.volume.journal.fsid = 0
+
+
+def aged(seed: int) -> Aged:
+    """The trees of extents have small nodes, so that they have several levels. Some seeds write no fsid, as the
+    released versions."""
+    rng = Random(seed)
+    is_released, has_crashed = rng.random() < 0.4, rng.random() < 0.25
+    with patch.object(extent, "ROOT_ITEMS", 3), patch.object(extent, "NODE_ITEMS", 4):
+        m = Mounted(BLOCKS, journal_blocks=128, bitmaps=(bitmaps := rng.choice([1, 1, 2])))
+        m.volume.journal.fsid *= not is_released
+        _Life(m, rng, clones=False).live(15)
+        m.run(m.fs.destroy())
+        earlier = [bytes(m.disk.content)]
+        geometry = {"journals": 2, "journal_blocks": 128, "rgrp_blocks": 1024, "bitmaps": bitmaps}
+        m.run(mkfs.format(m.world, m.disk, cluster="c", name="n", **geometry))
+        _mount(m, 0, is_released=is_released)
+        life = _Life(m, rng, clones=rng.random() < 0.7)
+        for era in range(3):
+            _operate(m, rng, life, era)
+            life.live(22)
+            if era < 2:
+                m.run(m.fs.destroy())
+                earlier.append(bytes(m.disk.content))
+                _mount(m, era, is_released=is_released)
+        if rng.random() < 0.3:
+            fill(m, "ballast")
+        m.sync()
+        crashed, found = bytes(m.disk.content), contents(m)
+        m.run(m.fs.destroy())
+    clean, superblock = bytes(m.disk.content), m.volume.superblock
+    dinodes = [number for name, (_, number) in m.volume.system.items() if name.startswith(b"journal")]
+    journals = {block for number in dinodes for block in (number, *_extents(clean, number)[1])}
+    model = _model(clean, superblock.root, found)
+    return Aged(crashed if has_crashed else clean, earlier, model, journals, has_crashed)
+
+
+def _operate(m: Mounted, rng: Random, life: _Life, era: int) -> None:
+    """Does what an operator does."""
+    if era == 0 and rng.random() < 0.5:
+        m.run(m.fs.switch_quotas(on=True))
+        m.run(m.fs.set_quota("user", 1001, 1 << 30, 0))
+        life.directories.append("/limited")
+        m.run(m.fs.set_quota("directory", m.mkdir("limited"), 1 << 30, 0))
+    if era == 1 and rng.random() < 0.4:
+        m.run(m.fs.add_journals(1))
+    if era == 1 and rng.random() < 0.4:
+        m.disk.content += bytes(600 * BLOCK)
+        m.run(m.fs.grow())
+        fallocate(m, life.files[0], 100, m.run(m.fs.statfs()).blocks_free - 1000, FALLOC_KEEP_SIZE)
+
+
+# --- the model, which reads the bytes as docs/format/disk.md describes them ------------------------------------------
+
+
+def _head(image: bytes, number: int) -> dict:
+    return fmt.DINODE_HEAD.read(image, number * BLOCK + fmt.HEADER_SIZE)
+
+
+def _extents(image: bytes, number: int) -> tuple[set[int], set[int]]:
+    """Returns the lowest nodes of a file, and its written blocks."""
+    head, leaves, data = _head(image, number), set(), set()
+    waiting = [] if head["flags"] & fmt.STUFFED else [(number * BLOCK + 256, head["height"], head["items"])]
+    while waiting:
+        at, level, items = waiting.pop()
+        for _, block, count, flags in (unpack_from("<QQII", image, at + 24 * index) for index in range(items)):
+            if level:
+                leaves.update([block] * (level == 1))
+                waiting.append((block * BLOCK + 64, *unpack_from("<HH", image, block * BLOCK + 32)))
+            elif flags != fmt.UNWRITTEN:
+                data.update(range(block, block + count))
+    return leaves, data
+
+
+def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) -> Model:
+    model = Model()
+    for path, (number, content) in {"": (root, None), **found}.items():
+        head = _head(image, number)
+        if content is not None:
+            file = model.files.setdefault(number, File(content))
+            file.paths.append(path)
+            leaves, file.data = _extents(image, number)
+            file.needs = {number, *leaves, *file.data, *[head["xattr"]] * S_ISLNK(head["mode"])} - {0}
+            continue
+        areas = {number: (256, head["items"])}
+        if not head["flags"] & fmt.STUFFED:
+            pointers = unpack_from(f"<{1 << head['depth']}Q", image, number * BLOCK + 256)
+            areas = {leaf: (64, unpack_from("<H", image, leaf * BLOCK + 34)[0]) for leaf in pointers}
+        model.directories[number] = path, {number, *areas}
+        for block, (start, used) in areas.items():
+            at = block * BLOCK + start
+            while at < block * BLOCK + start + used:
+                _, named, _, length, name_length, _ = fmt.DIRENT.unpack_from(image, at)
+                if named:
+                    model.entries[f"{path}/{image[at + 24 : at + 24 + name_length].decode()}"] = block
+                at += length
+    return model

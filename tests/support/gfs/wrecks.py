@@ -1,0 +1,255 @@
+"""Damages an aged filesystem at random, repairs it, and holds the result against its model.
+
+  python -m tests.support.gfs.wrecks SECONDS [FIRST_SEED]      seed after seed (`make test-repair`)
+
+GFS-100  One repair is enough, and the check after it is clean.
+GFS-102  An undo restores the damaged disk bit for bit.
+GFS-103  A file that was right before a repair is right after it, also after new files have filled the disk.
+GFS-104  A file that has lost content is named, if its metadata shows the loss.
+GFS-105  A dump gives the same findings, and contains no data.
+GFS-106  A file whose dinode, lowest extent nodes and data are intact comes back, under its name if that is intact.
+"""
+
+import sys
+import time
+import traceback
+from errno import ENODATA
+from io import BytesIO
+from random import Random, SystemRandom
+from unittest.mock import patch
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.tools import dump
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.fsck import verify
+from tests.support.gfs.aged import SECRET, Aged, aged, contents, fill
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK, MemoryDisk, World
+
+KINDS = ("zeros", "noise", "bit", "older", "misplaced", "former", "unreadable", "stripe")
+
+
+class FailingDisk(MemoryDisk):
+    """A block in `bad` cannot be read until it is written."""
+
+    def __init__(self, world: World, content: bytearray, bad: set[int]) -> None:
+        super().__init__(world, 0, content)
+        self.bad = set(bad)
+
+    async def read(self, offset: int, length: int) -> bytearray:
+        if not self.bad.isdisjoint(range(offset // BLOCK, (offset + length) // BLOCK)):
+            raise OSError(ENODATA, "No data available")
+        return await super().read(offset, length)
+
+    async def write(self, offset, buffers, *, flush=False) -> None:
+        await super().write(offset, buffers, flush=flush)
+        self.bad -= set(range(offset // BLOCK, (offset + sum(map(len, buffers))) // BLOCK))
+
+
+def opened(image: bytes | bytearray, bad: set[int] = frozenset()) -> Mounted:
+    """Returns a disk with a copy of this content, which is not mounted yet."""
+    m = Mounted.__new__(Mounted)
+    m.world = World()
+    m.world.set_wall(1_800_000_000 * 10**9)
+    m.disk = FailingDisk(m.world, bytearray(image), bad)
+    return m
+
+
+def metadata_by_kind(image: bytes) -> dict[int, list[int]]:
+    """Returns the blocks with a header by their kind. Images in journals have the kind 0."""
+    found: dict[int, list[int]] = {}
+    for number in range(fmt.SUPERBLOCK_AT, len(image) // BLOCK):
+        magic, kind, _, address, _ = fmt.HEADER.unpack_from(image, number * BLOCK)
+        if magic == fmt.MAGIC:
+            found.setdefault(kind if address == number else 0, []).append(number)
+    return found
+
+
+class Wreck:
+    """`damaged` has the kind of damage of each block that has changed."""
+
+    def __init__(self, old: Aged, rng: Random) -> None:
+        self.old, self.rng = old, rng
+        self.image = bytearray(old.image)
+        self.damaged: dict[int, str] = {}
+        self.bad: set[int] = set()
+        self.choice: int | None = None
+        self.blocks = metadata_by_kind(old.image)
+
+    def target(self) -> int:
+        """Each kind of block is as likely as any other, and so are the directories."""
+        directories = [block for _, blocks in self.old.model.directories.values() for block in sorted(blocks)]
+        return self.rng.choice(self.rng.choice([*self.blocks.values(), directories, directories[:1]]))
+
+    def damage(self, kind: str, number: int) -> None:
+        rng, place = self.rng, slice(number * BLOCK, (number + 1) * BLOCK)
+        block = self.image[place]
+        if kind == "stripe":
+            for each in range(number, min(number + rng.choice([16, 64, 256]), len(self.image) // BLOCK)):
+                self.damage("zeros", each)
+            return
+        if kind == "bit":
+            block[rng.randrange(rng.choice([32, 256, BLOCK]))] ^= 1 << rng.randrange(8)
+        elif kind == "misplaced":
+            block = self.old.image[self.target() * BLOCK :][:BLOCK]
+        elif kind in ("older", "former"):
+            block = (rng.choice(self.old.earlier[1:]) if kind == "older" else self.old.earlier[0])[place] or block
+        else:
+            block = rng.randbytes(BLOCK) if kind == "noise" else bytes(BLOCK)
+            self.bad.update([number] * (kind == "unreadable"))
+        if block != self.image[place] or number in self.bad:
+            self.image[place] = block
+            self.damaged[number] = kind if number not in self.damaged else "several"
+
+    def mutate(self, number: int) -> None:
+        """Changes one field, and makes the checksum right again."""
+        rng, place = self.rng, slice(number * BLOCK, (number + 1) * BLOCK)
+        block = self.image[place]
+        _, kind, _, address, generation = fmt.HEADER.unpack_from(block)
+        fsid, size = fmt.fsid_of(block), rng.choice([1, 2, 4, 8, 8])
+        at = rng.randrange(32, rng.choice([64, 128, 232, 400, 400, BLOCK])) // size * size
+        now = int.from_bytes(block[at : at + size], "little")
+        value = rng.choice(
+            [0, 1, -1, now + 1, now - 1, now ^ 1 << rng.randrange(8 * size), self.target(), self.target()]
+        )
+        block[at : at + size] = (value % (1 << 8 * size)).to_bytes(size, "little")
+        self.image[place] = fmt.seal(block, kind, address, generation, fsid)
+        self.damaged[number] = "mutated"
+
+    def check(self, m: Mounted, disk=None, **options) -> fsck.Report:
+        """Makes the operator's choice between two filesystems."""
+        try:
+            return m.run(fsck.check(m.world, disk or m.disk, superblock=self.choice, **options))
+        except MountRefused as error:
+            sound = [number for number in self.superblocks() if number not in self.damaged]
+            if self.choice is not None or "--superblock" not in str(error) or not sound:
+                raise
+            self.choice = sound[0]
+            return self.check(m, disk, **options)
+
+    def superblocks(self) -> list[int]:
+        head = fmt.SUPER.read(self.old.image, fmt.SUPERBLOCK_AT * BLOCK + fmt.HEADER_SIZE)
+        return [fmt.SUPERBLOCK_AT, head["copy_1"], head["copy_2"]]
+
+
+def repair(wreck: Wreck, *, thoroughly: bool) -> tuple[Mounted, fsck.Report]:
+    """Returns the repaired disk. `thoroughly` also tries the preview, the dump and the undo."""
+    m, undo = opened(wreck.image, wreck.bad), fsck.MemoryUndo()
+    if thoroughly:
+        preview = wreck.check(m)
+        assert m.disk.content == wreck.image, "a check has written"
+        _check_dump(wreck, m, preview)
+    with patch.object(verify, "PASSES", 2):
+        report = wreck.check(m, repair=True, undo=undo)
+    assert report.repaired, f"GFS-100 {report.findings[-6:]}"
+    assert m.check().findings == [], "GFS-100"
+    if thoroughly and report.findings:
+        assert [(each.code, each.path) for each in preview.findings] == [(f.code, f.path) for f in report.findings]
+        undone = opened(m.disk.content, m.disk.bad)
+        undone.run(fsck.undo_repair(undone.world, undone.disk, undo.file))
+        for number in wreck.bad:
+            undone.disk.content[number * BLOCK : (number + 1) * BLOCK] = wreck.image[number * BLOCK :][:BLOCK]
+        assert undone.disk.content == wreck.image, "GFS-102"
+    return m, report
+
+
+def _check_dump(wreck: Wreck, m: Mounted, preview: fsck.Report) -> None:
+    out, means = BytesIO(), verify.Means(m.world, fsck.silent, BytesIO, lambda *_: False)
+    m.run(dump.dump(means, m.disk, out, keeps_names=False, superblock=wreck.choice))
+    if "mutated" not in wreck.damaged.values():
+        assert SECRET not in out.getvalue(), "GFS-105"
+        assert b"private" not in out.getvalue(), "GFS-105"
+        again = wreck.check(m, dump.DumpDisk(BytesIO(out.getvalue()), BytesIO()))
+        found = [
+            sorted((f.code, f.block) for f in each.findings if f.code != "overwritten") for each in (preview, again)
+        ]
+        assert found[0] == found[1], f"GFS-105 {set(found[0]) ^ set(found[1])}"
+
+
+def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
+    model, damaged = wreck.old.model, wreck.damaged
+    lost = {number for number, kind in damaged.items() if kind != "bit"}
+    paths: dict[int, list[str]] = {}
+    for path, (number, _) in found.items():
+        paths.setdefault(number, []).append(path)
+    broken = [path + "/" for path, blocks in model.directories.values() if blocks & lost]
+    is_outdated = not {"older", "former", "several"}.isdisjoint(damaged.values())  # It may have an earlier name.
+    named = {finding.path for finding in report.findings}
+    for number, file in model.files.items():
+        is_right = number in paths and found[paths[number][0]][1] == file.content
+        sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
+        if not file.needs & lost and not file.data & damaged.keys():
+            assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
+            assert set(sound_paths) <= set(paths[number]), f"GFS-106 {file.paths} is now {paths[number]}"
+            names = {path.rpartition("/")[2] for path in file.paths if model.entries[path] not in lost}
+            kept = {path.rpartition("/")[2] for path in paths[number]}
+            assert not names or names & kept or is_outdated, f"GFS-106 {file.paths} is {paths[number]}"
+        elif not is_right and sound_paths and not file.data & damaged.keys():
+            is_hidden = any(damaged.get(block) in ("older", "former", "several") for block in file.needs)
+            assert is_hidden or named & set(file.paths), f"GFS-104 {file.paths} is not named"
+
+
+def use(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
+    """Returns the files of a repaired filesystem, which must survive that it is filled."""
+    m.mount()
+    found = contents(m)
+    m.remount()
+    fill(m, "new")
+    m.remount()
+    again = contents(m)
+    assert [path for path in found if again[path] != found[path]] == [], "GFS-103"
+    assert not m.volume.damaged
+    m.unmount_clean()
+    return found
+
+
+def hunt(old: Aged, seed: int) -> None:
+    rng = Random(seed)
+    wreck = Wreck(old, rng)
+    is_mutated = rng.random() < 0.25
+    for _ in range(rng.choice([1, 1, 2, 3, 8])):
+        if is_mutated:
+            wreck.mutate(wreck.target())
+        else:
+            wreck.damage(rng.choice(KINDS), wreck.target())
+    try:
+        try:
+            m, report = repair(wreck, thoroughly=rng.random() < 0.3)
+        except MountRefused:
+            assert is_mutated or wreck.damaged.keys() >= set(wreck.superblocks())
+            return
+        if is_mutated or not wreck.bad & {block for file in old.model.files.values() for block in file.data}:
+            m.disk.bad.clear()  # These are free blocks, or there would be a finding.
+            found = use(m)
+            if not is_mutated and not (old.has_crashed and old.journals & wreck.damaged.keys()):
+                judge(wreck, found, report)
+    except Exception as error:
+        error.add_note(
+            f"damage {seed}: {dict(sorted(wreck.damaged.items(), key=lambda each: each[1] == 'zeros')[:12])}"
+        )
+        raise
+
+
+def run(seed: int, wrecks: int = 10) -> None:
+    old = aged(seed)
+    for index in range(wrecks):
+        hunt(old, seed * 1000 + index)
+
+
+def main() -> int:
+    end, failures = time.monotonic() + float(sys.argv[1]), 0
+    first = seed = int(sys.argv[2]) if sys.argv[2:] else SystemRandom().randrange(1 << 30)
+    while time.monotonic() < end:
+        try:
+            run(seed)
+        except Exception:
+            failures += 1
+            print(f"seed {seed} has failed:\n{traceback.format_exc(-4)}", flush=True)
+        seed += 1
+    print(f"{10 * (seed - first)} damaged disks of the seeds {first} to {seed - 1}, {failures} failures")
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
