@@ -14,6 +14,7 @@ from corral.node.config import TCP
 @click.option("--no-fuse", is_flag=True, help="Use files through corral's library, as on a machine without FUSE.")
 @click.option("--quick", is_flag=True, help="Use a small tree and write less, with the same steps and checks.")
 @click.option("--change", is_flag=True, help="Change nodes and settings while programs work.")
+@click.option("--damage", is_flag=True, help="Destroy blocks under running nodes, format the disk, and repair it.")
 @click.option("--vm", is_flag=True, help="Run a virtual machine in QEMU, migrate it, and kill the nodes below it.")
 @click.option(
     "--kernel",
@@ -30,6 +31,7 @@ def demo(
     no_fuse: bool,
     quick: bool,
     change: bool,
+    damage: bool,
     vm: bool,
     kernel: Path | None,
     over: str,
@@ -46,9 +48,13 @@ def demo(
     With --change one node becomes four. Nodes, addresses, fencing, links and certificates change, while programs on
     every node write to the filesystem and increment counters under locks.
 
+    With --damage a scrub finds destroyed inodes while all nodes work. Then mkfs.ext4 overwrites the disk, a repair
+    brings the files back, and its undo file restores the damaged disk. This needs FUSE and the package e2fsprogs.
+
     With --vm a small guest writes numbered blocks to a thin image. It migrates live, survives the failure of its first
     node, and starts on a third one when the second fails. This needs FUSE, a kernel for the guest, and the packages
     qemu-system-x86, qemu-utils and busybox-static. Without a working KVM the guest is emulated."""
+    from corral.localcluster.demo.damage import find_mkfs
     from corral.localcluster.demo.supervisor import INTERRUPTED, run
     from corral.localcluster.demo.vm import parts
 
@@ -62,7 +68,12 @@ def demo(
         raise click.UsageError("--lockproto is an option of mounts, so it cannot be combined with --no-fuse")
     if (change or vm) and (transport != TCP or lockproto is not None or assignments):
         raise click.UsageError("--transport, --lockproto and --set cannot be combined with --change or --vm")
-    options = [option for option, given in (("--no-fuse", no_fuse), ("--quick", quick), ("--change", change)) if given]
+    if damage and (change or vm or no_fuse or over != "native" or transport != TCP or lockproto or assignments):
+        raise click.UsageError("--damage is a demo of its own, and takes only --quick, --json and --keep-logs")
+    if damage and find_mkfs() is None:
+        raise click.UsageError("--damage needs mkfs.ext4; install the package e2fsprogs")
+    flags = {"--no-fuse": no_fuse, "--quick": quick, "--change": change, "--damage": damage}
+    options = [option for option, given in flags.items() if given]
     options += [f"--over={over}", f"--transport={transport}", f"--lockproto={lockproto or ''}"]
     options += [f"--set={key}={value}" for key, value in assignments]
     if vm:

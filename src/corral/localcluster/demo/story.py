@@ -1,7 +1,8 @@
 """The steps of the demo, in order. Every wait has a bound.
 
     python -m corral.localcluster.demo.story DIR RESULTS [--no-fuse] [--quick] [--over=PROVIDER] [--vm=KERNEL]
-                                             [--change] [--transport=NAME] [--lockproto=NAME] [--set=KEY=VALUE]...
+                                             [--change] [--damage] [--transport=NAME] [--lockproto=NAME]
+                                             [--set=KEY=VALUE]...
 
 Runs under `supervisor.py`, which ends all processes that remain. RESULTS is a file descriptor for one JSON document per
 line: ["row", NAME, RESULT] as soon as a result is known, and ["end", ERROR or ""] at the end.
@@ -32,6 +33,7 @@ from corral.localcluster.demo import applications, checks
 from corral.localcluster.demo.applications import Writers
 from corral.localcluster.demo.changes import ChangeDemo
 from corral.localcluster.demo.checks import Failed
+from corral.localcluster.demo.damage import DamageDemo
 from corral.localcluster.demo.messages import Talkers
 from corral.localcluster.demo.reach import NO_FUSE_OPTION, Reach, choose_reach
 from corral.localcluster.demo.vm.hosts import LocalHosts
@@ -58,6 +60,7 @@ LOCKPROTO_OPTION: Final = "--lockproto="
 SET_OPTION: Final = "--set="
 VM_OPTION: Final = "--vm="  # runs the steps of vm/steps.py instead
 CHANGE_OPTION: Final = "--change"  # runs the steps of changes.py instead
+DAMAGE_OPTION: Final = "--damage"  # runs the steps of damage.py instead
 
 ShowRow = Callable[[str, str], None]
 
@@ -291,11 +294,13 @@ def main(directory: Path, results: int, options: list[str]) -> None:
 
         show, tell = partial(put, "row"), partial(put, "progress")
         quick, over = QUICK_OPTION in options, value(OVER_OPTION) or "native"
-        demo: Demo | VmDemo | ChangeDemo
+        demo: Demo | VmDemo | ChangeDemo | DamageDemo
         if kernel := value(VM_OPTION):
             demo = VmDemo(directory, LocalHosts(directory, tell, over), show, tell, kernel=Path(kernel), quick=quick)
         elif CHANGE_OPTION in options:
             demo = ChangeDemo(directory, show, tell, fuse=NO_FUSE_OPTION not in options, quick=quick)
+        elif DAMAGE_OPTION in options:
+            demo = DamageDemo(directory, show, tell, quick=quick)
         else:
             given = [each.removeprefix(SET_OPTION) for each in options if each.startswith(SET_OPTION)]
             demo = Demo(

@@ -1,0 +1,71 @@
+"""The commands around a repair, on real images: its report, its undo file, a dump, and `corral demo --damage`."""
+
+import gzip
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from corral.localcluster.demo.damage import find_mkfs
+from tests.integration.commands import CORRAL, command
+from tests.support.gfs.mounted import Mounted
+
+NAME = "a\x1b[2Jb\nc"
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Path:
+    """An image that has lost a file with a hostile name, and the directory of another one."""
+    m = Mounted(4096)
+    m.mkdir("directory")
+    for name in (NAME, "directory/private"):
+        m.write(name, b"words of a user")
+    lost = [m.volume.kernel.number_of(m.ino(name)) for name in (NAME, "directory")]
+    m.run(m.fs.destroy())
+    for number in lost:
+        m.ruin(number)
+    (tmp_path / "image").write_bytes(m.disk.content)
+    return tmp_path / "image"
+
+
+def test_a_repair_is_previewed_reported_and_taken_back(image: Path) -> None:
+    before, undo = image.read_bytes(), image.with_name("undo")
+    preview = command("gfs", "fsck", str(image), check=False)
+    assert preview.returncode == 1
+    assert "/a\\x1b[2Jb\\nc: this file is lost" in preview.stdout
+    assert "1 get a name in lost+found; 2 findings are losses" in preview.stdout
+    undo.write_text("another file")
+    assert "exists" in command("gfs", "fsck", "-y", f"--undo={undo}", str(image), check=False).stderr
+    assert (image.read_bytes(), undo.read_text()) == (before, "another file")
+    undo.unlink()
+    report = json.loads(command("gfs", "fsck", "-y", "--json", f"--undo={undo}", str(image)).stdout)
+    assert {each["path"] for each in report["findings"] if each["code"] == "inode"} == {f"/{NAME}", "/directory"}
+    assert (report["undo"], undo.stat().st_mode & 0o777) == (str(undo), 0o600)
+    again = command("gfs", "fsck", "-y", f"--undo={undo}2", str(image))
+    assert again.stdout.startswith("clean")
+    assert not Path(f"{undo}2").exists()
+    command("gfs", "undo-repair", str(image), str(undo))
+    assert image.read_bytes() == before
+
+
+def test_a_dump_is_checked_like_its_device(image: Path) -> None:
+    dump = image.with_name("dump")
+    command("gfs", "dump", str(image), str(dump))
+    assert dump.stat().st_size < 20_000
+    assert b"words of a user" not in gzip.decompress(dump.read_bytes())
+    reports = [json.loads(command("gfs", "fsck", "--json", str(each), check=False).stdout) for each in (image, dump)]
+    found = [[(finding["code"], finding["block"]) for finding in report["findings"]] for report in reports]
+    assert found[0] == found[1] != []
+    dump.write_bytes(dump.read_bytes()[:-200])
+    assert "cut off" in command("gfs", "fsck", str(dump), check=False).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount")
+def test_the_demo_of_damage() -> None:
+    assert find_mkfs() is not None
+    done = subprocess.run([*CORRAL, "demo", "--damage", "--quick"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "bit for bit" in done.stdout
