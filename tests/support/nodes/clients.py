@@ -229,6 +229,9 @@ class Nodes(Cluster):
 
     def install(self, number: NodeId) -> Machine:
         async def locks(world: World) -> int:
+            # corrald starts this service again only when the one before has ended, and has closed its socket.
+            for before in [each for each in machine.processes.values() if each.program == "locks" and not each.alive]:
+                await world.process.wait_gone(before.identity)
             with suppress(ClusterError):
                 await lockservice.serve(world, PATHS.socket, PATHS.lock_socket, PATHS.participants)
             return 1
