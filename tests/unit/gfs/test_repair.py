@@ -36,7 +36,7 @@ def repair(m: Mounted, **options) -> check.Report:
     return m.run(check.check(m.world, m.disk, repair=True, **options))
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 8, 13, 33, 77))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 8, 13, 33, 1015))])
 def test_random_damage(seed: int) -> None:
     wrecks.run(seed)
 

@@ -11,7 +11,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import NUMBER, SHARE, Extent
 from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
 from corral.gfs.disk.inode import S_IFDIR, S_IFMT
-from corral.gfs.tools.fsck.claims import Claims, Range, merged
+from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.scan import Found
@@ -50,6 +50,7 @@ class Admission:
 
     async def examine(self, found: Found) -> None:
         survey = self._survey
+        removed = await self._of_removed() if found.dinodes else []
         contested: list[tuple[int, dict[str, Any], list[Range]]] = []
         for done, number in enumerate(found.dinodes):
             if not done % 4096:
@@ -61,12 +62,26 @@ class Admission:
                 items = (await survey.reader.parts(number)).tree.items if trust == DOUBTFUL else []
             except BlockDamaged:
                 continue
-            taken = [piece for item in items for piece in taken_pieces(survey, item)]
+            pieces = [
+                piece for item in items for each in taken_pieces(survey, item) for piece in divide(*each, removed)
+            ]
+            taken = [(first, end) for first, end, is_removed in pieces if not is_removed]
             if trust != FREE and not taken:
                 self._admit(number, head, trust)
             elif taken and is_marked:
                 contested.append((number, head, taken))
         await self._admit_newer(contested)
+
+    async def _of_removed(self) -> list[Range]:
+        """Returns the blocks of the removed files that are claimed. They prove nothing, because they may be outdated."""
+        survey = self._survey
+        ranges: list[Range] = []
+        for number in self._groups.unlinked:
+            if survey.claims.state(number) == UNLINKED:
+                parts = await survey.reader.parts(number)
+                ranges += [(each, each + 1) for each in (number, *parts.meta)]
+                ranges += [(at & NUMBER, (at & NUMBER) + count) for _, at, count in parts.tree.items]
+        return merged(ranges)
 
     def _judge(self, head: dict[str, Any], recorded: int | None, *, is_marked: bool) -> int:
         are_trusted = self._groups.are_trusted
