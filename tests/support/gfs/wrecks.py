@@ -144,8 +144,9 @@ def repair(wreck: Wreck, *, thoroughly: bool) -> tuple[Mounted, fsck.Report]:
         report = wreck.check(m, repair=True, undo=undo)
     assert report.repaired, f"GFS-100 {report.findings[-6:]}"
     assert m.check().findings == [], "GFS-100"
-    if thoroughly and report.findings:
-        assert [(each.code, each.path) for each in preview.findings] == [(f.code, f.path) for f in report.findings]
+    if thoroughly and preview.findings:
+        previewed = [(each.code, each.path) for each in preview.findings if "is not clean" not in each.message]
+        assert previewed == [(each.code, each.path) for each in report.findings]
         undone = opened(m.disk.content, m.disk.bad)
         undone.run(fsck.undo_repair(undone.world, undone.disk, undo.file))
         for number in wreck.bad:

@@ -243,7 +243,8 @@ def test_no_operation_keeps_the_lock_of_a_group_that_another_one_has_found_damag
     m.world.settle()
     assert held == [False, False]
     assert rgrp.glock.holders == 0
-    m.unmount_clean()
+    m.run(m.fs.destroy())
+    assert [finding.message for finding in m.check().findings] == ["a mount has marked the filesystem as damaged"]
 
 
 @pytest.mark.parametrize("end", ["sync", "unmount"])

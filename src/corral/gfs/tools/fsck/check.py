@@ -20,6 +20,7 @@ from corral.gfs.tools.fsck import apply
 from corral.gfs.tools.fsck.findings import Finding, Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.locate import Located, locate
 from corral.gfs.tools.fsck.paths import path_of, places_of
+from corral.gfs.tools.fsck.replay import UNCLEAN
 from corral.gfs.tools.fsck.survey import Unrepairable
 from corral.gfs.tools.fsck.undo import HEAD, Begun, Undo, UndoFile, marked, ticket_in
 from corral.gfs.tools.fsck.verify import Means, Repair
@@ -136,10 +137,14 @@ class _Run:
         places = await places_of(repair.reader(repair.repaired), repair.superblock.root, findings.inodes)
         is_repaired = repairs and report.repairable
         for noted in findings:
-            finding = Finding(noted.code, noted.block, noted.message, is_repaired, path_of(noted, places), noted.lost)
-            report.losses += noted.code in ("inode", "lost data")
+            if noted.code == UNCLEAN and is_repaired:
+                continue
+            code = "journal" if noted.code == UNCLEAN else noted.code
+            finding = Finding(code, noted.block, noted.message, is_repaired, path_of(noted, places), noted.lost)
+            report.found += 1
+            report.losses += code in ("inode", "lost data")
             (self._told or report.findings.append)(finding)
-        report.found, report.left = findings.count, 0 if is_repaired else findings.count
+        report.left = 0 if is_repaired else report.found
         if not is_repaired:
             report.journals_replayed = []
         return report
@@ -152,7 +157,7 @@ class _Run:
         try:
             repair = await self._prepare(located)
             report = await self._tell(repair, repairs=True)
-            if report.found and report.repairable:
+            if repair.findings.count and report.repairable:
                 repair.repaired.put(SUPERBLOCK_AT, repair.superblock.image(SUPERBLOCK_AT))
                 await apply.save(repair, undo, device, self.disk, progress)
                 file.sync()

@@ -18,6 +18,7 @@ from corral.gfs.tools.fsck.blocks import generation_of, kind_of, number_of, owne
 from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System
 
+UNCLEAN: Final = "unclean"  # A check reports this finding with the code "journal". For a repair, a replay is no error.
 _OF_THE_RING: Final = (fmt.LOG_HEADER, fmt.LOG_DESCRIPTOR, fmt.LOG_REVOKES)
 
 
@@ -82,7 +83,7 @@ class Journals:
                 self._replay(survey, slot, ring, state, is_guessed=slot not in system.rings)
 
     def _replay(self, survey: Survey, slot: int, ring: Ring, state: JournalState, *, is_guessed: bool) -> None:
-        survey.findings.add("journal", ring.address(0), f"journal {slot} is not clean: mount or repair replays it")
+        survey.findings.add(UNCLEAN, ring.address(0), f"journal {slot} is not clean: mount or repair replays it")
         self.unclean += 1
         for number, image in state.images.items():
             if fmt.SUPERBLOCK_AT < number < self._superblock.blocks:

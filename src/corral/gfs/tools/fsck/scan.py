@@ -12,8 +12,8 @@ from corral.gfs.tools.fsck.claims import merged, ranges_in, select
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.survey import Survey
 
-PIECE: Final = 512  # blocks in one read
-PIECES: Final = 16  # reads between two looks at their content
+PIECE: Final = 256  # blocks in one read: 1 MiB, which the disk copies only once
+PIECES: Final = 64  # reads between two looks at their content
 GAP: Final = 32  # So many claimed blocks are read too, instead of beginning another read.
 
 _MAGIC: Final = fmt.MAGIC.to_bytes(4, "little")
