@@ -28,8 +28,8 @@ from typing import Final, NamedTuple
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.superblock import Superblock, parse
-from corral.gfs.tools.fsck.locate import groups_in
 from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
+from corral.gfs.tools.fsck.remains import groups_in
 
 CORRAL: Final = (sys.executable, "-m", "corral.cli.main", "gfs")
 MIB: Final = 1 << 20
@@ -120,7 +120,7 @@ DAMAGE: Final[dict[str, Callable[[Path], object]]] = {
 
 def repair(kind: str, image: Path) -> None:
     if kind == "corral":
-        run(*CORRAL, "fsck", "--repair", "--undo", undo := image.with_name("undo"), image)
+        run(*CORRAL, "fsck", "--repair", "--table=bench:repair", "--undo", undo := image.with_name("undo"), image)
         undo.unlink(missing_ok=True)
     elif kind == "xfs":
         run("xfs_repair", "-L", "-f", image)

@@ -26,6 +26,10 @@ superblock_option = click.option(
     help="Use the filesystem whose superblock is in this block, if the device has those of several.",
 )
 
+table_option = click.option(
+    "--table", default="", metavar="CLUSTER:NAME", help="The name of the filesystem, if all its superblocks are lost."
+)
+
 
 @final
 class Stages:
@@ -72,14 +76,15 @@ def _outcome(report: "Report", *, repair: bool) -> str:
     help="Save the old blocks in this file, and not in /var/tmp. Temporary files go to its directory too.",
 )
 @superblock_option
+@table_option
 @json_option
-def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, as_json: bool) -> None:
+def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, table: str, as_json: bool) -> None:
     """Check a filesystem that is mounted on NO node, or a dump. Exit status 1 when a problem remains."""
     from corral.mount import repairs
 
-    file, document = repairs.UndoPath(undo), JsonStream("findings")
+    file, document, choice = repairs.UndoPath(undo), JsonStream("findings"), repairs.choose(superblock, table)
     report = repairs.check(
-        device, tell=tell, repair=repair, progress=Stages(quiet=as_json), undo=file, superblock=superblock,
+        device, tell=tell, repair=repair, progress=Stages(quiet=as_json), undo=file, choice=choice,
         told=document.add if as_json else _print_finding,
     )  # fmt: skip
     if as_json:
@@ -111,9 +116,11 @@ def undo_repair(device: Path, file: Path) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--keep-names", is_flag=True, help="Keep names, link targets and extended attributes as they are.")
 @superblock_option
-def dump(device: Path, file: Path, keep_names: bool, superblock: int | None) -> None:
+@table_option
+def dump(device: Path, file: Path, keep_names: bool, superblock: int | None, table: str) -> None:
     """Copy the metadata of DEVICE to a new FILE, for a bug report. It contains no data, and fsck can check it."""
     from corral.mount import repairs
 
-    count = repairs.dump(device, file, tell=tell, progress=Stages(), keeps_names=keep_names, superblock=superblock)
+    choice = repairs.choose(superblock, table)
+    count = repairs.dump(device, file, tell=tell, progress=Stages(), keeps_names=keep_names, choice=choice)
     print_lines(f"{file}: {count} blocks of metadata in {file.stat().st_size} bytes")

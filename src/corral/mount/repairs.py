@@ -14,11 +14,12 @@ from typing import IO, Final, cast, final
 
 from corral.base.errors import ClusterError
 from corral.base.world import Disk, World
-from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.disk.superblock import MountRefused, lock_table
 from corral.gfs.tools import dump as dumping
 from corral.gfs.tools.claim import Claim
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck.findings import Finding, Progress, Report, Scratch
+from corral.gfs.tools.fsck.locate import NO_CHOICE, Choice
 from corral.gfs.tools.fsck.undo import Undo
 from corral.gfs.tools.fsck.verify import Means
 from corral.gfs.tools.inuse import Sole
@@ -130,6 +131,13 @@ def _errors(path: Path, failure: str, directory: Path) -> Iterator[None]:
         raise ClusterError(f"{path} {failure}: {error.strerror or error}{advice}") from None
 
 
+def choose(superblock: int | None, table: str) -> Choice:
+    """Raises OutOfRange for an impossible name, before a search that may take hours."""
+    if table:
+        lock_table(table)
+    return Choice(superblock, table)
+
+
 def _is_dump(path: Path) -> bool:
     if not path.is_file():
         return False
@@ -146,7 +154,7 @@ def check(
     progress: Progress | None = None,
     told: Callable[[Finding], None] | None = None,
     undo: UndoPath | None = None,
-    superblock: int | None = None,
+    choice: Choice = NO_CHOICE,
 ) -> Report:
     """Checks a dump, or a filesystem that is not mounted on any node. Raises ClusterError if that is not possible."""
     undo = undo or UndoPath()
@@ -154,7 +162,7 @@ def check(
     async def work(world: World, disk: Disk, claim: Claim | None) -> Report:
         return await fsck.check(
             world, disk, repair=repair, progress=progress, claim=claim or Sole(world, disk), told=told, undo=undo,
-            scratch=scratch, superblock=superblock,
+            scratch=scratch, choice=choice,
         )  # fmt: skip
 
     async def of_dump() -> Report:
@@ -189,12 +197,12 @@ def undo_repair(path: Path, undo: Path, *, tell: Tell) -> int:
         return on_disk(path, work, tell, writes=True, closes_record=False)
 
 
-def dump(path: Path, target: Path, *, tell: Tell, progress: Progress, keeps_names: bool, superblock: int | None) -> int:
+def dump(path: Path, target: Path, *, tell: Tell, progress: Progress, keeps_names: bool, choice: Choice) -> int:
     """Writes a dump to a new file, and returns the number of its blocks. Raises ClusterError."""
 
     async def work(world: World, disk: Disk, _claim: Claim | None) -> int:
         means = Means(world, progress, scratch, lambda _first, _end: False)
-        return await dumping.dump(means, disk, cast("IO[bytes]", out), keeps_names=keeps_names, superblock=superblock)
+        return await dumping.dump(means, disk, cast("IO[bytes]", out), keeps_names=keeps_names, choice=choice)
 
     directory = target.absolute().parent
     try:

@@ -23,6 +23,7 @@ from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
+from corral.gfs.tools.fsck.locate import Choice
 from tests.support.gfs.aged import SECRET, Aged, aged, contents, fill
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
@@ -120,7 +121,7 @@ class Wreck:
     def check(self, m: Mounted, disk=None, **options) -> fsck.Report:
         """Makes the operator's choice between two filesystems."""
         try:
-            return m.run(fsck.check(m.world, disk or m.disk, superblock=self.choice, **options))
+            return m.run(fsck.check(m.world, disk or m.disk, choice=Choice(self.choice, "c:n"), **options))
         except MountRefused as error:
             sound = [number for number in self.superblocks() if number not in self.damaged]
             if self.choice is not None or "--superblock" not in str(error) or not sound:
@@ -157,7 +158,7 @@ def repair(wreck: Wreck, *, thoroughly: bool) -> tuple[Mounted, fsck.Report]:
 
 def _check_dump(wreck: Wreck, m: Mounted, preview: fsck.Report) -> None:
     out, means = BytesIO(), verify.Means(m.world, fsck.silent, BytesIO, lambda *_: False)
-    m.run(dump.dump(means, m.disk, out, keeps_names=False, superblock=wreck.choice))
+    m.run(dump.dump(means, m.disk, out, keeps_names=False, choice=Choice(wreck.choice, "c:n")))
     if "mutated" not in wreck.damaged.values():
         assert SECRET not in out.getvalue(), "GFS-105"
         assert b"private" not in out.getvalue(), "GFS-105"
@@ -209,6 +210,8 @@ def hunt(old: Aged, seed: int) -> None:
     rng = Random(seed)
     wreck = Wreck(old, rng)
     is_mutated = rng.random() < 0.25
+    for number in wreck.superblocks() if seed % 10 == 9 else ():
+        wreck.damage("zeros", number)
     for _ in range(rng.choice([1, 1, 2, 3, 8])):
         if is_mutated:
             wreck.mutate(wreck.target())
@@ -218,7 +221,7 @@ def hunt(old: Aged, seed: int) -> None:
         try:
             m, report = repair(wreck, thoroughly=rng.random() < 0.3)
         except MountRefused:
-            assert is_mutated or wreck.damaged.keys() >= set(wreck.superblocks())
+            assert is_mutated
             return
         if is_mutated or not wreck.bad & {block for file in old.model.files.values() for block in file.data}:
             m.disk.bad.clear()  # These are free blocks, or there would be a finding.

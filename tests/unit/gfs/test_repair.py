@@ -21,6 +21,7 @@ from corral.gfs.tools.disguise import Disguise
 from corral.gfs.tools.fsck import apply, blocks, check, findings, scan, undo, verify
 from corral.gfs.tools.fsck.claims import Claims
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.locate import Choice
 from corral.gfs.tools.fsck.names import REGULAR, Name
 
 
@@ -200,6 +201,30 @@ def test_the_middle_superblock_is_found_on_a_device_that_has_grown() -> None:
     assert files_in(m) == {b"content"}
 
 
+@pytest.mark.parametrize("lost", [17, 1100])
+def test_a_superblock_is_rebuilt_from_the_groups(lost: int) -> None:
+    """With the first group, everything is gone that shows the time of mkfs and the uuid."""
+    m = Mounted(8192)
+    m.mkdir("a")
+    fill(m, "ballast")
+    m.disk.content += bytes(1000 * BLOCK)
+    m.run(m.fs.grow())
+    m.mkdir("d")
+    m.write("d/file", b"content" * 1000)
+    old = m.volume.superblock
+    m.run(m.fs.destroy())
+    m.disk.content[: lost * BLOCK] = bytes(lost * BLOCK)
+    for number in (old.copy_1, old.copy_2):
+        m.ruin(number)
+    with pytest.raises(MountRefused, match="--table CLUSTER:NAME"):
+        m.check()
+    assert repair(m, choice=Choice(table="c:n")).repaired
+    assert b"content" * 1000 in files_in(m)
+    new = m.volume.superblock
+    assert (new.fsid, new.blocks, new.made_blocks, new.table) == (old.fsid, old.blocks, old.made_blocks, "c:n")
+    assert lost > 17 or new == old
+
+
 def test_the_operator_chooses_between_the_superblocks_of_two_filesystems() -> None:
     m = Mounted(4096)
     m.run(m.fs.destroy())
@@ -212,7 +237,7 @@ def test_the_operator_chooses_between_the_superblocks_of_two_filesystems() -> No
     m.ruin(m.volume.superblock.master)
     with pytest.raises(MountRefused, match=r"block 16: c:n, made on .* block 4095: c:later, .* --superblock BLOCK"):
         m.check()
-    assert repair(m, superblock=4095).repaired
+    assert repair(m, choice=Choice(4095)).repaired
     assert files_in(m) == {b"content"}
 
 

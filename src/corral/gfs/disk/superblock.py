@@ -175,7 +175,7 @@ async def read(device: Device, *, repair: bool = False, copy: int = 0) -> tuple[
     raise MountRefused(
         "no superblock found: "
         + ("; ".join(problems) or "it is too small to hold one")
-        + "; is this a corral filesystem? mkfs makes one"
+        + "; is this a corral filesystem? If it was one, `corral gfs fsck` finds what is left"
     )
 
 

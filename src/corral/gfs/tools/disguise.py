@@ -14,18 +14,14 @@ from corral.gfs.disk.format import BLOCK, DIRENT, HEADER_SIZE, PAYLOAD_AT
 from corral.gfs.disk.inode import S_IFDIR, S_IFLNK, S_IFMT, S_IFREG
 from corral.gfs.disk.xattrs import FLAGGED, LINK_REST
 from corral.gfs.tools.fsck.lostfound import NAME as LOST_AND_FOUND
+from corral.gfs.tools.fsck.remains import crc_before
 
-_POLYNOMIAL: Final = 0x82F63B78  # This is CRC-32C, with its bits in reverse order.
-_ONES: Final = 0xFFFFFFFF
 _LETTERS: Final = bytes(ord("a") + byte % 26 for byte in range(256))
 
 
 def _ending(prefix: bytes, checksum: int) -> bytes:
     """Returns the four bytes behind a prefix that give the whole this CRC-32C."""
-    state = checksum ^ _ONES
-    for _ in range(32):
-        state = (state ^ _POLYNOMIAL) << 1 & _ONES | 1 if state >> 31 else state << 1
-    return int(state ^ google_crc32c.value(prefix) ^ _ONES).to_bytes(4, "little")
+    return int(crc_before(checksum, 4) ^ google_crc32c.value(prefix)).to_bytes(4, "little")
 
 
 @final

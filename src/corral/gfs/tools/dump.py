@@ -18,7 +18,7 @@ from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.disguise import Disguise
 from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.findings import Findings
-from corral.gfs.tools.fsck.locate import locate
+from corral.gfs.tools.fsck.locate import NO_CHOICE, Choice, locate
 from corral.gfs.tools.fsck.replay import sound_blocks
 from corral.gfs.tools.fsck.survey import Unrepairable
 from corral.gfs.tools.fsck.verify import Means, Repair
@@ -52,12 +52,12 @@ class _Recorder(DiskWrapper):
         return content
 
 
-async def dump(means: Means, disk: Disk, out: IO[bytes], *, keeps_names: bool, superblock: int | None = None) -> int:
+async def dump(means: Means, disk: Disk, out: IO[bytes], *, keeps_names: bool, choice: Choice = NO_CHOICE) -> int:
     """Writes a dump, and returns the number of its blocks. Raises as a check does."""
     recorder = _Recorder(disk)
     readable = Readable(recorder)
     device = Device(means.world, readable)
-    located = await locate(device, superblock, means.progress, means.is_empty)
+    located = await locate(device, choice, means.progress, means.is_empty)
     repair = Repair(means, readable, located.superblock, Findings(means.scratch()))
     with suppress(Unrepairable):
         await repair.prepare()

@@ -73,7 +73,7 @@ class Admission:
         await self._admit_newer(contested)
 
     async def _of_removed(self) -> list[Range]:
-        """Returns the blocks of the removed files that are claimed. They prove nothing, because they may be outdated."""
+        """Returns the blocks of the removed files that are claimed. They may be outdated, so they prove nothing."""
         survey = self._survey
         ranges: list[Range] = []
         for number in self._groups.unlinked:

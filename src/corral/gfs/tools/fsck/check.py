@@ -18,7 +18,7 @@ from corral.gfs.disk.superblock import Superblock
 from corral.gfs.tools import label
 from corral.gfs.tools.fsck import apply
 from corral.gfs.tools.fsck.findings import Finding, Findings, Progress, Report, Scratch
-from corral.gfs.tools.fsck.locate import Located, locate
+from corral.gfs.tools.fsck.locate import NO_CHOICE, Choice, Located, locate
 from corral.gfs.tools.fsck.paths import path_of, places_of
 from corral.gfs.tools.fsck.replay import UNCLEAN
 from corral.gfs.tools.fsck.survey import Unrepairable
@@ -80,16 +80,16 @@ async def check(
     told: Callable[[Finding], None] | None = None,
     undo: UndoFile | None = None,
     scratch: Scratch = BytesIO,
-    superblock: int | None = None,
+    choice: Choice = NO_CHOICE,
 ) -> Report:
     """Checks a filesystem, and repairs it if `repair` is set. `told` gets the findings instead of the report.
-    `superblock` is the block of the one that the operator has chosen. Raises MountRefused if there is no superblock,
-    and OSError if the device or a file fails, or if another command writes to the device."""
+    Raises MountRefused if there is no superblock or the operator must choose, and OSError if the device or a file
+    fails, or if another command writes to the device."""
     is_empty = disk.is_empty if isinstance(disk, Sparse) else lambda _first, _end: False
     run = _Run(Means(world, progress or silent, scratch, is_empty), disk, claim, told)
     # A node that was killed may have left its last commit only in the device's cache (GFS-4).
     await disk.flush()
-    located = await locate(run.device, superblock, run.means.progress, is_empty)
+    located = await locate(run.device, choice, run.means.progress, is_empty)
     report = await (run.repair(located, undo or MemoryUndo()) if repair else run.preview(located))
     run.means.progress("done", 1, 1)
     return report

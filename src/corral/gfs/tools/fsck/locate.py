@@ -1,11 +1,13 @@
 """The stage locate: finds the superblock, and the geometry that follows from it.
 
 Its places are tried in the order of their cost: the superblock and the copies that it names, the last block of the
-device, the first block of each resource group that mkfs can have made, and then every block.
+device, the first block of each resource group that mkfs can have made, and then every block. If none is
+left, remains.py rebuilds it.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, final
 
@@ -16,17 +18,27 @@ from corral.base.time import SECOND
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLUSTER, SUPERBLOCK_AT, BlockDamaged
-from corral.gfs.disk.grown import Entry
-from corral.gfs.disk.superblock import MountRefused, Superblock, is_left_over, parse
+from corral.gfs.disk.superblock import MountRefused, Superblock, is_left_over, lock_table, parse
 from corral.gfs.disk.system import JOURNALS_MAX
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.blocks import corrected
 from corral.gfs.tools.fsck.findings import Progress
+from corral.gfs.tools.fsck.remains import Remains
 from corral.gfs.tools.fsck.scan import PIECE, metadata_in
 
 PROBES: Final = 256  # places that are read at a time
 
 IsEmpty = Callable[[int, int], bool]  # returns whether the blocks [first, end) are known to be zeros
+
+
+class Choice(NamedTuple):
+    """The operator's answers: the block of the wanted `superblock`, and the lock `table` for one that is rebuilt."""
+
+    superblock: int | None = None
+    table: str = ""
+
+
+NO_CHOICE: Final = Choice()
 
 
 class Located(NamedTuple):
@@ -35,11 +47,6 @@ class Located(NamedTuple):
     superblock: Superblock
     problem: str
     is_overwritten: bool
-
-
-def groups_in(superblock: Superblock) -> list[Entry]:
-    made = mkfs.groups_of(superblock)
-    return [*map(made.entry, range(len(made))), *superblock.grown]
 
 
 def _check_geometry(superblock: Superblock, number: int) -> None:
@@ -64,6 +71,7 @@ class _Search:
     def __init__(self, device: Device) -> None:
         self.device: Final = device
         self.found: Final[dict[int, Superblock]] = {}
+        self.remains: Final = Remains()
         self.problems: Final[dict[int, str]] = {}
         self.refusal: MountRefused | None = None  # This comes from a superblock that is sound, but cannot be used.
 
@@ -118,15 +126,15 @@ class _Search:
                 await self._sift(first, await self.device.read(first, min(PIECE, blocks - first)))
 
     async def _sift(self, first: int, content: bytearray) -> None:
-        for number, kind, _ in metadata_in(content, first):
+        for number, kind, block in metadata_in(content, first):
+            self.remains.add(number, kind, block)
             if kind == fmt.SUPERBLOCK and number not in self.found:
                 await self.take(number, bytes(content[(number - first) * BLOCK :][:BLOCK]))
 
 
-async def locate(device: Device, chosen: int | None, progress: Progress, is_empty: IsEmpty) -> Located:
-    """Returns the newest state of the superblock. `chosen` is the block of the one whose filesystem the operator
-    wants. Raises MountRefused."""
-    search = _Search(device)
+async def locate(device: Device, choice: Choice, progress: Progress, is_empty: IsEmpty) -> Located:
+    """Returns the newest state of the superblock. Raises MountRefused."""
+    search, chosen = _Search(device), choice.superblock
     await search.look(SUPERBLOCK_AT)
     if search.refusal is not None and chosen is None:
         raise search.refusal
@@ -138,6 +146,9 @@ async def locate(device: Device, chosen: int | None, progress: Progress, is_empt
         found = {at: each for at, each in search.found.items() if each.created_ns == search.found[chosen].created_ns}
     else:
         found = await _find(search, progress, is_empty)
+    if not found:
+        rebuilt = await _rebuild(search, choice.table)
+        return Located(rebuilt, "is lost with both its copies, and is rebuilt", is_overwritten=True)
     superblock = _newest(found)
     problem = search.problems.get(SUPERBLOCK_AT, "")
     if not problem and found.get(SUPERBLOCK_AT) != superblock:
@@ -158,15 +169,29 @@ async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[
     found = found or search.found  # Otherwise the master directory is the block that is left over.
     if SUPERBLOCK_AT in search.found:
         found[SUPERBLOCK_AT] = search.found[SUPERBLOCK_AT]
-    if not found:
-        raise search.refusal or MountRefused(
-            "no superblock found in any block: is this the right device, and a corral filesystem? If so, all three "
-            "copies are overwritten, and it must be restored from a backup"
-        )
+    if not found and search.refusal is not None:
+        raise search.refusal
     if len({each.created_ns for each in found.values()}) > 1:
         choices = "; ".join(f"block {number}: {_describe(each)}" for number, each in sorted(found.items()))
         raise MountRefused(f"it has superblocks of several filesystems ({choices}): choose one with --superblock BLOCK")
     return found
+
+
+async def _rebuild(search: _Search, table: str) -> Superblock:
+    if search.remains.are_enough and not table:
+        raise MountRefused(
+            "no superblock found in any block, but other blocks of a corral filesystem are left. fsck can rebuild the "
+            "superblock, except for the name of the filesystem: give that with --table CLUSTER:NAME"
+        )
+    superblock = await search.remains.superblock(search.device, lock_table(table)) if table else None
+    if superblock is not None:
+        with suppress(BlockDamaged):
+            _check_geometry(superblock, SUPERBLOCK_AT)
+            return superblock
+    raise MountRefused(
+        "no superblock found in any block, and too little else of a corral filesystem: is this the right device? If "
+        "so, restore it from a backup"
+    )
 
 
 def _describe(superblock: Superblock) -> str:

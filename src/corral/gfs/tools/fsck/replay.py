@@ -60,9 +60,9 @@ class Journals:
     async def replay(self, survey: Survey, system: System) -> None:
         """Replays into the overlay of `survey`."""
         self.rings.update(system.guessed | system.rings)
-        count = self._superblock.journals
-        for slot in range(count):
-            survey.progress("journals", slot, count)
+        slots = sorted({*range(self._superblock.journals), *self.rings})  # A mount counts all that have names.
+        for done, slot in enumerate(slots):
+            survey.progress("journals", done, len(slots))
             ring = self.rings.get(slot)
             if ring is None:
                 message = f"journal {slot} cannot be found; if its node had failed, its last changes are lost"

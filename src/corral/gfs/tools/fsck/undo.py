@@ -174,7 +174,9 @@ class Undo:
             for number, placed in zip(numbers, await device.read_blocks(numbers), strict=True):
                 old, new = self._saved(number)
                 if old is not None and placed != old and zlib.crc32(placed) not in new:
-                    raise OSError(EBUSY, f"block {number} has changed since the repair, or this is another device")
+                    raise OSError(
+                        EBUSY, f"block {number} differs: it was mounted since the repair, or is another device"
+                    )
         for slot, extents, sequence in self.prepared.journals:
             headers = await read_headers(device, Ring(extents), slot, self.begun.superblock.uuid)
             if headers and headers[0].sequence > sequence:

@@ -21,8 +21,9 @@ from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.locate import IsEmpty, groups_in
+from corral.gfs.tools.fsck.locate import IsEmpty
 from corral.gfs.tools.fsck.parts import Reader
+from corral.gfs.tools.fsck.remains import groups_in
 from corral.gfs.tools.fsck.replay import Journals
 from corral.gfs.tools.fsck.scan import scan
 from corral.gfs.tools.fsck.settle import Settlement, settle_superblock

@@ -1,0 +1,145 @@
+"""Rebuilds a superblock from the rest of a filesystem, if all three are overwritten. mkfs.xfs often does that, because
+it puts its log in the middle of the device.
+
+The headers of the groups show the geometry, and those of the journals the uuid. A wrong guess of the size or of the
+number of journals costs no file, because a repair derives everything else from the claims.
+"""
+
+from collections import Counter
+from typing import Any, Final, final
+
+import msgspec
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import HEADER_SIZE, SUPERBLOCK_AT
+from corral.gfs.disk.grown import Entry
+from corral.gfs.disk.inode import S_IFDIR, S_IFMT
+from corral.gfs.disk.superblock import Superblock
+from corral.gfs.disk.system import JOURNALS_MAX
+from corral.gfs.tools import mkfs
+from corral.gfs.tools.fsck.blocks import corrected
+
+_POLYNOMIAL: Final = 0x82F63B78  # This is CRC-32C, with its bits in reverse order.
+_ONES: Final = 0xFFFFFFFF
+
+
+def crc_before(checksum: int, count: int) -> int:
+    """Returns the CRC-32C that becomes this one when so many zero bytes are appended."""
+    state = checksum ^ _ONES
+    for _ in range(8 * count):
+        state = (state ^ _POLYNOMIAL) << 1 & _ONES | 1 if state >> 31 else state << 1
+    return state ^ _ONES
+
+
+def groups_in(superblock: Superblock) -> list[Entry]:
+    made = mkfs.groups_of(superblock)
+    return [*map(made.entry, range(len(made))), *superblock.grown]
+
+
+@final
+class Remains:
+    """Gets every metadata block of a device."""
+
+    def __init__(self) -> None:
+        self._groups: Final[dict[Entry, tuple[int, int]]] = {}  # This has the index and the fsid of each.
+        self._logs: Final[dict[bytes, dict[int, int]]] = {}  # This has the newest time of each slot, by the uuid.
+        self._tops: Final[dict[int, dict[str, Any]]] = {}  # These are system files and roots, with their fsid.
+
+    def add(self, number: int, kind: int, block: bytes) -> None:
+        if kind == fmt.RGRP:
+            head = fmt.RGRP_HEAD.read(block, HEADER_SIZE)
+            self._groups[number, head["data0"], head["blocks"]] = head["index"], fmt.fsid_of(block)
+        elif kind == fmt.LOG_HEADER:
+            head = fmt.LOG_HEAD.read(block, HEADER_SIZE)
+            slots = self._logs.setdefault(head["uuid"], {})
+            slots[head["slot"]] = max(slots.get(head["slot"], 0), head["wall_ns"])
+        elif kind == fmt.DINODE:
+            head = fmt.DINODE_HEAD.read(block, HEADER_SIZE)
+            if head["flags"] & fmt.SYSTEM or (head["parent"] == number and head["mode"] & S_IFMT == S_IFDIR):
+                self._tops[number] = head | {"fsid": fmt.fsid_of(block)}
+
+    def _shape(self) -> tuple[int, int] | None:
+        """Returns the bitmaps and the blocks of a full group of mkfs, which its place and its index confirm."""
+        shapes = Counter(
+            (first - number, blocks)
+            for (number, first, blocks), (index, _) in self._groups.items()
+            if number == SUPERBLOCK_AT + 1 + index * (first - number + blocks) and first > number and blocks >= 4
+        )
+        return shapes.most_common(1)[0][0] if shapes else None
+
+    @property
+    def are_enough(self) -> bool:
+        return self._shape() is not None
+
+    async def superblock(self, device: Device, table: bytes) -> Superblock | None:
+        """Returns the likeliest superblock, which the caller must check."""
+        shape = self._shape()
+        if shape is None:
+            return None
+        sized = self._sized(device.blocks, *shape)
+        plan = mkfs.planned(sized, 1, mkfs.JOURNAL_LEAST)
+        if plan is None:
+            return None
+        created = self._created(sized, plan.master)
+        tops = {number: head for number, head in self._tops.items() if head["fsid"] in (0, fmt.fsid_at(created))}
+        uuid = max(self._logs, key=lambda each: max(self._logs[each].values()), default=b"")
+        system = [head for head in tops.values() if head["flags"] & fmt.SYSTEM and head["btime_ns"] >= created]
+        journals = max(1, len(self._logs.get(uuid, ())), sum(head["blocks"] > 64 for head in system) - 1)
+        has_chain = plan.master in tops and tops[plan.master]["goal_data"]
+        roots = [at for at, head in tops.items() if not head["flags"] & fmt.SYSTEM and head["btime_ns"] >= created]
+        return msgspec.structs.replace(
+            sized,
+            incompatible=sized.incompatible | fmt.SLOT_DIRECTORIES * bool(has_chain),
+            uuid=uuid or device.world.random_bytes(16),
+            created_ns=created,
+            master=plan.master,
+            root=min(roots, key=lambda at: tops[at]["formal"]) if roots else await _vacant(device, plan.master),
+            journals=min(journals, JOURNALS_MAX),
+            lock_table=table,
+        )
+
+    def _created(self, sized: Superblock, master: int) -> int:
+        """Returns the time of mkfs. If no dinode of that time is left, any time serves that gives the fsid."""
+        if master in self._tops:
+            return max(0, int(self._tops[master]["btime_ns"]))
+        fsids = Counter(self._groups[entry][1] for entry in groups_in(sized) if entry in self._groups)
+        fsid = max(fsids, key=lambda each: (each != 0, fsids[each]), default=0)
+        births = [head["btime_ns"] for head in self._tops.values() if head["btime_ns"] > 0]
+        return int(next((each for each in births if fmt.fsid_at(each) == fsid), crc_before(fsid, 8) if fsid else 0))
+
+    def _sized(self, device_blocks: int, bitmaps: int, size: int) -> Superblock:
+        """Returns a superblock with the size at mkfs that explains the most headers. A grow begins with a header at
+        that size, and a device may be larger than its filesystem."""
+        stride = bitmaps + size
+        odd = [entry for entry in sorted(self._groups) if entry[2] != size or (entry[0] - SUPERBLOCK_AT - 1) % stride]
+        sizes = [device_blocks]
+        for header, first, blocks in odd[:4]:  # mkfs leaves up to three blocks before the last one unused.
+            sizes += [header, *range(first + blocks + 1, first + blocks + 5)]
+        end = max(first + blocks + 1 for _, first, blocks in self._groups)
+        options = [
+            _geometry(made, total, bitmaps, size)
+            for made in sizes
+            for total in (made, device_blocks, end)
+            if max(SUPERBLOCK_AT + stride, 4 * mkfs.RGRP_MIN - 1) < made <= total <= device_blocks
+        ] or [_geometry(device_blocks, device_blocks, bitmaps, size)]
+        return max(options, key=lambda each: sum(entry in self._groups for entry in groups_in(each)))
+
+
+def _geometry(made: int, total: int, bitmaps: int, size: int) -> Superblock:
+    groups = mkfs.NewGroups(made, size, bitmaps)
+    features = fmt.FEATURES_INCOMPATIBLE | fmt.LARGE_GROUPS * (bitmaps > 1) | fmt.GROWN * (total > made)
+    return Superblock(
+        version=fmt.VERSION, block_size=fmt.BLOCK, compatible=0, read_only_compatible=0, incompatible=features,
+        uuid=b"", created_ns=0, blocks=total, master=0, root=0, rgrps=len(groups), rgrp_blocks=size, journals=1,
+        cluster_blocks=fmt.CLUSTER, copy_1=total - 1, copy_2=groups.entry(len(groups) // 2)[1], lock_table=b"",
+        made_blocks=made * (total > made), bitmap_blocks=bitmaps - 1,
+    )  # fmt: skip
+
+
+async def _vacant(device: Device, master: int) -> int:
+    """Returns a block for a new root directory that has no metadata. If it has data, that is copied."""
+    for number in range(master - 1, SUPERBLOCK_AT + fmt.RGRP_BITMAPS_MAX, -1):
+        if corrected(bytes(await device.read(number))) is None:
+            return number
+    return master + 1
