@@ -43,7 +43,7 @@ class Cost(NamedTuple):
 
 
 def run(*argv: object) -> Cost:
-    """Runs a program, whose exit status may report damage."""
+    """Runs a program, whose exit status may report damage. Its peak memory is at least that of this process."""
     began = time.monotonic()
     quiet = subprocess.DEVNULL
     process = subprocess.Popen([str(word) for word in argv], stdin=quiet, stdout=quiet, stderr=quiet)
@@ -215,8 +215,8 @@ def check(directory: Path, sizes: list[int]) -> None:
         sound = run(*CORRAL, "fsck", image)
         for number in directories:
             overwrite(image, number * BLOCK, fmt.ZERO_BLOCK)
-        cells = [f"{cost.cpu:.1f} s, {cost.peak >> 20} MiB" for cost in (sound, other, run(*CORRAL, "fsck", image))]
-        print(f"| {files:,} | {cells[0]} | {cells[1]} | {sound.cpu / other.cpu:.1f} | {cells[2]} |", flush=True)
+        cells = [f"{cost.cpu:.1f} s, {cost.peak >> 20} MiB" for cost in (sound, run(*CORRAL, "fsck", image))]
+        print(f"| {files:,} | {cells[0]} | {other.cpu:.1f} s | {sound.cpu / other.cpu:.1f} | {cells[1]} |", flush=True)
 
 
 # --- scan ------------------------------------------------------------------------------------------------------------
