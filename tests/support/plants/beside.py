@@ -28,7 +28,9 @@ def caught_by(invariant: str, check: Test) -> Callable[[Plant], Test]:
             plant(monkeypatch)
             fixtures = {name: request.getfixturevalue(name) for name in inspect.signature(check).parameters}
             try:
-                check(**fixtures)
+                with monkeypatch.context() as patch:
+                    patch.delenv("CI", raising=False)  # with it, pytest prints the whole difference of two disks
+                    check(**fixtures)
             except ERRORS:
                 pass
             else:
