@@ -294,17 +294,6 @@ def test_umount_returns_when_everything_is_on_the_disk(one: Local, unmounted: Pa
     assert command("gfs", "fsck", str(one.layout.disk)).returncode == 0  # refuses a device that is still in use
 
 
-def test_an_unmount_names_what_may_be_missing_after_the_death_of_the_mount(one: Local, unmounted: Path) -> None:
-    assert mount_by_hand(one).returncode == 0
-    mounted = mounted_at(str(unmounted))
-    assert mounted is not None
-    server = servers.server_of(mounted)
-    assert server is not None
-    processes.kill([server])
-    done = command("gfs", "umount", str(unmounted))
-    assert "had ended before; data that programs wrote without fsync just before that may be lost" in done.stderr
-
-
 # A busy machine may need seconds to start a command.
 STARTED_BEFORE = """
 import sys
@@ -316,6 +305,31 @@ main()
 """
 
 
+def started(*argv: str) -> "subprocess.Popen[str]":
+    """Starts a command that waits for a line of input, and then acts at once."""
+    pipe = subprocess.PIPE
+    process = subprocess.Popen(
+        [sys.executable, "-c", STARTED_BEFORE, *argv], stdin=pipe, stdout=pipe, stderr=pipe, text=True
+    )
+    assert process.stdout is not None
+    assert process.stdout.readline() == "ready\n"
+    return process
+
+
+def test_an_unmount_names_what_may_be_missing_after_the_death_of_the_mount(one: Local, unmounted: Path) -> None:
+    assert mount_by_hand(one).returncode == 0
+    mounted = mounted_at(str(unmounted))
+    assert mounted is not None
+    server = servers.server_of(mounted)
+    assert server is not None
+    with started("gfs", "umount", str(unmounted)) as ending:  # It must come before the next process of the mount.
+        processes.kill([server])
+        until(lambda: servers.waiting_at(mounted), "the guardian to keep the mount")
+        _, errors = ending.communicate("\n", timeout=120)
+    assert ending.returncode == 0, errors
+    assert "had ended before; data that programs wrote without fsync just before that may be lost" in errors
+
+
 @pytest.mark.parametrize("by", ["umount", "stop"])
 def test_an_unmount_fails_when_not_everything_is_on_the_disk(one: Local, unmounted: Path, by: str) -> None:
     """The process of the mount cannot write beyond the first bytes of the image any more, as with a broken device."""
@@ -324,12 +338,7 @@ def test_an_unmount_fails_when_not_everything_is_on_the_disk(one: Local, unmount
     server = processes.read_pid_file(log.with_suffix(".pid"))
     assert server is not None
     argv = ("gfs", "umount", str(unmounted)) if by == "umount" else ("node", "stop", "1", one.dir)
-    pipe = subprocess.PIPE
-    with subprocess.Popen(
-        [sys.executable, "-c", STARTED_BEFORE, *argv], stdin=pipe, stdout=pipe, stderr=pipe, text=True
-    ) as ending:
-        assert ending.stdout is not None
-        assert ending.stdout.readline() == "ready\n"
+    with started(*argv) as ending:
         with (unmounted / "kept").open("wb") as file:
             os.fsync(file.fileno())  # after this the mount writes nothing of its own accord for five seconds
         (unmounted / "lost").write_bytes(os.urandom(1 << 20))
