@@ -266,7 +266,7 @@ def refuse_none(decode: Decode) -> Decode:
 
 def superblock_block(random: Random) -> bytes:
     good = superblock.Superblock(
-        gfs_format.VERSION, gfs_format.BLOCK, 0, 0, 0, bytes(16), 1, 1000, 100, 101, 1, 500, 1, 8, 0, 0,
+        gfs_format.VERSION, gfs_format.BLOCK, 0, 0, 0, bytes(16), 1, 1000, 100, 101, 1, 500, 1, 8, 501, 999,
         b"c:n".ljust(64, b"\0"),
     )  # fmt: skip
     names = [name for name in good.__struct_fields__ if isinstance(getattr(good, name), int)]
