@@ -129,7 +129,7 @@ def test_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> No
     async def everybody(self: Features, _feature: str) -> Any:
         return self._mounts
 
-    monkeypatch.setattr(Features, "_supporting", everybody)
+    monkeypatch.setattr(Features, "supporting", everybody)
 
 
 def test_an_earlier_version_waits_for_a_claim_while_the_others_work() -> None:
