@@ -412,23 +412,23 @@ def place(m: Mounted, what: str) -> int:
 
 
 @pytest.mark.parametrize(
-    ("what", "offset", "is_sealed", "is_refused", "keeps_limits"),
+    ("what", "offset", "is_sealed", "is_refused"),
     [
-        ("block", 100, False, True, True),
-        ("block", RECORDS_AT, True, True, True),  # The kind of a record is unknown.
-        ("block", RECORDS_AT + 24, True, False, True),  # The use is wrong.
-        ("block", RECORDS_AT + 56, True, False, True),  # The mask of the slots is wrong.
-        ("block", fmt.HEADER_SIZE + 8, True, True, True),  # The chain leads astray.
-        ("quota", 300, False, True, False),
-        ("quota", fmt.PAYLOAD_AT, True, True, False),
-        ("quota_change0", 300, False, True, True),
-        ("quota_change0", fmt.PAYLOAD_AT + 1, True, True, True),
-        ("a/sub/f", fmt.HEADER_SIZE + 140, True, False, True),  # The epoch is wrong.
-        ("a/sub/f", 100, False, False, True),
+        ("block", 100, False, True),
+        ("block", RECORDS_AT, True, True),  # The kind of a record is unknown.
+        ("block", RECORDS_AT + 24, True, False),  # The use is wrong.
+        ("block", RECORDS_AT + 56, True, False),  # The mask of the slots is wrong.
+        ("block", fmt.HEADER_SIZE + 8, True, True),  # The chain leads astray.
+        ("quota", 300, False, True),
+        ("quota", fmt.PAYLOAD_AT, True, True),
+        ("quota_change0", 300, False, True),
+        ("quota_change0", fmt.PAYLOAD_AT + 1, True, True),
+        ("a/sub/f", fmt.HEADER_SIZE + 140, True, False),  # The epoch is wrong.
+        ("a/sub/f", 100, False, False),
     ],
 )
 def test_damage_is_refused_and_repaired(
-    tree: Mounted, what: str, offset: int, is_sealed: bool, is_refused: bool, keeps_limits: bool
+    tree: Mounted, what: str, offset: int, is_sealed: bool, is_refused: bool
 ) -> None:
     number = place(tree, what)
     tree.run(tree.fs.destroy())
@@ -449,7 +449,7 @@ def test_damage_is_refused_and_repaired(
     assert tree.check().findings == []
     tree.mount()
     quota = tree.run(tree.fs.get_quota("directory", tree.ino("b")))
-    assert (quota.used_files, quota.limit_bytes) == (2, 10 * BLOCK * keeps_limits)
+    assert (quota.used_files, quota.limit_bytes) == (2, 10 * BLOCK)
     limit(tree, "directory", "out", files=5)
     end(tree)
 

@@ -153,7 +153,7 @@ class Device:
         async def read(run: tuple[int, int]) -> None:
             found[run] = await self.read(*run)
 
-        await self._parallel(runs, read)
+        await self.in_parallel(runs, read)
         return [found[run] for run in runs]
 
     async def read_blocks(self, numbers: Sequence[int]) -> list[bytearray]:
@@ -244,9 +244,10 @@ class Device:
         if len(gathered) == 1:
             await self.write(*gathered[0])
         else:
-            await self._parallel(gathered, lambda run: self.write(*run))
+            await self.in_parallel(gathered, lambda run: self.write(*run))
 
-    async def _parallel(self, transfers: Sequence[T], transfer: Callable[[T], Awaitable[None]]) -> None:
+    async def in_parallel(self, transfers: Sequence[T], transfer: Callable[[T], Awaitable[None]]) -> None:
+        """Calls `transfer` for each item, for up to PARALLEL of them at the same time."""
         if not transfers:
             return
         waiting = iter(transfers)

@@ -8,6 +8,7 @@ from corral.gfs.disk.format import DIRENT, BlockDamaged, name_cookie, name_hash
 _HEAD: Final = DIRENT.size
 _NUMBER: Final = Struct("<Q")
 _NUMBER_AT: Final = 8
+_SLASH: Final = ord("/")  # A search for a number is faster than one for bytes.
 
 
 class Found(NamedTuple):
@@ -54,12 +55,13 @@ class Dirents:
         while at < end:
             if end - at < _HEAD:
                 raise BlockDamaged(owner, f"half a dirent at offset {at}")
-            formal, number, hashed, length, name_length, kind = DIRENT.unpack_from(buffer, at)
+            head: tuple[int, int, int, int, int, int] = DIRENT.unpack_from(buffer, at)
+            formal, number, hashed, length, name_length, kind = head
             if length < _HEAD + name_length or length & 7 or at + length > end:
                 raise BlockDamaged(owner, f"dirent at offset {at} has a wrong length")
             if number:
                 name = bytes(buffer[at + _HEAD : at + _HEAD + name_length])
-                if not name_length or name in names or name_hash(name) != hashed or b"/" in name or b"\0" in name:
+                if not name_length or name in names or name_hash(name) != hashed or _SLASH in name or 0 in name:
                     raise BlockDamaged(owner, f"dirent at offset {at} has a wrong name or hash")
                 if not formal or kind > 15 or (name_length < 3 and name in (b".", b"..")):
                     raise BlockDamaged(owner, f"dirent at offset {at} names an impossible file")

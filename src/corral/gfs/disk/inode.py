@@ -308,9 +308,11 @@ class Inode(ExtentOwner):
 
 def check_head(number: int, values: tuple[Any, ...]) -> None:
     """Checks a dinode's fields by themselves. Raises BlockDamaged."""
-    formal, mode, size, flags = values[0], values[1], values[5], values[12]
+    mode: int = values[1]
+    size: int = values[5]
+    flags: int = values[12]
     kind = mode & S_IFMT
-    if not formal:
+    if not values[0]:
         raise BlockDamaged(number, "dinode has no formal number")
     if kind not in KINDS:
         raise BlockDamaged(number, f"dinode has an impossible mode {mode:o}")

@@ -22,7 +22,7 @@ DOUBTFUL: Final = USED
 
 
 def taken_pieces(survey: Survey, extent: Extent) -> list[Range]:
-    """Returns the blocks of an extent that something else has. A shared extent may have shared blocks."""
+    """Returns the blocks of an extent that are already claimed. A shared extent may have shared blocks."""
     number, count = extent[1] & NUMBER, extent[2]
     pieces = survey.claims.divide(number, count) + ([] if extent[1] & SHARE else survey.shared.divide(number, count))
     return merged([(first, end) for first, end, is_claimed in pieces if is_claimed])

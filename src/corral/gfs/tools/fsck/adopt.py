@@ -116,7 +116,8 @@ class Adoption:
         return number
 
     async def _restore_directories(self, owners: list[int]) -> None:
-        """Walks what waits, and completes the directories on the way. `owners` may have been entered before."""
+        """Walks the waiting directories, and adds the names in their found leaves.
+        The walk may have passed `owners`."""
         survey, walk = self._survey, self._walk
         assert walk.walked is not None
         while True:
@@ -176,7 +177,7 @@ class Adoption:
             await walk.keep(missing.directory, entry, DIRECTORY)
 
     async def _propose(self, number: int, image: bytes | None) -> bool:
-        """Lets an old image stand in for a dinode, if it can be used."""
+        """Replaces a lost dinode by its old image from a journal, if that image is usable."""
         blocks = self._survey.blocks
         if image is None:
             return False
@@ -191,7 +192,7 @@ class Adoption:
         return Parent(number, (await self._survey.blocks.head(number))["formal"], self._admission.has)
 
     async def _entries(self, directory: int) -> list[FoundName]:
-        """Returns the entries in the found leaves of a directory that name something which lacks a name."""
+        """Returns those entries in the found leaves of a directory whose inodes have no name yet."""
         survey = self._survey
         leaves: list[tuple[bytes, bool]] = []
         for number in self._found.leaves.get(directory, ()):
@@ -225,7 +226,7 @@ class Adoption:
         return survey.is_entered(number) or self._admission.has(number)
 
     async def _merge(self, directory: int) -> None:
-        """Adds the names in found leaves to a directory that is entered."""
+        """Adds the names in found leaves to a directory that the walk has reached."""
         survey, walk = self._survey, self._walk
         if directory in self._searched or directory in survey.reserved or not survey.is_entered(directory):
             return
@@ -330,7 +331,7 @@ class Adoption:
             await self._give_up(missing)
 
     async def _is_restored(self, entry: Name) -> bool:
-        """Returns whether another name of the file has brought it back."""
+        """Returns whether the file of a missing entry has been recovered under another of its names."""
         head = await self._survey.blocks.head(entry.number)
         return bool(head["formal"] == entry.formal and head["mode"] >> 12 == entry.type)
 

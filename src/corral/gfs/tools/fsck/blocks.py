@@ -19,12 +19,14 @@ from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.superblock import Superblock
 
 WINDOWS: Final = 32  # clusters of dinodes that stay in memory: 8 MiB
+ALONE: Final = 512  # dinodes of directories that stay in memory until their turn in the walk
 
 _WORD: Final = Struct("<Q")
-_HEADER: Final = Struct("<IIQ")  # checksum, fsid and number, from offset 8
+_HEADER: Final = Struct("<QIIQ").unpack_from  # magic and type, checksum, fsid, and number
 _DINODE: Final = fmt.HEADER.pack(fmt.MAGIC, fmt.DINODE, 0, 0, 0)[:12]
 _DINODE_CRC: Final[int] = google_crc32c.value(_DINODE)
-_DINODE_START: Final = _DINODE[:8]
+_DINODE_START: Final = int.from_bytes(_DINODE[:8], "little")
+_extend_crc: Final = google_crc32c.extend
 # These kinds have their owner at this offset. For a dinode and a family, that is the formal number.
 _OWNER_AT: Final = {
     fmt.DINODE: 32, fmt.FAMILY: 32, fmt.XATTR: 32, fmt.EXTENT_NODE: 40, fmt.COUNT_NODE: 40, fmt.TABLE: 40, fmt.LEAF: 48,
@@ -93,6 +95,7 @@ class Blocks:
         self.proposed: Final[set[int]] = set()  # Their pending images replace whatever is in their places.
         self.substitutes: Final[dict[int, bytes]] = {}
         self._windows: Final[dict[int, bytes]] = {}
+        self._alone: Final[dict[int, bytes]] = {}
 
     def is_ours(self, block: bytes) -> bool:
         """Returns whether a block may be of this filesystem."""
@@ -109,6 +112,8 @@ class Blocks:
         neither is of this kind and owner."""
         if not fmt.SUPERBLOCK_AT < number < self.end:
             raise BlockDamaged(number, "lies outside the filesystem")
+        if placed is None:
+            placed = self._alone.get(number)
         if placed is None and kind == fmt.DINODE:
             window = await self.load_window(number)
             placed = window[number % CLUSTER * BLOCK : (number % CLUSTER + 1) * BLOCK]
@@ -165,15 +170,22 @@ class Blocks:
         self._windows[index] = window
         return window
 
+    async def load_alone(self, number: int) -> None:
+        """Reads a dinode without its neighbours. Directories lie far apart, and their files are visited later."""
+        if number // CLUSTER not in self._windows and fmt.SUPERBLOCK_AT < number < self.end:
+            if len(self._alone) >= ALONE:
+                del self._alone[next(iter(self._alone))]
+            self._alone[number] = bytes(await self.device.read(number))
+
     def is_plain_dinode(self, window: bytes, number: int) -> bool:
         """Returns whether a block of a window is a sound dinode that needs no substitute. Each file passes here."""
         at = number % CLUSTER * BLOCK
-        if window[at : at + 8] != _DINODE_START or number in self.pending:
+        header: tuple[int, int, int, int] = _HEADER(window, at)
+        start, checksum, fsid, address = header
+        if start != _DINODE_START or address != number or (fsid and fsid != self.fsid):
             return False
-        header = _HEADER.unpack_from(window, at + 8)
-        if header[2] != number or (header[1] and header[1] != self.fsid):
-            return False
-        return bool(google_crc32c.extend(_DINODE_CRC, window[at + 12 : at + BLOCK]) == header[0])
+        computed: int = _extend_crc(_DINODE_CRC, window[at + 12 : at + BLOCK])
+        return computed == checksum and not (self.pending and number in self.pending)
 
     async def head(self, number: int) -> dict[str, Any]:
         """Returns the fields of a dinode by name. Raises BlockDamaged."""
@@ -190,6 +202,7 @@ class Blocks:
         self.overlay.put(number, block)
         self.pending.pop(number, None)
         self.substitutes.pop(number, None)
+        self._alone.pop(number, None)
         window = self._windows.get(number // CLUSTER)
         if window is not None:
             at = number % CLUSTER * BLOCK

@@ -25,7 +25,7 @@ class Builder:
         self._space: Final = space
 
     async def _begin(self, number: int) -> Parts:
-        """Frees the blocks of an inode's structure, and returns what it had."""
+        """Frees the metadata blocks of an inode except its dinode, and returns its former parts."""
         parts = await self._survey.reader.parts(number)
         attributes = {block.number for block in parts.inode.xattrs.blocks} if parts.inode.xattrs is not None else set()
         for each in parts.meta:
@@ -67,7 +67,7 @@ class Builder:
         await self._blocks.edit(number, fields, bytes(payload))
 
     async def directory(self, number: int, row: bytearray) -> None:
-        """Gives a directory these entries, whose names differ."""
+        """Replaces the entries of a directory. No two of the new entries may have the same name."""
         old = await self._begin(number)
         types = bytes(row[at + _TYPE_AT] for at in offsets(row))
         fields = {"entries": len(types), "nlink": 2 + types.count(DIRECTORY), "height": 0}

@@ -115,7 +115,7 @@ class Conflicts:
             self._survey.findings.add("double", parts.inode.number, message, parts.inode.number)
 
     async def _piece(self, parts: Parts, extent: Extent) -> list[Extent]:
-        """Returns what becomes of an extent whose blocks are all contested."""
+        """Returns the extents that replace one whose blocks were all claimed twice."""
         logical, physical, _ = extent
         start, is_written = physical & NUMBER, not physical & MARK
         out: list[Extent] = []

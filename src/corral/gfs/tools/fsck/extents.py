@@ -87,13 +87,13 @@ class FoundExtents:
         return kept, refused
 
     def clip(self, parts: Parts) -> None:
-        """Takes the blocks that something else claims out of an old version of a file."""
+        """Removes from an old version of a file the blocks that are claimed by now."""
         parts.tree.items, refused = self._usable(parts.tree.items, is_sure=False)
         error = BlockDamaged(parts.inode.number, "is lost, and its old version has blocks of other files")
         parts.tree.gaps.extend(Gap(first, end, -1, error) for first, end in merged(refused))
 
     def give(self, number: int, extents: list[Extent], family: tuple[int, int]) -> None:
-        """Adds extents to the holes of an entered file."""
+        """Fills the holes of a file that the walk has reached with found extents."""
         survey = self._survey
         survey.claim_extents(number, extents)
         survey.files[number] = sorted(survey.files.get(number, []) + extents)
@@ -111,7 +111,7 @@ class FoundExtents:
 
     @staticmethod
     def size_of(extents: list[Extent], old: int) -> int:
-        """Returns the likely size of such a file. `old` is one that it has had."""
+        """Returns the likely size of a file whose dinode is lost. `old` is an earlier size of it."""
         end = max((logical + count for logical, physical, count in extents if physical < MARK), default=0)
         return old if old > (end - 1) * BLOCK else min(end * BLOCK, (1 << 63) - 1)
 

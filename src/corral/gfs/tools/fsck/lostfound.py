@@ -13,7 +13,7 @@ NAME: Final = b"lost+found"
 
 
 async def attach(survey: Survey, space: Space, builder: Builder, orphans: bytearray) -> int:
-    """Builds lost+found with these entries and those that it has. Returns the number of new ones."""
+    """Builds lost+found with its present entries and these new ones. Returns the number of new ones."""
     home = await _directory(survey, space)
     names = await survey.names_of(home.number)
     del survey.directories[home.number]

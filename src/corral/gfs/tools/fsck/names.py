@@ -1,5 +1,6 @@
 """The entries of a directory as a row of dirents, which needs a fifth of the memory of as many objects."""
 
+from struct import Struct
 from typing import Final, NamedTuple
 
 from corral.gfs.disk import format as fmt
@@ -9,6 +10,8 @@ from corral.gfs.disk.inode import S_IFDIR, S_IFREG
 
 DIRECTORY: Final = S_IFDIR >> 12
 REGULAR: Final = S_IFREG >> 12
+
+_unpack_number: Final = Struct("<8xQ").unpack_from
 
 
 def directory_fields(formal: int, mode: int, parent: int, parent_formal: int) -> dict[str, int]:
@@ -50,7 +53,8 @@ def by_block(row: bytearray) -> list[int]:
     keys = offsets(row)
     size = len(row) + 1
     for index in range(len(keys)):
-        keys[index] += DIRENT.unpack_from(row, keys[index])[1] * size
+        number: int = _unpack_number(row, keys[index])[0]
+        keys[index] += number * size
     keys.sort()
     for index in range(len(keys)):
         keys[index] %= size

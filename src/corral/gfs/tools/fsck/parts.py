@@ -11,7 +11,7 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.blocks import Blocks
+from corral.gfs.tools.fsck.blocks import ALONE, Blocks
 from corral.gfs.tools.fsck.claims import Claims, divide
 
 _UNUSED: Final = Glock(INODE, 0)  # The decoders need a glock, which fsck never holds.
@@ -80,6 +80,7 @@ class Reader:
     def __init__(self, blocks: Blocks, claims: Claims) -> None:
         self._blocks: Final = blocks
         self._claims: Final = claims
+        self._small: Final[dict[int, tuple[bytearray, Inode]]] = {}  # The walk reads each directory twice.
 
     async def _read(self, number: int, kind: int, owner: int) -> bytearray:
         if not self._claims.covers(number):
@@ -88,8 +89,15 @@ class Reader:
 
     async def inode(self, number: int, formal: int = 0) -> Inode:
         """Reads only the dinode. Raises BlockDamaged."""
+        block, known = await self._read(number, fmt.DINODE, formal), self._small.pop(number, None)
+        if known is not None and known[0] == block:
+            return known[1]
         inode = Inode(number, _UNUSED)
-        inode.take(await self._read(number, fmt.DINODE, formal), self._blocks.end)
+        inode.take(block, self._blocks.end)
+        if inode.is_directory and inode.flags & fmt.STUFFED and not inode.xattr:
+            if len(self._small) >= ALONE:
+                del self._small[next(iter(self._small))]
+            self._small[number] = (block, inode)
         return inode
 
     async def parts(self, number: int, formal: int = 0) -> Parts:
@@ -202,7 +210,8 @@ class Reader:
                 return
             parts.meta.append(number)
             parts.leaves += 1
-            low, high = add_names(parts, leaf.area)
+            add_names(parts, leaf.area)
+            low, high = _hashes_of(leaf.area)
             share = 1 << depth - leaf.depth if leaf.depth <= depth else 0
             if share != end - first or first % share or (leaf.next and leaf.depth != fmt.DEPTH_MAX):
                 parts.damage.append(BlockDamaged(number, "does not match the hash table, so one of them is outdated"))
@@ -216,13 +225,17 @@ class Reader:
             number = leaf.next
 
 
-def add_names(parts: Parts, area: Dirents) -> tuple[int, int]:
-    """Appends the dirents of an area to `parts.names`. Returns their lowest and their highest hash."""
-    low, high = 1 << 32, -1
-    for at in area.names.values():
-        values = fmt.DIRENT.unpack_from(area.buffer, at)
-        hashed: int = values[2]
-        parts.names.extend(area.buffer[at : at + values[3]])
-        low, high = min(low, hashed), max(high, hashed)
+def add_names(parts: Parts, area: Dirents) -> None:
+    """Appends the dirents of an area to `parts.names`."""
     parts.entries += area.entries
-    return low, high
+    if area.live == area.used:
+        parts.names.extend(area.buffer[area.base : area.base + area.used])
+        return
+    for at in area.names.values():
+        parts.names.extend(area.buffer[at : at + fmt.DIRENT.unpack_from(area.buffer, at)[3]])
+
+
+def _hashes_of(area: Dirents) -> tuple[int, int]:
+    """Returns the lowest and the highest hash of the names in an area."""
+    hashes = list(map(fmt.name_hash, area.names))
+    return min(hashes, default=1 << 32), max(hashes, default=-1)

@@ -2,6 +2,7 @@
 use again, and writes a new table."""
 
 from collections import Counter
+from contextlib import suppress
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
@@ -34,6 +35,8 @@ from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System
 
+COMPARE: Final = "compare `corral gfs quota list` with your limits"
+
 
 def _empty_head() -> Head:
     inode = Inode(0, Glock(INODE, 0))
@@ -64,13 +67,12 @@ class Quotas:
             try:
                 self._head = Head(files[b"quota"].inode)
             except BlockDamaged as error:
-                self._found(error.number, f"all limits are lost: {error}")
+                self._found(error.number, f"the head of the quota table is lost: {error}; {COMPARE}")
         for bucket, number in enumerate(self._head.buckets):
             try:
                 await self._read_chain(bucket, number)
             except BlockDamaged as error:
-                advice = "compare `corral gfs quota list` with yours"
-                self._found(error.number, f"some limits are lost: {error}; {advice}")
+                self._found(error.number, f"the limits in one block are lost: {error}; {COMPARE}")
         head = self._head
         for slot in range(self._survey.superblock.journals):
             parts = files.get(b"quota_change%d" % slot)
@@ -97,6 +99,25 @@ class Quotas:
             self._blocks.append(number)
             self._records.update(block.records)
             number = block.next
+
+    async def take_found(self, numbers: list[int]) -> None:
+        """Takes the limits from the blocks that a scan has found, if a lost block has cut them off from the table. A
+        block without the fsid is ignored, because a guest may have forged it."""
+        survey = self._survey
+        if not self._is_wrong and b"quota" in self._system.files:
+            return
+        found: list[QuotaBlock] = []
+        for number in filter(survey.is_unclaimed, numbers):
+            with suppress(BlockDamaged):
+                content = await survey.blocks.read(number, fmt.QUOTA_BLOCK)
+                bucket = fmt.QUOTA_BLOCK_HEAD.unpack_from(content, fmt.HEADER_SIZE)[1]
+                if fmt.fsid_of(content) == survey.blocks.fsid:
+                    (block := QuotaBlock(number, self._head.inode.glock, bucket, 0)).take(content)
+                    found.append(block)
+        for block in sorted(found, key=lambda block: (block.epoch, block.generation), reverse=True):
+            self._is_wrong = True
+            for key, record in block.records.items():
+                self._records.setdefault(key, record)
 
     async def settle(self, space: Space, *, has_changed: bool) -> None:
         """`has_changed`: the repair has changed files, so their use may differ from what the walk has counted."""

@@ -39,7 +39,7 @@ def groups_in(superblock: Superblock) -> list[Entry]:
 
 @final
 class Remains:
-    """Gets every metadata block of a device."""
+    """Collects evidence of the geometry from every metadata block of a device."""
 
     def __init__(self) -> None:
         self._groups: Final[dict[Entry, tuple[int, int]]] = {}  # This has the index and the fsid of each.

@@ -58,7 +58,7 @@ class Journals:
         self._old: dict[tuple[int, int], list[int]] | None = None
 
     async def replay(self, survey: Survey, system: System) -> None:
-        """Replays into the overlay of `survey`."""
+        """Replays the sound journals into the overlay of `survey`."""
         self.rings.update(system.guessed | system.rings)
         slots = sorted({*range(self._superblock.journals), *self.rings})  # A mount counts all that have names.
         for done, slot in enumerate(slots):

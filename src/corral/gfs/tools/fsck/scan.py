@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
 from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.claims import merged, ranges_in, select
@@ -13,7 +14,7 @@ from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.survey import Survey
 
 PIECE: Final = 256  # blocks in one read: 1 MiB, which the disk copies only once
-PIECES: Final = 64  # reads between two looks at their content
+PIECES: Final = 64  # reads between two reports of progress
 GAP: Final = 32  # So many claimed blocks are read too, instead of beginning another read.
 
 _MAGIC: Final = fmt.MAGIC.to_bytes(4, "little")
@@ -34,12 +35,24 @@ def metadata_in(content: bytearray, first: int) -> Iterator[tuple[int, int, byte
             yield first + index, kind_of(block), block
 
 
+async def _metadata_of(device: Device, runs: list[tuple[int, int]]) -> list[tuple[int, int, bytes]]:
+    """Returns the metadata in these runs, in order. Each run is dropped at once, so the next one reuses its memory."""
+    metadata: list[tuple[int, int, bytes]] = []
+
+    async def search(run: tuple[int, int]) -> None:
+        metadata.extend(metadata_in(await device.read(*run), run[0]))
+
+    await device.in_parallel(runs, search)
+    return sorted(metadata)
+
+
 @final
 class Found:
     """The blocks that a scan has found. `leaves` and `nodes` are ordered by the inodes that they name as owners."""
 
     def __init__(self) -> None:
         self.dinodes: Final[array[int]] = array("Q")
+        self.quotas: Final[list[int]] = []
         self.leaves: Final[dict[int, list[int]]] = {}
         self.nodes: Final[dict[int, list[int]]] = {}
 
@@ -47,6 +60,8 @@ class Found:
         kind = kind_of(block)
         if kind == fmt.DINODE:
             self.dinodes.append(number)
+        elif kind == fmt.QUOTA_BLOCK:
+            self.quotas.append(number)
         elif kind in (fmt.LEAF, fmt.EXTENT_NODE):
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 
@@ -72,11 +87,10 @@ async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bo
         for at in range(0, len(runs), PIECES):
             survey.progress("unclaimed blocks", min(done, total), total)
             batch = runs[at : at + PIECES]
-            for (start, length), content in zip(batch, await blocks.device.read_runs(batch), strict=True):
-                done += length
-                for number, _, block in metadata_in(content, start):
-                    if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
-                        found.add(number, block)
+            done += sum(length for _, length in batch)
+            for number, _, block in await _metadata_of(blocks.device, batch):
+                if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
+                    found.add(number, block)
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)

@@ -39,11 +39,11 @@ class Settlement:
         self._system: Final = system
         self._groups: Final = groups
         self._families: Final = Families(survey)
-        self._quotas: Final = Quotas(survey, system)
+        self.quotas: Final = Quotas(survey, system)
 
     async def read(self) -> None:
         """Claims the families and the quota table, so that a scan does not take their blocks for lost ones."""
-        await self._quotas.read()
+        await self.quotas.read()
         await self._families.read()
 
     async def run(self, journals: Journals, orphans: bytearray, original: Device, before: int) -> Settled:
@@ -69,7 +69,7 @@ class Settlement:
         for number, names in sorted(survey.directories.items()):
             await builder.directory(number, bytearray(b"".join(entry.pack() for entry in names.values())))
         await families.settle(builder, space)
-        await self._quotas.settle(space, has_changed=survey.findings.count > before)
+        await self.quotas.settle(space, has_changed=survey.findings.count > before)
         await restoration.journals(journals)
         await formals.record(survey, system, is_needed=survey.findings.count > before)
         last = await groups.rewrite() + restoration.headers

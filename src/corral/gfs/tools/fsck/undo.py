@@ -52,7 +52,7 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class UndoFile(Protocol):
-    """Creates, opens and keeps the file."""
+    """The storage of an undo file, which is a real file or memory."""
 
     def open(self, ticket: int, *, resume: bool) -> IO[bytes] | None:
         """Returns a new file. With `resume`, it returns the one of this ticket, or None if there is none."""

@@ -134,6 +134,7 @@ class Repair:
             root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
             adoption = Adoption(survey, groups, walk, journals, found, root_formal)
             await adoption.run()
+            await settlement.quotas.take_found(found.quotas)
             orphans = adoption.orphans
         located = self.superblock
         settled = await settlement.run(journals, orphans, Device(self._means.world, self._disk), before)

@@ -129,10 +129,13 @@ class Walk:
         for at in by_block(row):
             values = fmt.DIRENT.unpack_from(row, at)
             number: int = values[1]
-            if is_usual and survey.claims.is_free(number):
+            kind: int = values[5]
+            if kind == DIRECTORY:
+                await blocks.load_alone(number)
+            elif is_usual and survey.claims.is_free(number):
                 if number // CLUSTER != index:
                     index, window = number // CLUSTER, await blocks.load_window(number)
-                if self.enter_plain(window, number, values[0], values[5]):
+                if self.enter_plain(window, number, values[0], kind):
                     continue
             subdirectories += await self._entry(parent, name_at(row, at))
         return subdirectories
