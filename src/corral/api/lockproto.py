@@ -6,31 +6,29 @@ each other stay in corral's own lockspace. A package names the class in the entr
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
+from corral.api.cman import Recoverable
+from corral.api.lockbackend import Backend
 from corral.api.providers import LOCK_MANAGERS
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.base.world import World
 
-if TYPE_CHECKING:
-    from corral.api.cman import Recoverable
-    from corral.locks.space import Backend
-
-    class RecoverableBackend(Backend, Recoverable, Protocol):
-        """The locks of one mount. The mount registers it as a service below its filesystem, so every mount has stopped
-        its filesystem before `finish`, and no journal is replayed before it.
-
-        It reports no grant without a lease, and none from `stop` to `finish`. The mount submits no request before the
-        first `finish` has ended `suspended`. `close` releases all locks, and is called after a clean leave only. After
-        a withdrawal the process ends without it."""
-
-        def blocked_by(self) -> str:
-            """Returns the cause for which it reports no grant now, as a continuation of "waits for", or ""."""
-
-
 DEFAULT: Final = "lock_dlm"
 NAME_MAX: Final = 64
+
+
+class RecoverableBackend(Backend, Recoverable, Protocol):
+    """The locks of one mount. The mount registers it as a service below its filesystem, so every mount has stopped
+    its filesystem before `finish`, and no journal is replayed before it.
+
+    It reports no grant without a lease, and none from `stop` to `finish`. The mount submits no request before the
+    first `finish` has ended `suspended`. `close` releases all locks, and is called after a clean leave only. After
+    a withdrawal the process ends without it."""
+
+    def blocked_by(self) -> str:
+        """Returns the cause for which it reports no grant now, as a continuation of "waits for", or ""."""
 
 
 class Gives(NamedTuple):
@@ -79,6 +77,6 @@ class LockProto(Protocol):
     def __init__(self, settings: Any) -> None:
         """Gets the checked table `[lockproto.NAME]` of cluster.toml."""
 
-    async def open(self, mounting: Mounting) -> "RecoverableBackend | None":
+    async def open(self, mounting: Mounting) -> RecoverableBackend | None:
         """Opens the lockspace of a mount without blocking the event loop. None leaves the locks of files in the
         lockspace that the mount has anyway. The mount cancels a call that takes too long."""

@@ -14,6 +14,7 @@ from urllib.parse import quote
 from corral.api.fence_config import FALSE, parameter_name
 from corral.base.text import printable
 
+SHORT_NUMBER: Final = re.compile(r"[0-9.]{1,3}")  # Such a value stands in too many texts to be hidden.
 HIDDEN: Final = "***"
 _PUBLIC_NAMES: Final = """
     delay devices hostname inet4_only inet6_only ip ipaddr ipport lanplus login_timeout machine method missing_as_off

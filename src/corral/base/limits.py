@@ -44,3 +44,4 @@ TOML_WORD_MAX: Final = 128  # characters of a number, or of a key without quotes
 TOML_TEXT_MAX: Final = 1 << 16  # characters in quotes
 TOML_TABLE_MAX: Final = 256  # keys of one table: tomlkit needs quadratic time to write it
 PROGRAM_WORDS_MAX: Final = 1000  # of the command that reports the membership
+VOTES_MAX: Final = 1_000  # of one node

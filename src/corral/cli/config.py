@@ -27,8 +27,9 @@ from corral.cli.commands import Commands
 from corral.cli.finding import cluster_socket, init_directory_at
 from corral.cli.options import dir_option
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
+from corral.config.versions import PastVersion
 from corral.deploy import changing, edits
-from corral.ipc.changes import RESET, PastVersion
+from corral.ipc.changes import RESET
 from corral.node.config import ClusterConfig, read_document
 from corral.node.revisions.secrets import masked, secrets_of
 from corral.node.revisions.tables import Table, differences, dotted, table_of

@@ -12,12 +12,12 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.limits import VOTES_MAX
 from corral.base.text import shell_word
 from corral.cli.finding import init_directory_at, init_directory_here
 from corral.cli.local import existing
 from corral.cli.options import DIRECTORY
 from corral.cli.output import ask_secret, tell
-from corral.cman.quorum import VOTES_MAX
 from corral.deploy.directory import InitDirectory
 from corral.deploy.member import Task, perform
 from corral.deploy.nodelist import Wanted

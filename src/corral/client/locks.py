@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, final
 
 from corral.api.dlm import IV, Completion, LockWaits, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.base.errors import Busy, ClusterError, LockLost
 from corral.base.time import Instant
 from corral.base.world import World
@@ -36,7 +37,6 @@ from corral.ipc.control import (
 from corral.ipc.end import SocketEnd
 from corral.ipc.page import PageReader
 from corral.locks.handles import HandleTable, Operation, no_lease, no_listener
-from corral.locks.space import Blocking, Completed
 
 BATCH: Final = 1024  # requests in one message
 BY_FORCE: Final = 2  # a release that is never refused

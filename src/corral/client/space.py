@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, final
 
 from corral.api.dlm import EX, Request, SpaceEvent, SpaceState
+from corral.api.lockbackend import Backend, Blocking, Completed
 from corral.base.errors import ClusterError, LockLost, NotMember
 from corral.base.time import Seconds
 from corral.client.link import Link
@@ -20,7 +21,7 @@ from corral.client.locks import SocketBackend
 from corral.client.retry import Unreachable
 from corral.locks.arguments import check_types
 from corral.locks.owners import caller_of
-from corral.locks.space import Backend, Blocking, Completed, LockSpace, PendingLock
+from corral.locks.space import LockSpace, PendingLock
 from corral.locks.tracing import traced
 
 SERVICE: Final = "the lock service of this node"

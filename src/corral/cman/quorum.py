@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NO_VIEW, NODE_MAX, NodeId, ViewId
+from corral.base.limits import VOTES_MAX
 from corral.base.time import Nanoseconds
 from corral.base.view import QuorumRecord
 from corral.cman.wire import CHANGES
 
 NODES_MAX: Final = 32  # nodes of one cluster; the choice of a view is bounded by it
-VOTES_MAX: Final = 1_000
 CONFIGURATION_MAX: Final = 128 << 10  # Each promise carries the record, and the next one during a change.
 
 

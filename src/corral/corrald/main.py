@@ -18,15 +18,18 @@ import re
 import resource
 import signal
 import sys
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Iterable, Mapping
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
+from corral.api.lockproto import gives_of
+from corral.api.providers import LOCK_MANAGERS
 from corral.base.arguments import encoded_length
-from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.errors import ClusterError, ConfigurationError, ProviderError
 from corral.base.text import encodable, printable
+from corral.base.toml import WrongSetting
 from corral.base.world import ProcessId
 from corral.corrald import restarting
 from corral.corrald.certificates import CertificateKeeper
@@ -45,7 +48,7 @@ from corral.node.config import ClusterConfig, load
 from corral.node.earlier import StateNotKept
 from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
-from corral.node.providertables import require_lock_manager
+from corral.node.providertables import check_settings
 from corral.node.restart import Restart
 from corral.real import endnote, systemd
 from corral.real.certificate import ends_of, load_certificate
@@ -387,6 +390,15 @@ def fail(sentence: str, status: int) -> NoReturn:
     sys.exit(status)
 
 
+def _require_lock_manager(name: str, table: Mapping[str, Any]) -> None:
+    """Raises ProviderError if a new process of a mount could not use this lock manager with its table."""
+    gives_of(name)
+    try:
+        check_settings(LOCK_MANAGERS, name, table, ("lockproto", name))
+    except WrongSetting as error:
+        raise ProviderError(f"the lock manager {name} refuses its settings: {error}") from None
+
+
 def main(argv: list[str] | None = None) -> None:
     arguments = parse_arguments(argv)
     if not __debug__:
@@ -400,7 +412,7 @@ def main(argv: list[str] | None = None) -> None:
         certificate = load_certificate(certificates, number)
         if arguments.check:
             for name in arguments.check_lockproto:
-                require_lock_manager(name, config.lockproto.get(name, {}))
+                _require_lock_manager(name, config.lockproto.get(name, {}))
             return
         paths = paths_of(arguments.state, arguments.socket, certificates)
         arguments.state.mkdir(mode=0o700, parents=True, exist_ok=True)

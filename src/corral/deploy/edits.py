@@ -16,7 +16,7 @@ from corral.base.text import quoted
 from corral.base.toml import Document, UnknownSetting, WrongSetting, WrongType
 from corral.base.toml import parse as parse_toml
 from corral.base.tomlwrite import value_text
-from corral.ipc.changes import PastVersion
+from corral.config.versions import PastVersion
 from corral.node.config import ClusterConfig, ClusterTable, CmanTable, of_table
 from corral.node.names import NodeNames, find
 from corral.node.revisions.secrets import masked, redactor_for, secrets_of, unmasked

@@ -8,17 +8,15 @@
 `drain` and `settle` may be cancelled, and `thaw` follows then too.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, ParamSpec, TypeVar, final
 
-from corral.api.dlm import EX as DLM_EX
-from corral.base.time import FOREVER, MILLISECOND, Instant
+from corral.base.time import MILLISECOND
 from corral.gfs.changes import CLOSED, DRAINING, ChangeGate
 from corral.gfs.commits import PeriodicCommits
 from corral.gfs.disk.format import FROZEN
-from corral.gfs.disk.inode import Inode
-from corral.gfs.locking.glock import EX
+from corral.gfs.ops.files import give_up_written
 from corral.gfs.totals import Totals
 from corral.gfs.volume import Volume
 
@@ -36,22 +34,6 @@ def gated(gate: ChangeGate, change: Callable[P, Awaitable[T]]) -> Callable[P, Co
             return await change(*arguments, **named)
 
     return operation
-
-
-async def give_up_written(volume: Volume, inodes: Iterable[Inode], until: Instant = FOREVER) -> None:
-    """Gives up the locks of files that are open for writing, as if another node had requested them. A write that waits
-    for the thaw may keep a page locked, so the locks could not be given up for a reader later."""
-    world, locks = volume.world, volume.locks
-    if volume.kernel.notifier is None or locks.table.local:
-        return
-    glocks = [inode.glock for inode in inodes if inode.glock.state == EX]
-    for glock in glocks:
-        locks.table.blocking(world.now(), glock, DLM_EX)
-    locks.pump()
-    while glocks := [glock for glock in glocks if glock.demote != EX]:
-        if world.now() >= until or volume.refuses():
-            return
-        await world.sleep_until(world.now() + PAUSE)
 
 
 @final

@@ -13,6 +13,7 @@ import msgspec
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.limits import NOTICE_MAX, REASON_MAX
+from corral.config.versions import PastVersion
 from corral.ipc.answers import Question
 
 TEXT_MAX: Final = 128 << 10  # bytes of a configuration that travels
@@ -20,16 +21,6 @@ PACKED_MAX: Final = 48 << 10
 
 Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_MAX)]
 Version = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
-
-
-class PastVersion(msgspec.Struct, frozen=True):
-    """One entry of the history. `at` is in seconds since 1970, or 0. `text` has no secrets."""
-
-    version: int
-    at: int
-    author: str
-    summary: str
-    text: str
 
 
 class Configuration(msgspec.Struct, frozen=True):

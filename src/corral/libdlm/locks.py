@@ -28,11 +28,12 @@ from corral.api.dlm import (
     Completion,
     Request,
 )
+from corral.api.lockbackend import Blocking, Completed
 from corral.base.limits import NAME_MAX
 from corral.base.world import Timer, World
 from corral.dlm.modes import EBUSY, EINVAL, ENOENT, ETIMEDOUT, READ, VALUE_TRANSFER, WRITE
 from corral.libdlm.device import VALUE_SIZE, Device, Nodes, Result, Wanted
-from corral.locks.space import Blocking, Completed, next_handle
+from corral.locks.space import next_handle
 
 # The other flags are corral's own, or can make Linux report another mode than it has granted.
 ORDER_FLAGS: Final = NOQUEUE | NOQUEUEBAST | QUECVT | EXPEDITE | HEADQUE | NOORDER

@@ -18,6 +18,7 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from corral.api.dlm import PERSISTENT, LockWaits, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.api.lockproto import Mounting
 from corral.base.errors import Busy, ClusterError, LockLost, ProviderError
 from corral.base.ids import MemberId
@@ -29,7 +30,6 @@ from corral.libdlm.device import VALUE_SIZE, Device, Nodes, Owner
 from corral.libdlm.entries import Entries, Entry
 from corral.libdlm.locks import KernelLocks
 from corral.locks.handles import no_listener
-from corral.locks.space import Blocking, Completed
 
 PAUSE_FIRST: Final = 2 * MILLISECOND
 PAUSE_MAX: Final = SECOND

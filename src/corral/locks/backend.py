@@ -16,10 +16,11 @@ from functools import partial
 from typing import Any, Final, final
 
 from corral.api.dlm import VALUE_SIZE, Completion, Lockspace, LockWaits, Request
+from corral.api.lockbackend import Backend, Blocking, Completed
 from corral.base.errors import LockLost
 from corral.base.time import FOREVER, Instant, to_seconds
 from corral.locks.handles import HandleTable, Operation, no_listener
-from corral.locks.space import Backend, Blocking, Completed, LockSpace
+from corral.locks.space import LockSpace
 
 __all__ = ["Backend", "BaseBackend", "Done", "lockspace_over"]
 

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from typing import final
 
 from corral.api.dlm import EUNLOCK, Completion, LockWaits, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.base.time import Instant
 from corral.dlm.events import UNAWAITED
-from corral.locks.space import Blocking, Completed, next_handle
+from corral.locks.space import next_handle
 
 Operation = tuple[int, int, Request]  # handle, cookie, request
 

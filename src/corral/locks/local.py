@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from corral.api.dlm import VALUE_SIZE, WARN_NS, Completion, LockWaits, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.base.engine import TICK
 from corral.base.errors import Busy, ClusterError, LockLost
 from corral.base.ids import NAME_MAX
@@ -22,7 +23,7 @@ from corral.dlm.deadlocks import SEARCH_NS
 from corral.dlm.events import Blocked, ClientGone, Deadlocked, Done, Submit, Waiting
 from corral.dlm.solo import solo
 from corral.locks.answers import describe_cycle
-from corral.locks.space import Blocking, Completed, LockSpace, next_handle
+from corral.locks.space import LockSpace, next_handle
 
 log = logging.getLogger("corral.locks")
 

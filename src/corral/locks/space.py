@@ -31,7 +31,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Gener
 from functools import partial
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, final
 from weakref import WeakSet, ref
 
 from corral.api.dlm import (
@@ -45,11 +45,11 @@ from corral.api.dlm import (
     NODLCKBLK,
     VALBLK,
     Completion,
-    LockWaits,
     Request,
     SpaceEvent,
     SpaceState,
 )
+from corral.api.lockbackend import Backend, Blocking, Completed
 from corral.base.arguments import to_bytes
 from corral.base.errors import Busy, Cancelled, ClusterError, Deadlock, LockLost, TimedOut, WouldBlock
 from corral.base.time import FOREVER, MILLISECOND, Instant, Seconds, to_seconds
@@ -72,8 +72,6 @@ from corral.locks.arguments import check_key, check_mode, check_types, to_timeou
 from corral.locks.owners import Unaware, caller_of, owner_of
 from corral.locks.watching import Clock, Watching
 
-Completed = Callable[[int, Completion], None]  # the handle of the lock, and the result
-Blocking = Callable[[int, int], None]  # the handle of the lock, and the mode that another client requests
 Key = tuple[bytes | str, int]  # of a kept lock: its name as the application gave it, and its mode
 
 KEPT_MAX: Final = 65_536  # kept locks of one lockspace; when there are more, the oldest one is released
@@ -87,46 +85,6 @@ def next_handle(last: int, held: Container[int]) -> int:
     while handle in held:
         handle = handle % HANDLE_MAX + 1
     return handle
-
-
-class Backend(Protocol):
-    """The destination of requests. `completed` and `blocking` are never called from within `submit`."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def value_size(self) -> int:
-        """The number of bytes in a value block."""
-
-    @property
-    def lost(self) -> "asyncio.Future[str]":
-        """Resolves with the reason when every lock is lost for good."""
-
-    @property
-    def suspended(self) -> bool:
-        """True if a recovery is running."""
-
-    notify: Callable[[LockWaits | None], None]
-    """A callback for waits that last too long, and with None for a change of `suspended`."""
-
-    def lease_until(self) -> Instant:
-        """The time until which held locks are guaranteed, by `World.now`; 0 when they are lost."""
-
-    def submit(
-        self, requests: Sequence[Request], completed: Completed | None, blocking: Blocking | None = None
-    ) -> list[int]: ...
-    def forget(self, handle: int) -> None:
-        """The lock with this handle has ended."""
-
-    async def close(self) -> None: ...
-    async def release(self, force: int) -> None:
-        """Raises Busy."""
-
-
-class FastBackend(Backend, Protocol):
-    """A backend that can complete a request within the call when no other client is concerned."""
-
-    def submit_now(self, request: Request, blocking: Blocking | None) -> tuple[int, Completion] | None: ...
 
 
 def failure(completion: Completion, what: str) -> BaseException:

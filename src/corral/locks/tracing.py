@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
 
 from corral.api.dlm import EUNLOCK, MODE_NAMES, Completion, LockWaits, Request
+from corral.api.lockbackend import Backend, Blocking, Completed
 from corral.base.time import Instant
 from corral.locks.answers import describe_blockers
-from corral.locks.space import Backend, Blocking, Completed, failure
+from corral.locks.space import failure
 
 if TYPE_CHECKING:
     import asyncio

@@ -20,6 +20,7 @@ from corral.base.limits import NOTICE_MAX
 from corral.base.text import shortened
 from corral.base.time import SECOND, to_seconds
 from corral.base.view import View
+from corral.config.versions import PastVersion, Revision
 from corral.ipc import answers, log
 from corral.ipc.answers import NodeAnswer
 from corral.ipc.changes import (
@@ -32,7 +33,6 @@ from corral.ipc.changes import (
     Configuration,
     Objection,
     Outcome,
-    PastVersion,
     unpack,
 )
 from corral.ipc.condition import FileCondition
@@ -46,7 +46,6 @@ from corral.node.revisions.file import ConfigFile, FileKeeper
 from corral.node.revisions.secrets import redactor_for
 from corral.node.revisions.tables import table_of
 from corral.node.roster import ChangeOvertaken
-from corral.node.stored import Revision
 
 T = TypeVar("T")
 

@@ -19,13 +19,12 @@ from corral.api.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.base import endpoints
 from corral.base.errors import ConfigurationError, ProviderError
 from corral.base.ids import NODE_MAX, NodeId
-from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRAM_WORDS_MAX
+from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRAM_WORDS_MAX, VOTES_MAX
 from corral.base.settings import convert, setting, wrong
 from corral.base.time import SECOND, Nanoseconds, Seconds, from_seconds
 from corral.base.toml import Document, WrongSetting, decode
 from corral.base.toml import parse as parse_toml
 from corral.base.world import DEFAULT_TRANSPORT
-from corral.cman.quorum import VOTES_MAX
 from corral.node.agents.declared import check_parameters, with_declared_proofs
 from corral.node.providertables import check_form, check_settings
 

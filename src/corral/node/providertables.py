@@ -12,8 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from corral.api.lockproto import gives_of
-from corral.api.providers import LOCK_MANAGERS, Kind
+from corral.api.providers import Kind
 from corral.api.redaction import Redactor, is_public, secrets_of
 from corral.base.errors import ProviderError
 from corral.base.settings import dotted
@@ -93,12 +92,3 @@ def check_settings(kind: Kind, name: str, table: Mapping[str, Any], path: tuple[
         sentence = _SHOWN_VALUE.sub("", str(error))
         head = dotted(place) if sentence.startswith(dotted(place)) else ""
         raise WrongSetting(place, (head or f"{dotted(place)}: ") + redactor.text(sentence[len(head) :])) from None
-
-
-def require_lock_manager(name: str, table: Mapping[str, Any]) -> None:
-    """Raises ProviderError if a new process of a mount could not use this lock manager with its table."""
-    gives_of(name)
-    try:
-        check_settings(LOCK_MANAGERS, name, table, ("lockproto", name))
-    except WrongSetting as error:
-        raise ProviderError(f"the lock manager {name} refuses its settings: {error}") from None

@@ -1,13 +1,12 @@
 """corrald's answers for `corral report` (ipc/report.py). The secrets of this node are removed before they leave it."""
 
-import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, final
 
 import msgspec
 from msgspec.structs import replace
 
-from corral.api.redaction import HIDDEN, Redactor, is_public, secrets_in
+from corral.api.redaction import HIDDEN, SHORT_NUMBER, Redactor, is_public, secrets_in
 from corral.base.errors import ClusterError
 from corral.base.text import quoted
 from corral.ipc.questions import check_question
@@ -16,8 +15,6 @@ from corral.node.config import ClusterConfig
 from corral.node.control import Answerer
 from corral.node.providertables import Place, secret_places
 from corral.node.relay import NOT_PASSED
-
-SHORT_NUMBER: Final = re.compile(r"[0-9.]{1,3}")
 
 ReadRecords = Callable[[ClusterConfig], Awaitable[NodeRecords]]
 

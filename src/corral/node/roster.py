@@ -19,9 +19,10 @@ from corral.base.world import World
 from corral.cman.events import Change
 from corral.cman.quorum import check_unchanged, shortest_lease_ns
 from corral.cman.timing import Timing
+from corral.config.versions import Revision
 from corral.node.config import ClusterConfig
 from corral.node.configtext import is_edited, stamped
-from corral.node.stored import Revision, differ_only_in_network, pack, record_of, unpack
+from corral.node.stored import differ_only_in_network, pack, record_of, unpack
 
 Watcher = Callable[[ClusterConfig, ClusterConfig], None]
 Objection = Callable[[ClusterConfig, ClusterConfig], Awaitable[str]]

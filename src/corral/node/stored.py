@@ -9,19 +9,10 @@ from corral.base.errors import ConfigurationError, PeerError
 from corral.base.view import QuorumRecord
 from corral.cman.quorum import CONFIGURATION_MAX, first_record
 from corral.cman.timing import Timing
+from corral.config.versions import Revision
 from corral.node.config import ClusterConfig, CommTable, parse
 from corral.node.configtext import dumps
 from corral.wire.codec import MESSAGE_MAX, Codec
-
-
-class Revision(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One version of the configuration. `text` has no secrets."""
-
-    version: int
-    wall_seconds: int
-    author: str
-    summary: str
-    text: str
 
 
 class StoredConfiguration(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -5,11 +5,11 @@ from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from corral.api.dlm import Completion, LockWaits, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.base.errors import Busy, LockLost, NotMember
 from corral.base.time import Instant
 from corral.base.world import World
 from corral.locks.handles import HandleTable, Operation, no_lease, no_listener
-from corral.locks.space import Blocking, Completed
 from corral.participant.lockspace import NativeLockspace
 
 

@@ -6,12 +6,13 @@ from functools import partial
 from typing import Final, final
 
 from corral.api.dlm import ECANCEL, EUNLOCK, Completion, Request, SpaceEvent, SpaceState
+from corral.api.lockbackend import Backend, Blocking, Completed
 from corral.base.errors import Busy, LockLost
 from corral.base.world import World
 from corral.dlm.modes import EAGAIN, EBUSY, EDEADLK, ENOENT, ETIMEDOUT
 from corral.gfs.locking.features import RANGES
 from corral.gfs.locking.needs import features_with
-from corral.locks.space import Backend, Blocking, Completed, LockSpace, PendingLock
+from corral.locks.space import LockSpace, PendingLock
 from corral.participant.lockchoice import LockChoice
 
 USUAL: Final = frozenset({0, EUNLOCK, ECANCEL, EAGAIN, EDEADLK, ETIMEDOUT, EBUSY, ENOENT})

@@ -5,10 +5,10 @@ from errno import EAGAIN, ENOENT
 from typing import Final, final
 
 from corral.api.dlm import EUNLOCK, QUERY_ALL, QUEUE_CONVERT, QUEUE_GRANT, Completion, Request, ResourceInfo
+from corral.api.lockbackend import Backend, Blocking
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.world import World
-from corral.locks.space import Backend, Blocking
 
 
 @final

@@ -12,11 +12,11 @@ from contextlib import suppress
 from typing import Final, final
 
 from corral.api.dlm import EX, FORCEUNLOCK, NODLCKWT, Completion, Request
+from corral.api.lockbackend import Backend
 from corral.base.errors import ClusterError
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import name_nodes
 from corral.ipc.restart import Delay
-from corral.locks.space import Backend
 from corral.participant.freezefollower import FreezeFollower
 from corral.participant.gracekeeper import GraceKeeper
 

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 from unittest import mock
 
 from corral.api.dlm import CONVERT, NL, Completion, Request
+from corral.api.lockbackend import Blocking, Completed
 from corral.api.lockproto import Mounting
 from corral.api.providers import LOCK_MANAGERS
 from corral.base.time import MILLISECOND, SECOND
@@ -22,7 +23,6 @@ from corral.dlm.solo import solo
 from corral.libdlm.device import Nodes, Owner, Result, Wanted
 from corral.libdlm.provider import LockLibdlm
 from corral.libdlm.space import KernelSpace
-from corral.locks.space import Blocking, Completed
 from corral.sim.harness import Body
 from corral.sim.process import Process
 from corral.sim.simulation import Simulation

@@ -6,8 +6,8 @@ from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.time import SECOND
 from corral.base.toml import parse as parse_toml
 from corral.base.tomlwrite import text_of
+from corral.config.versions import PastVersion
 from corral.deploy import edits
-from corral.ipc.changes import PastVersion
 from corral.node.config import parse
 from corral.node.configtext import dumps, stamped
 from corral.node.revisions.secrets import masked

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from corral.api.fence_config import reservation_fencing
 from corral.base.errors import ConfigurationError
+from corral.config.versions import Revision
 from corral.deploy import edits
 from corral.ipc import changes
 from corral.ipc.condition import FileState
@@ -17,7 +18,6 @@ from corral.node.revisions.file import Known, plan_for
 from corral.node.revisions.rewrite import rewritten
 from corral.node.revisions.secrets import masked, secrets_of
 from corral.node.revisions.tables import table_of
-from corral.node.stored import Revision
 from tests.support.configurations import CONFIG, TEXT
 from tests.support.plants.beside import caught_by
 

@@ -1,8 +1,10 @@
 """Operations on one file or directory: open and close, attributes, fsync, fallocate."""
 
+from collections.abc import Iterable
 from errno import EEXIST, EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
 from typing import Final, final
 
+from corral.api.dlm import EX as DLM_EX
 from corral.api.gfs import (
     FALLOC_KEEP_SIZE,
     FALLOC_PUNCH_HOLE,
@@ -21,14 +23,13 @@ from corral.api.gfs import (
     Entry,
     Opened,
 )
-from corral.base.time import FOREVER, SECOND
+from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.gfs.changes import OPEN
 from corral.gfs.damage import Damaged, stand_in_attributes
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.format import CAPABLE, LINKABLE
 from corral.gfs.disk.inode import S_IFREG, Inode
 from corral.gfs.executables import EXECUTABLE, Executables
-from corral.gfs.freezing import give_up_written
 from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
 from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is_awaited
@@ -36,9 +37,11 @@ from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.reserve import reserve
 from corral.gfs.protection import check_owner, refuse_change, refuse_protected
+from corral.gfs.volume import Volume
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
+GIVE_UP_PAUSE: Final = 2 * MILLISECOND
 ID_MAX: Final = (1 << 32) - 1  # the greatest id of a user or group
 TIME_MIN: Final = -(1 << 63)  # the earliest time that a dinode can hold, in ns since 1970: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
@@ -348,3 +351,19 @@ def nearest_time(ns: int) -> int:
     """The time that a dinode stores for any date that a program may copy. ext4 does the same for times outside its
     range."""
     return min(max(ns, TIME_MIN), TIME_MAX)
+
+
+async def give_up_written(volume: Volume, inodes: Iterable[Inode], until: Instant = FOREVER) -> None:
+    """Gives up the locks of files that are open for writing, as if another node had requested them. A write that waits
+    for the thaw may keep a page locked, so the locks could not be given up for a reader later."""
+    world, locks = volume.world, volume.locks
+    if volume.kernel.notifier is None or locks.table.local:
+        return
+    glocks = [inode.glock for inode in inodes if inode.glock.state == EX]
+    for glock in glocks:
+        locks.table.blocking(world.now(), glock, DLM_EX)
+    locks.pump()
+    while glocks := [glock for glock in glocks if glock.demote != EX]:
+        if world.now() >= until or volume.refuses():
+            return
+        await world.sleep_until(world.now() + GIVE_UP_PAUSE)

@@ -4,9 +4,9 @@ secrets."""
 from typing import Final
 
 from corral.base.tomlwrite import text_of
+from corral.config.versions import Revision
 from corral.node.revisions.secrets import masked
 from corral.node.revisions.tables import Table
-from corral.node.stored import Revision
 
 REVISIONS_MAX: Final = 32
 TEXTS_MAX: Final = 256 << 10  # characters of all texts; `stored.pack` also bounds their compressed size

@@ -11,10 +11,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from corral.api.fence_config import RESERVATIONS, WATCHDOG
-from corral.api.redaction import HIDDEN, Redactor, is_public
+from corral.api.redaction import HIDDEN, SHORT_NUMBER, Redactor, is_public
 from corral.base.toml import WrongSetting
 from corral.node.providertables import Place, secret_places, tables_of_providers
-from corral.node.report import SHORT_NUMBER
 from corral.node.revisions.tables import Key, Table, dotted
 
 # corral itself reads these parameters, so it knows that they are no passwords.

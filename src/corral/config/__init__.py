@@ -1,0 +1,1 @@
+"""The configuration of a cluster: `schema.py` declares and checks cluster.toml, and `text.py` writes it."""
