@@ -26,7 +26,7 @@ from typing import Any
 import uvloop
 
 from corral.deploy.authority import create_authority, create_node
-from corral.real import pki
+from corral.real.pki import files as pki
 from corral.real.world import RealWorld
 
 WARM_UP = 500

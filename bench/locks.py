@@ -40,7 +40,7 @@ from corral.participant.backend import NativeBackend
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
-from corral.real import pki
+from corral.real.pki import files as pki
 from corral.real.world import RealWorld
 
 IN_FLIGHT = (1, 16, 256)

@@ -56,9 +56,9 @@ from bench.peers import MIB, PAGE, Peer, moosefs
 from bench.report import vm_tables
 
 from corral.api.scrubs import ScrubOptions
-from corral.fuse import scrubbing
+from corral.fuse.ioctl import scrubbing
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, INODE, Glock
 from corral.gfs.mount import mount as mount_alone
 from corral.gfs.tools.fsck import check as fsck

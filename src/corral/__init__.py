@@ -1,6 +1,7 @@
 """corral: cluster services for Linux. This module has the names that an application needs; each is loaded at its first
 use."""
 
+import sys
 from typing import TYPE_CHECKING, Final
 
 from corral.api.dlm import CR, CW, EX, NL, PR, PW, Lock, Lockspace
@@ -23,6 +24,7 @@ from corral.base.errors import (
     WouldBlock,
 )
 from corral.base.version import VERSION
+from corral.former import FormerNames
 
 if TYPE_CHECKING:
     from corral import recipes, sync
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
     from corral.node.node import Node
 
 __version__ = VERSION
+
+sys.meta_path.insert(0, FormerNames())
 
 __all__ = [
     "CR",
@@ -136,7 +140,6 @@ if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts every mi
 
     def __getattr__(name: str) -> object:
         import importlib
-        import sys
 
         if name not in _LOADED_LATER:
             raise AttributeError(f"module 'corral' has no attribute {name!r}", name=name, obj=sys.modules[__name__])

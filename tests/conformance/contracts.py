@@ -13,18 +13,18 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.libdlm.provider import LockLibdlm
 from corral.locks import local
 from corral.locks import space as locks
-from corral.node.agents.dummy import DummyAgent
-from corral.node.agents.manual import ManualAgent
-from corral.node.agents.pacemaker import PacemakerAgent
-from corral.node.agents.process import ProcessAgent
-from corral.node.agents.runner import ProgramAgent
-from corral.node.fencing import Fencing
+from corral.node.fencing.agents.dummy import DummyAgent
+from corral.node.fencing.agents.manual import ManualAgent
+from corral.node.fencing.agents.pacemaker import PacemakerAgent
+from corral.node.fencing.agents.process import ProcessAgent
+from corral.node.fencing.agents.runner import ProgramAgent
+from corral.node.fencing.service import Fencing
 from corral.participant.comm import NativeComm
-from corral.participant.lockprotos import LockDlm, LockNolock
+from corral.participant.filesystem.lockprotos import LockDlm, LockNolock
 from corral.participant.participant import Participant
-from corral.real.reservations import RealUnit, RealUnits
-from corral.real.transports.tcp import TcpTransport
-from corral.real.transports.tipc import TipcTransport
+from corral.real.disk.reservations import RealUnit, RealUnits
+from corral.real.net.transports.tcp import TcpTransport
+from corral.real.net.transports.tipc import TipcTransport
 from tests.conformance.small_membership import SmallMembership
 
 COMM: type[comm.Comm] = NativeComm

@@ -20,7 +20,7 @@ from corral.base.view import Round, View
 from corral.cluster import connect
 from corral.participant.endpoint import native_endpoint
 from corral.participant.participant import Participant
-from corral.real import pki
+from corral.real.pki import files as pki
 from corral.real.world import RealWorld
 from corral.testing.suite import eventually
 

@@ -10,9 +10,9 @@ import pytest
 import corral
 from corral.client.locks import SocketBackend
 from corral.cluster import Cluster
+from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
-from corral.node.configtext import write
 from corral.testing import Check
 
 

@@ -90,9 +90,7 @@ def test_an_example_imports_only_public_names(path):
 
 
 def test_a_private_name_is_found():
-    source = (
-        "import corral.node.node\nfrom corral import real\nfrom corral.api.fence_config import _use\ncorral.cluster"
-    )
+    source = "import corral.node.node\nfrom corral import real\nfrom corral.config.fence import _use\ncorral.cluster"
     assert len(private_names(source)) == 4
 
 

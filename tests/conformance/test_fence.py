@@ -14,7 +14,7 @@ from corral.api.fence import ANY_INCARNATION
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import ProcessId, World
-from corral.node.agents.process import ProcessAgent
+from corral.node.fencing.agents.process import ProcessAgent
 from corral.real.world import RealWorld
 from corral.sim.simulation import Simulation
 from corral.testing import Check, fence

@@ -6,19 +6,19 @@ from pathlib import Path
 import pytest
 
 from corral.api.fence import KEYED, POWERED
-from corral.api.fence_config import DeviceUse
-from corral.api.providers import FENCE_AGENTS
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
-from corral.base.toml import parse as parse_toml
-from corral.deploy.edits import from_document
+from corral.config.edits import from_document
+from corral.config.fence import DeviceUse
+from corral.config.providers import FENCE_AGENTS
+from corral.config.schema import parse
+from corral.config.text import dumps
+from corral.config.toml import parse as parse_toml
 from corral.fence.events import RunAttempt
-from corral.node.agents import package
-from corral.node.agents.service import FenceAgents
-from corral.node.agents.storage import uses_of
-from corral.node.config import parse
-from corral.node.configtext import dumps
+from corral.node.fencing.agents import package
+from corral.node.fencing.agents.service import FenceAgents
+from corral.node.fencing.agents.storage import uses_of
 from corral.real.world import RealWorld
 from tests.support.packages import install
 from tests.support.plants.beside import caught_by

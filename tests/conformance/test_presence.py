@@ -12,8 +12,8 @@ from corral.api.cman import Presence
 from corral.api.fence import manual_fencing
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig
 from corral.corrald.presence import NOTHING, ProgramProvider
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig
 from corral.testing import Check, presence
 from corral.testing.suite import Maker
 

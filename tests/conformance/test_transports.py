@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from corral.api.providers import TRANSPORTS
 from corral.base.errors import ProviderError
-from corral.real.transports import tcp, tipc, udp
-from corral.real.transports.chosen import ChosenTransport
+from corral.config.providers import TRANSPORTS
+from corral.real.net.transports import tcp, tipc, udp
+from corral.real.net.transports.chosen import ChosenTransport
 from corral.testing import Check, transport
 from tests.conformance.rigs import each
 from tests.support.packages import install

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from corral.base.time import SECOND
-from corral.real import local, network, page, participants, process, store, stream, world
-from corral.real.opendisks import OpenDisks
-from corral.real.transports.tcp import TcpTransport
+from corral.real import page, store, world
+from corral.real.disk.opendisks import OpenDisks
+from corral.real.net import local, network, stream
+from corral.real.net.transports.tcp import TcpTransport
+from corral.real.proc import participants, process
 from tests.conformance import world_suite
 from tests.conformance.laboratories import RealLaboratory
 

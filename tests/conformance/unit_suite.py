@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from corral.base.reservations import Conflict, KeyList, Reservation, Unit, Unsupported
-from corral.real.blockdevices import device_number
-from corral.real.reservations import RealUnits
+from corral.real.disk.blockdevices import device_number
+from corral.real.disk.reservations import RealUnits
 
 A, B, C = 0xFEDCBA9876543210, 2, 0x0102030405060708
 EMPTY = KeyList((), Reservation.NONE)

@@ -18,22 +18,25 @@ from corral.cman import recovery_wire
 from corral.cman import wire as cman_wire
 from corral.comm import seal
 from corral.comm import wire as comm_wire
+from corral.config import schema
 from corral.dlm import wire as dlm_wire
 from corral.event import wire as event_messages
 from corral.fence import wire as fence_wire
 from corral.fuse import protocol as fuse
 from corral.gfs.disk import format as gfs_format
 from corral.gfs.disk import superblock
-from corral.gfs.locking.posix import wire as gfs_wire
+from corral.gfs.filelocks import wire as gfs_wire
 from corral.group import wire as group_messages
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire
 from corral.ipc import groups as group_wire
-from corral.node import config, relaywire
-from corral.node.agents.metadata import parse_metadata
-from corral.node.keys import wire as keys_wire
-from corral.participant import directwriters, scrubpeers
-from corral.real import address, identity, store
+from corral.node.answers import relaywire
+from corral.node.fencing.agents.metadata import parse_metadata
+from corral.node.fencing.keys import wire as keys_wire
+from corral.participant.filesystem import directwriters, scrubpeers
+from corral.real import store
+from corral.real.net import address
+from corral.real.pki import identity
 from corral.wire import frame
 from corral.wire.codec import Codec
 from tests.fuzz.generate import INTERESTING, Values, damage, encode
@@ -335,7 +338,7 @@ def targets() -> list[Target]:
         messages("relay", relaywire.CODEC),
         messages("keys", keys_wire.CODEC),
         decoder("fence-metadata", metadata_document, read_metadata, operator),
-        decoder("configuration", configuration_text, lambda text: config.parse(text, "cluster.toml"), operator),
+        decoder("configuration", configuration_text, lambda text: schema.parse(text, "cluster.toml"), operator),
         decoder("fence-table", fence_table, lambda table: parse_fencing(table, [1, 2]), operator),
         decoder("store", store_file, lambda content: store.parse(content, "store"), (StoreDamaged,)),
         decoder("address", address_text, address.parse, (ValueError,)),

@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from corral.fuse import notify, probe, replies, sizes
+from corral.fuse import replies
+from corral.fuse.coherence import notify, probe, sizes
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import FUSERMOUNT, Options, unmount
 from corral.fuse.mounttable import mounted_at

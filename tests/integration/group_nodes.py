@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import corral
+from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
-from corral.node.configtext import write
 
 SECONDS = 60.0
 CHILD = """

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from corral.fuse.mounttable import mounted_at
-from corral.fuse.waiting import waiting_of
+from corral.fuse.restart.waiting import waiting_of
 from corral.mount import processes, servers
 from corral.mount.control import start_mount
 from tests.support.real.stories import TIMEOUT, Mounted, until

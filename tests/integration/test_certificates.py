@@ -13,7 +13,7 @@ import uvloop
 from msgspec.structs import replace
 
 from corral.deploy import changing, tokens
-from corral.real.certificate import load_certificate
+from corral.real.pki.certificate import load_certificate
 from corral.real.world import RealWorld
 from tests.integration.commands import CORRAL, command, local  # noqa: F401
 from tests.integration.localdisk import give_up

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corral.asking import answer_to
+from corral.config.text import write
 from corral.deploy.nodelist import Wanted
 from corral.deploy.nodes import Nodes
 from corral.ipc.answers import FENCING, MEMBERSHIP
@@ -16,7 +17,6 @@ from corral.localcluster.demo.load import Load, now
 from corral.localcluster.demo.reach import Mounted
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.site import LocalNewcomer, LocalSite
-from corral.node.configtext import write
 from tests.integration.commands import command
 from tests.support.real import netns
 

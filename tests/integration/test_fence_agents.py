@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from corral.api.fence_config import BUILT_IN_PROOF, Device, DeviceUse, FenceConfig, Method, NodeFencing, parse_fencing
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import ProcessId
+from corral.config.fence import BUILT_IN_PROOF, Device, DeviceUse, FenceConfig, Method, NodeFencing, parse_fencing
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
-from corral.node.agents.service import FenceAgents
+from corral.node.fencing.agents.service import FenceAgents
 from corral.real.world import RealWorld
 from tests.support.fence.guide import RECIPES, check
 from tests.support.real.worlds import Bench, eventually, on_loop

@@ -19,8 +19,8 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import from_seconds
 from corral.fence.events import AttemptDone, RunAttempt
 from corral.localcluster.layout import free_port
-from corral.node.agents.service import FenceAgents
-from corral.node.agents.storage import StorageAccess
+from corral.node.fencing.agents.service import FenceAgents
+from corral.node.fencing.agents.storage import StorageAccess
 from corral.real.world import RealWorld
 from tests.integration.reservations import Storage, block_device, why_not_real
 from tests.support.real.stories import until

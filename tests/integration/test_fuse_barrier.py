@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from corral.api.gfs import ROOT
-from corral.fuse import barrier, probe
+from corral.fuse.coherence import barrier, probe
+from corral.fuse.coherence.probe import Barriers
 from corral.fuse.mount import Mount
 from corral.fuse.mounttable import mounts
-from corral.fuse.probe import Barriers
 from corral.mount.guardian import waits_for_mount
 from tests.integration.fuse_support import (
     mountpoint_in,

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import pytest
 
 from corral.api.gfs import ROOT
-from corral.fuse import sizes
+from corral.fuse.coherence import sizes
 from corral.fuse.mount import Mount
 from tests.integration.fuse_support import (
     ended,

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.fuse import journals
+from corral.fuse.ioctl import journals
 from tests.integration.differential import Differential
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 

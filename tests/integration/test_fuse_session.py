@@ -365,7 +365,7 @@ AS_NOBODY = """
 import asyncio, concurrent.futures.thread, os, sys
 from corral.fuse.mount import mount
 from corral.fuse.mounttable import mounted_at
-from corral.fuse.probe import probe
+from corral.fuse.coherence.probe import probe
 from tests.support.models.memfs import MemoryFilesystem
 path = sys.argv[1]
 if os.stat("/dev/fuse").st_mode & 0o006 == 0o006:

@@ -13,7 +13,7 @@ import pytest
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.window import WINDOW
 from corral.mount import servers
-from corral.real import aio
+from corral.real.disk import aio
 from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import Mounted, calm_cluster
 

@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 import corral
+from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
-from corral.node.configtext import write
 from tests.support.nodes.node_groups import Talk, Violation
 from tests.support.real.netns import Network
 

@@ -16,7 +16,7 @@ pytestmark = [*needs_fuse, pytest.mark.root]
 # second argument that thread then hangs, as in the storage.
 STUCK = """
 import ctypes, os, select, sys, threading, time
-from corral.fuse.ledger import FINAL, SERVER, Ledger
+from corral.fuse.restart.ledger import FINAL, SERVER, Ledger
 from corral.fuse.mounting import Options, open_and_mount, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.mount.succession import MountPoint, Orders, start

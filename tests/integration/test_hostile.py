@@ -34,7 +34,7 @@ from corral.ipc.control import (
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, free_port, make
 from corral.mount import processes
-from corral.real.stream import GREETING
+from corral.real.net.stream import GREETING
 from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow

@@ -25,8 +25,8 @@ from corral.comm.engine import PeerStatistics, Statistics
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, make
 from corral.participant.comm import NativeComm
-from corral.real import pki
-from corral.real.stream import MESSAGE_LIMIT, MessageStream
+from corral.real.net.stream import MESSAGE_LIMIT, MessageStream
+from corral.real.pki import files as pki
 from corral.real.world import RealWorld
 from corral.wire.frame import ACK, CLOSE, DATA, HEADER, HELLO, MAGIC, PORT_CMAN, PORT_RECOVERY, VERSION, pack_header
 from tests.support.real.stories import until

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.fuse import journals
+from corral.fuse.ioctl import journals
 from corral.fuse.mounting import abort_and_detach
 from corral.fuse.mounttable import mounted_at
 from corral.gfs.disk import format as fmt

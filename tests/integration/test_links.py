@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from corral.node.config import ClusterConfig
+from corral.config.schema import ClusterConfig
 from tests.support.real.netns import Network
 from tests.support.real.stories import Mounted, Work, until
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from corral.api.providers import LOCK_MANAGERS
+from corral.config.providers import LOCK_MANAGERS
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
 from tests.integration.fuse_support import needs_fuse

@@ -13,7 +13,7 @@ PROGRAM = """
 import os, subprocess, sys
 from corral.fuse import mounting
 from corral.fuse.mounttable import flags_at, mounted_at, mounts
-from corral.mount.again import narrowed
+from corral.mount.autoremount import narrowed
 from corral.mount.options import parse
 
 top, case = sys.argv[1:]

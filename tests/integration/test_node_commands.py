@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import manual_fencing
+from corral.config.fence import manual_fencing
 from corral.deploy import changing, nodes
 from corral.deploy.nodelist import Wanted
 from corral.localcluster.cluster import LocalCluster

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.node.config import load
+from corral.config.schema import load
 from tests.integration import machines
 from tests.integration.machines import Machines
 from tests.integration.pages import GUIDE

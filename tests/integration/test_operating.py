@@ -297,7 +297,7 @@ def test_umount_returns_when_everything_is_on_the_disk(one: Local, unmounted: Pa
 # A busy machine may need seconds to start a command.
 STARTED_BEFORE = """
 import sys
-import corral.cli.gfs, corral.mount.control
+import corral.cli.gfs.commands, corral.mount.control
 from corral.cli.main import main
 print("ready", flush=True)
 sys.stdin.readline()

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from corral.config.text import write
 from corral.deploy import changing
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
-from corral.node.configtext import write
 from tests.integration.commands import command
 from tests.integration.fuse_support import Server, mountpoint_in, why_no_fuse
 

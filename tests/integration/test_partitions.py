@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
+from corral.config.schema import ClusterConfig
 from corral.ipc.log import HISTORY
-from corral.node.config import ClusterConfig
 from tests.support.real.netns import Network
 from tests.support.real.stories import DETECT, RECOVER, Mounted, Work, until
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.fuse.quotas import QuotaRequest, ask, list_all
+from corral.fuse.ioctl.quotas import QuotaRequest, ask, list_all
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from corral.real import claim
-from corral.real.disk import BLOCK
+from corral.real.disk import claim
+from corral.real.disk.device import BLOCK
 from tests.integration.localdisk import loop_device
 from tests.support.real.worlds import Bench, eventually, on_loop
 

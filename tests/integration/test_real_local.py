@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from corral.base.world import Connection, ConnectionHandler
-from corral.real import local as locals_
+from corral.real.net import local as locals_
 from tests.support.real.worlds import Acceptor, Bench, Recorder, eventually, on_loop
 
 

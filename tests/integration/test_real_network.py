@@ -17,12 +17,12 @@ import pytest
 
 from corral.base.world import Connection, Listener
 from corral.deploy.authority import create_node
-from corral.real import network as networks
-from corral.real.address import parse
-from corral.real.identity import NodeCertificate
-from corral.real.network import RealNetwork, TlsListener
-from corral.real.stream import MESSAGE_LIMIT
-from corral.real.transports import tcp, udp
+from corral.real.net import network as networks
+from corral.real.net.address import parse
+from corral.real.net.network import RealNetwork, TlsListener
+from corral.real.net.stream import MESSAGE_LIMIT
+from corral.real.net.transports import tcp, udp
+from corral.real.pki.identity import NodeCertificate
 from corral.real.world import RealWorld
 from tests.support.real.worlds import Acceptor, Bench, Recorder, authority, eventually, node_certificate, on_loop
 

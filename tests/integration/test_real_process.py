@@ -15,8 +15,8 @@ import pytest
 
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import ProcessId
-from corral.real.process import boot_id, start_time
-from corral.real.program import OUTPUT_MAX
+from corral.real.proc.process import boot_id, start_time
+from corral.real.proc.program import OUTPUT_MAX
 from tests.support.real.worlds import Bench, eventually, on_loop
 
 Child = subprocess.Popen[bytes]

@@ -125,7 +125,7 @@ def test_a_mount_killed_alone_is_replayed_by_a_survivor_without_a_new_view(mount
 
 
 PLANTED = """
-from corral.gfs.data import DataCache
+from corral.gfs.cache.data import DataCache
 
 def broken(*_):
     raise AssertionError("planted")

@@ -13,7 +13,7 @@ from corral.fuse.mounting import abort_and_detach
 from corral.fuse.mounttable import mounted_at
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
-from corral.real.process import boot_id, start_time
+from corral.real.proc.process import boot_id, start_time
 from tests.support.plants.beside import caught_by
 
 pytestmark = [pytest.mark.root, pytest.mark.fuse]

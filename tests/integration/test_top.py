@@ -41,7 +41,7 @@ asyncio.run(main(sys.argv[1]))
 BROKEN = """
 import sys
 from corral.cli.main import main
-from corral.cli.top import screen
+from corral.cli.monitor.top import screen
 
 def draw(*_):
     raise RuntimeError("a bug")

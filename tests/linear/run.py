@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from corral.base.errors import ClusterError
+from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
-from corral.node.configtext import write
 from tests.support.models import history
 from tests.support.models.checker import check
 

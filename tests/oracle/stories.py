@@ -17,10 +17,10 @@ from pathlib import Path
 
 from corral.api.dlm import CR, EX, NOQUEUE, PR, Request
 from corral.api.lockproto import Mounting
-from corral.api.providers import NoSettings
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER
 from corral.base.view import Round, Slotted
+from corral.config.providers import NoSettings
 from corral.gfs.locking.glock import JOURNAL, lock_name
 from corral.libdlm.library import CLUSTER, LibraryDevice
 from corral.libdlm.locks import KernelLocks

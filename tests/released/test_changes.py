@@ -7,7 +7,8 @@ import pytest
 import corral
 from corral.asking import answer_to
 from corral.base.errors import ClusterError
-from corral.deploy import changing, edits
+from corral.config import edits
+from corral.deploy import changing
 from corral.ipc.answers import MEMBERSHIP
 from tests.released.mixed import cluster_of
 from tests.released.version import BEFORE_0_2, PRESENT, Release

@@ -13,7 +13,7 @@ import pytest
 
 import corral
 from corral.base.errors import ClusterError
-from corral.fuse import growing
+from corral.fuse.ioctl import growing
 from tests.released import stored
 from tests.released.mixed import NODES, Cluster, cluster_of
 from tests.released.version import BEFORE_0_2, PRESENT, Release

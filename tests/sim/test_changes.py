@@ -9,10 +9,10 @@ from corral.api.cman import LEVEL_GFS
 from corral.base.errors import ClusterError
 from corral.base.ids import ViewId
 from corral.base.time import SECOND
+from corral.config.text import stamped
 from corral.ipc import answers
 from corral.ipc.control import MountRequest, ParticipantKind
-from corral.node.configtext import stamped
-from corral.node.voteclaim import VoteClaim
+from corral.node.membership.voteclaim import VoteClaim
 from corral.participant.endpoint import native_endpoint
 from corral.participant.participant import Participant
 from corral.sim import harness

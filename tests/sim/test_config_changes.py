@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from corral.base.errors import ClusterError, OutcomeUnknown
 from corral.base.time import MILLISECOND, SECOND
-from corral.deploy import changing, edits
+from corral.config import edits, history
+from corral.deploy import changing
 from corral.deploy.changing import ChangeRefused
 from corral.ipc.answers import NODES_ASK
 from corral.ipc.changes import CHANGE, CHECK, CONFIGURATION, RESET, Objection
 from corral.ipc.condition import FileState
-from corral.node import changes
-from corral.node.revisions import history
+from corral.node.membership import changes
 from corral.sim import harness
 from tests.support.nodes.configfile import SimConfigFile
 from tests.support.nodes.nodes import PATHS, Cluster, lock_worker

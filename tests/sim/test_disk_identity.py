@@ -17,8 +17,8 @@ from corral.gfs.tools.claim import WATCH, Claim
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.inuse import refuse_mounted
 from corral.gfs.volume import VolumeOptions
-from corral.participant import diskproof as disk_proof
-from corral.participant.localmount import LocalMount, ReadingMount
+from corral.participant.filesystem import diskproof as disk_proof
+from corral.participant.filesystem.localmount import LocalMount, ReadingMount
 from corral.sim.disk import Flushed, Landed
 from tests.support.nodes.by_hand import MountsByHand, run
 from tests.support.nodes.files import CALLER, DEVICE, SIZE

@@ -13,7 +13,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.tools import mkfs
 from corral.monitor.remedies import remedy_of
-from corral.node.causes import cause_of_participant
+from corral.node.answers.causes import cause_of_participant
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant

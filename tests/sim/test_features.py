@@ -8,7 +8,7 @@ import pytest
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, FLAG_APPEND, ROOT, Caller
 from corral.base.time import SECOND
 from corral.gfs.locking.features import FREEZE, GROW, Claim, Features, Unsupported
-from corral.gfs.ops.superblocks import REFUSAL_VALID
+from corral.gfs.space.superblocks import REFUSAL_VALID
 from tests.support.nodes.by_hand import MountsByHand, run
 from tests.support.plants.beside import caught_by
 

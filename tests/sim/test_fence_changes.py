@@ -6,15 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from corral.api.fence import KEYED, POWERED, WAITED, WITNESS
-from corral.api.fence_config import Device, FenceConfig, Method, NodeFencing
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.time import SECOND
 from corral.base.world import Completed
+from corral.config.fence import Device, FenceConfig, Method, NodeFencing
 from corral.fence.engine import FenceEngine
 from corral.fence.key import Key
-from corral.node import fencing
-from corral.node.earlier import EarlierWriters
-from corral.node.fencechecks import FenceChecks
+from corral.node.fencing import service as fencing
+from corral.node.fencing.checks import FenceChecks
+from corral.node.supervision.incarnations import EarlierWriters
 from corral.sim import harness
 from corral.sim.registrations import Login
 from tests.sim.replay import run_seeds

@@ -10,14 +10,14 @@ import pytest
 from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs import freezing as in_mount
-from corral.gfs.commits import PeriodicCommits
+from corral.gfs.admin import freezing as in_mount
 from corral.gfs.disk.owner import Writer
 from corral.gfs.filesystem import GfsFilesystem
+from corral.gfs.space.commits import PeriodicCommits
 from corral.gfs.tools.inuse import read_signs
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.freezes import FreezeReply, FreezeRequest, FreezeState, ThawRequest
-from corral.participant.localmount import LocalMount
+from corral.participant.filesystem.localmount import LocalMount
 from corral.sim import harness
 from corral.sim.disk import Outage
 from tests.support.nodes import freezes

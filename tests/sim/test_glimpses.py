@@ -9,11 +9,11 @@ import pytest
 
 from corral.api.gfs import ROOT, Attributes
 from corral.base.time import SECOND
-from corral.gfs.disk.inode import Inode
+from corral.gfs.cache.inode import Inode
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, Glock
 from corral.gfs.ops import glimpses as glimpses_module
 from corral.gfs.ops.glimpses import Glimpses
-from corral.participant import directwriters
+from corral.participant.filesystem import directwriters
 from corral.sim import harness
 from tests.support.nodes import mount_glimpses
 from tests.support.nodes.by_hand import MountsByHand, run

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from corral.base.time import SECOND
+from corral.gfs.admin import grow
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.features import Features
-from corral.gfs.ops import grow
 from corral.gfs.volume import Volume
 from corral.sim import harness
 from corral.sim.disk import Landed, Outage, SimDisk

@@ -24,7 +24,7 @@ from corral.dlm.modes import EAGAIN, ENOMEM, EPERM
 from corral.dlm.queries import Queries
 from corral.dlm.recovery import Recovery
 from corral.dlm.space import Space
-from corral.gfs.inodetable import InodeTable
+from corral.gfs.cache.inodetable import InodeTable
 from corral.ipc.answers import FILE_USES, NODES_ASK
 from corral.node import control
 from corral.node.events import service as events

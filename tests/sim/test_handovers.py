@@ -11,15 +11,15 @@ from corral.api.dlm import EX as DLM_EX
 from corral.api.dlm import IVVALBLK, Request
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs import handovers
+from corral.gfs.cache import handovers
+from corral.gfs.cache.handovers import HandOvers
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.handovers import HandOvers
 from corral.gfs.journal.journal import Journal
 from corral.gfs.locking.features import Features
 from corral.gfs.locking.glock import INODE, STREAM_HOLD_NS, Glock, GlockTable
 from corral.gfs.ops.reading import STREAM_MIN
-from corral.participant import parcels
-from corral.participant.parcels import Parcels
+from corral.participant.filesystem import parcels
+from corral.participant.filesystem.parcels import Parcels
 from corral.sim import harness
 from tests.support.nodes import handover_rows as rows
 from tests.support.nodes import mount_handovers

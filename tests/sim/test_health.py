@@ -7,16 +7,16 @@ import pytest
 from msgspec.structs import replace
 
 from corral.base.time import SECOND
+from corral.config.schema import CmanTable
 from corral.deploy.changing import change_in
 from corral.deploy.nodelist import with_standby
 from corral.ipc import answers
 from corral.ipc.condition import MOUNT_REPORT, MountState, Removal
 from corral.ipc.control import WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import WaitingMount, WaitKind
-from corral.node.causes import cause_of_node
-from corral.node.condition import config_digests
-from corral.node.config import CmanTable
-from corral.node.hostmounts import Expected, KernelMount, MountTables, Place
+from corral.node.answers.causes import cause_of_node
+from corral.node.answers.condition import config_digests
+from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant

@@ -3,7 +3,7 @@
 import pytest
 
 from corral.base.time import MILLISECOND, SECOND
-from corral.node.supervisor import Supervisor
+from corral.node.supervision.supervisor import Supervisor
 from corral.participant.lockspace import NativeLockspace
 from corral.sim import harness
 from tests.support.nodes.nodes import DETECT, Cluster

@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_edits import without_node
 from corral.base.time import SECOND
 from corral.comm import links as monitor
 from corral.comm.contact import Route
 from corral.comm.engine import CommEngine
 from corral.comm.session import SessionEngine
-from corral.node import network
-from corral.node.config import CommTable
-from corral.node.network import NodeNetwork
+from corral.config.fenceedits import without_node
+from corral.config.schema import CommTable
+from corral.node.membership import network
+from corral.node.membership.network import NodeNetwork
 from corral.sim import harness
 from corral.sim.links import Cut, Loss, Narrow
 from corral.sim.simulation import Simulation

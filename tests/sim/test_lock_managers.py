@@ -11,11 +11,11 @@ import pytest
 from corral.api.gfs import ROOT, LockRange
 from corral.base.time import SECOND
 from corral.gfs.disk import owner
-from corral.gfs.locking.posix.ranges import F_UNLCK, F_WRLCK, OFFSET_MAX
+from corral.gfs.locking.ranges import F_UNLCK, F_WRLCK, OFFSET_MAX
 from corral.libdlm.locks import KernelLocks
 from corral.libdlm.space import KernelSpace
-from corral.participant import lockchoice
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem import lockchoice
+from corral.participant.filesystem.mount import NativeMount
 from corral.sim import harness
 from tests.support.nodes import by_hand, freezes, linux_dlm, mounts, restarts
 from tests.support.nodes.by_hand import Body, MountsByHand
@@ -94,7 +94,7 @@ def test_an_earlier_version_cannot_join() -> None:
 
         with (
             mock.patch.object(NativeMount, "_explain", as_released),
-            mock.patch("corral.participant.identitylock._compare"),
+            mock.patch("corral.participant.filesystem.identitylock._compare"),
         ):
             assert "has value blocks of 4088 bytes on node 1, not 4096" in await refusal(cluster, 2)
 

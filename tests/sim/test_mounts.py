@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from corral.gfs.kernel import caches as kernelcaches
-from corral.gfs.kernel.sweep import Sweep
+from corral.gfs.cache.kernel import caches as kernelcaches
+from corral.gfs.cache.kernel.sweep import Sweep
 from corral.sim import harness
 from corral.sim.kernel import SimKernel
 from tests.support.nodes import mount_crowds, mount_mappings, mount_names, mount_views, mounts

@@ -15,7 +15,7 @@ from corral.base.world import Completed, World
 from corral.cman.state import first_state
 from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig
 from corral.node.node import Node
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from corral.api.dlm import EX, Request
-from corral.api.fence_config import FenceConfig
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import World
-from corral.node.config import ClusterConfig, CmanTable
-from corral.node.voteclaim import VoteClaim
+from corral.config.fence import FenceConfig
+from corral.config.schema import ClusterConfig, CmanTable
+from corral.node.membership.voteclaim import VoteClaim
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant

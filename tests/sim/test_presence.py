@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from corral.base.time import SECOND
-from corral.node.config import CmanTable
+from corral.config.schema import CmanTable
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.sim.replay import explained, seeds_of

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from corral.api.gfs import O_RDWR, ROOT
+from corral.gfs.admin.quotawalks import Walks
+from corral.gfs.cache.quota import Tally
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.quota import Tally
 from corral.gfs.locking.glock import EX, UN
-from corral.gfs.quota import admission
-from corral.gfs.quota.table import Table
-from corral.gfs.quota.walks import Walks
+from corral.gfs.space.quota import admission
+from corral.gfs.space.quota.table import Table
 from tests.sim.bodies import BODIES
 from tests.support.engines import gfs_quotas
 from tests.support.engines.gfs_nodes import Cluster

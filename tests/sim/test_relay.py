@@ -13,8 +13,9 @@ from corral.ipc import answers
 from corral.ipc.answers import Question
 from corral.locks.space import LockSpace
 from corral.monitor.snapshot import NotKnown, ask_nodes, take_snapshot
-from corral.node import node, relay, relaywire
-from corral.node.relaywire import BODY_MAX, PassedAnswer, PassedQuestion
+from corral.node import node
+from corral.node.answers import relay, relaywire
+from corral.node.answers.relaywire import BODY_MAX, PassedAnswer, PassedQuestion
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
 from corral.recipes import Election

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from corral.fence.engine import FenceEngine
-from corral.gfs.families import Families
-from corral.gfs.scrub.survey import Survey
+from corral.gfs.admin.scrub.survey import Survey
+from corral.gfs.space.families import Families
 from tests.sim import replay
 from tests.sim.bodies import BODIES
 from tests.support.plants import (

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corral.base.time import MILLISECOND, SECOND
-from corral.node import settings
+from corral.node.supervision import settings
 from corral.participant.participant import Participant
 from corral.sim import harness
 from tests.support.nodes.nodes import Cluster, lock_worker

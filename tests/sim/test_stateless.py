@@ -3,7 +3,7 @@
 import pytest
 
 from corral.base.time import SECOND
-from corral.node.agreement import Agreement
+from corral.node.membership.agreement import Agreement
 from corral.sim import harness
 from corral.sim.simulation import Simulation
 from tests.support.nodes import keyed

@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import Device, Method, NodeFencing, manual_fencing
 from corral.base.causes import FenceWatchdog
 from corral.base.errors import ConfigurationError
 from corral.base.hostfiles import MountedDisk
 from corral.base.time import SECOND
 from corral.cman import recovery
-from corral.node import watchdog
-from corral.node.agents.watchdog import WatchdogAgent
-from corral.node.watchdog import Feeder
+from corral.config.fence import Device, Method, NodeFencing, manual_fencing
+from corral.node.fencing import watchdog
+from corral.node.fencing.agents.watchdog import WatchdogAgent
+from corral.node.fencing.watchdog import Feeder
 from corral.sim import harness
 from corral.sim.disk import Outage
 from corral.sim.faults import LoseState

@@ -5,13 +5,13 @@ from itertools import combinations
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_edits import without_node
 from corral.base.time import SECOND
+from corral.config.fenceedits import without_node
 from corral.ipc import answers
 from corral.monitor.whatif.forecast import forecasts
 from corral.monitor.whatif.story import Action, parse_story
-from corral.node.stored import record_of
-from corral.node.votes import rules_of
+from corral.node.answers.votes import rules_of
+from corral.node.membership.record import record_of
 from corral.sim import harness
 from tests.support.nodes.changing import ChangingCluster, with_node, with_two_node
 

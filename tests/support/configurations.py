@@ -1,6 +1,6 @@
 """A cluster.toml as an operator writes it, with comments and with secrets in each kind of place."""
 
-from corral.node.config import parse
+from corral.config.schema import parse
 
 TEXT = """\
 # The cluster in the cellar.

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.api.providers import Kind
+from corral.config.providers import Kind
 
 
 def install(monkeypatch: pytest.MonkeyPatch, directory: Path, kind: Kind, **providers: type | str) -> None:

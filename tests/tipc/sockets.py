@@ -12,7 +12,7 @@ from unittest import mock
 
 import uvloop
 
-from corral.real.transports import tipc
+from corral.real.net.transports import tipc
 from corral.testing import Check, Lacking
 from corral.testing import transport as suite
 from corral.testing.suite import Maker

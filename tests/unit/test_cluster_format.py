@@ -11,8 +11,9 @@ from corral.base.view import QuorumRecord, Round, Slotted, View
 from corral.base.world import ProcessId
 from corral.cman import group_table, groups, recovery_wire, wire
 from corral.fence import wire as fence
-from corral.node import relaywire, stored
-from corral.node.keys import wire as keys_wire
+from corral.node.answers import relaywire
+from corral.node.fencing.keys import wire as keys_wire
+from corral.node.membership import record as stored
 from corral.wire.codec import Codec
 from tests.unit.tables import Page
 

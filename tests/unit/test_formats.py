@@ -25,8 +25,9 @@ from corral.base.ids import MemberId
 from corral.base.view import Round, View
 from corral.ipc import control as ipc_wire
 from corral.ipc import page
-from corral.node.status import Answers
-from corral.real import store, stream
+from corral.node.answers.status import Answers
+from corral.real import store
+from corral.real.net import stream
 
 FORMATS = Path(__file__).parents[2] / "docs" / "format"
 IPC = (FORMATS / "ipc.md").read_text()

@@ -11,7 +11,7 @@ from corral.api.group import NODE_DOWN, Departure, GroupChange, GroupMember
 from corral.ipc.groups import FROM_GROUPS, Changed
 from corral.node.groups import service as native_group
 from corral.node.groups.caller import GroupCaller
-from corral.real.stream import MESSAGE_LIMIT
+from corral.real.net.stream import MESSAGE_LIMIT
 
 MEMBERS = 300
 

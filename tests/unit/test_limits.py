@@ -12,11 +12,11 @@ from corral import recipes
 from corral.api import group
 from corral.base import limits
 from corral.base.errors import ClusterError
+from corral.config.schema import parse
 from corral.files.access import Access
 from corral.files.tree import Tree
 from corral.gfs.disk import format as disk
 from corral.gfs.disk.superblock import TABLE_SIZE
-from corral.node.config import parse
 from corral.node.eventlog import EventLog
 from corral.recipes.election import IDENTITY_MAX
 from corral.recipes.waiting import SUFFIX_MAX

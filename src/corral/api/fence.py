@@ -2,13 +2,16 @@
 
 The semantics come from fenced(8) and dlm_controld(8) (domain, victims, delays, averted fences, override), from
 Pacemaker's fencing topology (levels, reboot as all off and then all on, target to port map), and from the FenceAgentAPI
-of fence-agents. fence_config.py has the configuration.
+of fence-agents. config/fence.py has the configuration.
 """
 
 from collections.abc import Awaitable
 from typing import Final, NamedTuple, Protocol
 
-from corral.api.fence_config import (
+from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.proofs import KEYED, KILLED, MANUAL, NONE, POWERED, PROOF_NAMES, WAITED
+from corral.base.time import Nanoseconds
+from corral.config.fence import (
     BUILT_IN_PROOF,
     DEVICES_MAX,
     METHODS_MAX,
@@ -25,15 +28,12 @@ from corral.api.fence_config import (
     parse_fencing,
     process_fencing,
 )
-from corral.api.proofs import KEYED, KILLED, MANUAL, NONE, POWERED, PROOF_NAMES, WAITED
-from corral.base.ids import NodeId, NodeIncarnation
-from corral.base.time import Nanoseconds
 
 __all__ = [  # noqa: RUF022
     "AGENT", "ANY_INCARNATION", "Agent", "EXTERNAL", "Fence", "FenceDeferred", "FenceFailed", "FenceStarted",
     "FenceStatus", "HOW_NAMES", "MEMBER", "NodeFenced", "OVERRIDE", "VictimStatus", "WITNESS",
     "KEYED", "KILLED", "MANUAL", "NONE", "POWERED", "PROOF_NAMES", "WAITED",
-    # These names were released here; corral itself imports them from fence_config.py.
+    # These names were released here; corral itself imports them from config/fence.py.
     "BUILT_IN_PROOF", "DEVICES_MAX", "Device", "DeviceUse", "FenceConfig", "METHODS_MAX", "Method", "NodeFencing",
     "PARAMETER_MAX", "PROGRAM_PROOF", "SECONDS_MAX", "check_fencing", "manual_fencing", "parse_fencing",
     "process_fencing",

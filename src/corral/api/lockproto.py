@@ -10,10 +10,10 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from corral.api.cman import Recoverable
 from corral.api.lockbackend import Backend
-from corral.api.providers import LOCK_MANAGERS
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.base.world import World
+from corral.config.providers import LOCK_MANAGERS
 
 DEFAULT: Final = "lock_dlm"
 NAME_MAX: Final = 64
@@ -32,7 +32,7 @@ class RecoverableBackend(Backend, Recoverable, Protocol):
 
 
 class Gives(NamedTuple):
-    """The guarantees of a lock manager. `corral.gfs.locking.needs` compares them with the needs of a filesystem."""
+    """The guarantees of a lock manager. `corral.gfs.needs` compares them with the needs of a filesystem."""
 
     value_size: int
     """The bytes of a value block."""
@@ -70,7 +70,7 @@ class Mounting(NamedTuple):
 
 
 class LockProto(Protocol):
-    """A lock manager. It may declare `Settings` and `guarantees` as every provider does (`corral.api.providers`)."""
+    """A lock manager. It may declare `Settings` and `guarantees` as every provider does (`corral.config.providers`)."""
 
     gives: ClassVar[Gives]
 

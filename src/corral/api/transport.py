@@ -8,7 +8,7 @@ sockets are non-blocking. All methods run in the event loop and must not block. 
 names the cause and the next step. corral reports any other exception as a fault of the provider, and continues.
 
 A provider is a class in the entry point `corral.transport`. Each process calls `Provider(settings, warn)` in its event
-loop, with the checked `Settings` (api/providers.py). The call raises OSError if this machine lacks the transport. A
+loop, with the checked `Settings` (config/providers.py). The call raises OSError if this machine lacks the transport. A
 class with `uses_ip = True` declares that an address is a TCP and a UDP port of an IP host.
 
   WORLD-16 A transport reports a refusal only if it is certain that no process listens at the address.
@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from socket import socket
 from typing import Any, Protocol
 
-from corral.api.providers import TRANSPORTS
 from corral.base.errors import ProviderError
+from corral.config.providers import TRANSPORTS
 
 Warn = Callable[[str, str], None]
 """`warn(topic, sentence)` writes to the log of the process. Repetitions of a topic are limited."""

@@ -1,4 +1,4 @@
-"""The questions of fencing about the files of this machine. `corral.real.hostfiles` answers them."""
+"""The questions of fencing about the files of this machine. `corral.real.disk.hostfiles` answers them."""
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol

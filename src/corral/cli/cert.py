@@ -16,20 +16,20 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.cli.commands import Commands
-from corral.cli.finding import cluster_socket, init_directory_here
 from corral.cli.options import DIRECTORY
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import cluster_socket, init_directory_here
+from corral.config.names import find
+from corral.config.schema import ClusterConfig, load
+from corral.config.text import dumps
 from corral.deploy.directory import InitDirectory
 from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.certificates import CertificateState
 from corral.monitor.snapshot import NotKnown, names_in
-from corral.node.config import ClusterConfig, load
-from corral.node.configtext import dumps
-from corral.node.names import find
 from corral.real.atomic import write_file
 from corral.real.clock import timestamp
 from corral.real.installation import local_node_of
-from corral.real.trust import CertificateFiles
+from corral.real.pki.trust import CertificateFiles
 
 if TYPE_CHECKING:
     from corral.deploy.certificates import Certificates
@@ -76,7 +76,7 @@ class Place:
         elif self.is_local:
             yield cluster_socket(self.directory)
         else:
-            from corral.cli.init import destination_of  # Only this way needs their large libraries.
+            from corral.cli.setup.init import destination_of  # Only this way needs their large libraries.
             from corral.deploy.ssh.site import InstalledSite, Ways
 
             via = self._via and destination_of(0, self._via)[1]

@@ -10,7 +10,7 @@ from corral.asking import answer_to, connected
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
-from corral.cli import nodes
+from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines, print_table
@@ -35,11 +35,11 @@ def status(socket: str, as_json: bool) -> None:
         print_json(answer)
     else:
         rows = [
-            (node.id, node.name, node.address, yes(node.member), node.link, nodes.remark_on(node, node.why))
+            (node.id, node.name, node.address, yes(node.member), node.link, nodenames.remark_on(node, node.why))
             for node in answer.nodes
         ]
-        print_table(nodes.summary(answer), ("node", "name", "address", "member", "link", ""), rows)
-        print_lines(*nodes.vote_lines(answer))
+        print_table(nodenames.summary(answer), ("node", "name", "address", "member", "link", ""), rows)
+        print_lines(*nodenames.vote_lines(answer))
         if answer.waits_for:
             print_lines(f"waiting for {answer.waits_for}")
     if not answer.quorate:
@@ -139,11 +139,11 @@ def check_provider(program: tuple[str, ...], config: Path | None, node: str, sec
     """Run a program that reports a membership, and show what corral reads from it. Write its own options behind it.
 
     Exit status 1 when the program ends, writes a line that is not valid, or never reports its own node."""
-    from corral.cli.providercheck import check, three_nodes
-    from corral.node.config import load
+    from corral.cli.setup.providercheck import check, three_nodes
+    from corral.config.schema import load
 
     known = load(config) if config is not None else three_nodes()
-    number = nodes.find(node, ((entry.id, entry.name) for entry in known.nodes))
+    number = nodenames.find(node, ((entry.id, entry.name) for entry in known.nodes))
     problem = asyncio.run(check(known, number, list(program), seconds, print_lines))
     if problem:
         raise ClusterError(problem)
@@ -158,7 +158,7 @@ def groups(socket: str, as_json: bool) -> None:
     if as_json:
         print_json(answer)
         return
-    names = nodes.names_at(socket)
+    names = nodenames.names_at(socket)
     rows = [
         (
             group.name,

@@ -14,27 +14,28 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from corral.api.providers import LOCK_MANAGERS
-from corral.api.redaction import HIDDEN
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_TEXT_MAX
 from corral.base.text import quoted, shell_word
-from corral.base.toml import Document
-from corral.base.tomlwrite import text_of
 from corral.base.troubles import Troubles, lines_of
 from corral.base.world import World
 from corral.cli.commands import Commands
-from corral.cli.finding import cluster_socket, init_directory_at
 from corral.cli.options import dir_option
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import cluster_socket, init_directory_at
+from corral.config import edits
+from corral.config.providers import LOCK_MANAGERS
+from corral.config.redaction import HIDDEN
+from corral.config.schema import ClusterConfig, read_document
+from corral.config.secrets import masked, secrets_of
+from corral.config.tables import Table, differences, dotted, table_of
+from corral.config.toml import Document
+from corral.config.tomlwrite import text_of
 from corral.config.versions import PastVersion
-from corral.deploy import changing, edits
+from corral.deploy import changing
 from corral.ipc.changes import RESET
-from corral.node.config import ClusterConfig, read_document
-from corral.node.revisions.secrets import masked, secrets_of
-from corral.node.revisions.tables import Table, differences, dotted, table_of
 from corral.real.clock import timestamp
-from corral.real.users import user_name
+from corral.real.proc.users import user_name
 
 HELP: Final = """\
 # Save this file and leave the editor to change the cluster. *** stands for a secret, which stays unless you replace it.

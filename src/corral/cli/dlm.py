@@ -27,7 +27,7 @@ from corral.base.ids import NAME_MAX
 from corral.base.limits import RECORDING_MAX
 from corral.base.text import quoted
 from corral.base.words import yes
-from corral.cli import nodes
+from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cluster import connect
@@ -173,7 +173,7 @@ def query(context: click.Context, space: str, resource: str, value_size: int, as
     elif info is None:
         print_lines(f"{resource!r} is not in use in lockspace {space}")
     else:
-        names = nodes.names_at(context.obj)
+        names = nodenames.names_at(context.obj)
         decides = "no node" if info.master is None else f"node {names.label(info.master.node)}"
         title = f"{resource!r} in lockspace {space}: mastered by {decides}, value valid {yes(info.value_valid)}"
         for row in rows:
@@ -209,13 +209,15 @@ async def _release(socket: str, name: str, value_size: int, force: int) -> None:
 
 @dlm.command()
 @click.argument("space")
-@click.option("--node", shell_complete=nodes.complete, help="The node on which the clients died; default: this node.")
+@click.option(
+    "--node", shell_complete=nodenames.complete, help="The node on which the clients died; default: this node."
+)
 @click.option("--client", default=0, help="Unlock only the orphans of this client.")
 @size_option
 @click.pass_context
 def purge(context: click.Context, space: str, node: str | None, client: int, value_size: int) -> None:
     """Unlock orphans. These are the persistent locks of lockspace SPACE whose clients died."""
-    number = 0 if node in (None, "0") else nodes.ask_for(context.obj, node)
+    number = 0 if node in (None, "0") else nodenames.ask_for(context.obj, node)
     done = asyncio.run(_submitted(context.obj, space, value_size, Request("purge", lock=number, owner=client)))
     if done.status == -errno.EPERM:
         raise ClusterError(f"the orphans of other users stay in lockspace {quoted(space)}; use sudo to purge them")

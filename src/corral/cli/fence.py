@@ -10,12 +10,13 @@ from corral.asking import answer_to, ask
 from corral.base.limits import REASON_MAX
 from corral.base.text import encodable
 from corral.base.words import yes
-from corral.cli import disks, nodes
+from corral.cli import nodenames
 from corral.cli.commands import Commands
+from corral.cli.gfs import disks
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.ipc.answers import FENCE_CHECK, FENCING, FenceSetup, plain
 from corral.real.clock import timestamp
-from corral.real.users import user_name
+from corral.real.proc.users import user_name
 
 
 @click.group(cls=Commands)
@@ -38,7 +39,7 @@ def status(socket: str, as_json: bool) -> None:
         print_json({**plain(answer), "history": history})
         return
     print_lines(*filter(None, (answer.waits_for, answer.storage)), *warnings_of(answer.fence_setup))
-    names = nodes.names_at(socket)
+    names = nodenames.names_at(socket)
     victims = [
         (names.label(v.node), v.incarnation, v.method, yes(v.running), v.failures, v.waits_for) for v in answer.victims
     ]
@@ -68,24 +69,24 @@ def check(socket: str, as_json: bool) -> None:
     if as_json:
         print_json(answer)
         return
-    names = nodes.names_at(socket)
+    names = nodenames.names_at(socket)
     rows = [(names.label(m.node), m.method, m.action, ", ".join(m.devices), m.proof) for m in answer]
     print_table("", ("node", "method", "action", "devices", "proof"), rows)
 
 
 @fence.command()
-@click.argument("node", shell_complete=nodes.complete)
+@click.argument("node", shell_complete=nodenames.complete)
 @click.option("--reason", default="", help="How you know that it is off, for the history.")
 @click.pass_obj
 def ack(socket: str, node: str, reason: str) -> None:
     """Confirm that NODE is off. corral does not check this. A node that still runs will corrupt the shared data."""
     operator = f"{user_name()}: {reason}" if reason else user_name()
-    asyncio.run(ask(socket, "fence.ack", node=nodes.ask_for(socket, node), operator=_fitted(operator)))
+    asyncio.run(ask(socket, "fence.ack", node=nodenames.ask_for(socket, node), operator=_fitted(operator)))
     print_lines(f"node {node} counts as fenced")
 
 
 @fence.command("node")
-@click.argument("node", shell_complete=nodes.complete)
+@click.argument("node", shell_complete=nodenames.complete)
 @click.option("--reason", default="", help="The reason, for the log of every member.")
 @click.pass_obj
 def fence_node(socket: str, node: str, reason: str) -> None:
@@ -94,7 +95,7 @@ def fence_node(socket: str, node: str, reason: str) -> None:
         ask(
             socket,
             "fence.node",
-            node=nodes.ask_for(socket, node),
+            node=nodenames.ask_for(socket, node),
             reason=_fitted(f"{user_name()}: {reason or 'on request'}"),
         )
     )

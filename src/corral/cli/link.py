@@ -7,11 +7,12 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
-from corral.cli.finding import cluster_socket
 from corral.cli.options import dir_option
 from corral.cli.output import print_lines, print_table
-from corral.deploy import changing, linkedits
-from corral.node.config import PRIORITY_MAX, ClusterConfig
+from corral.cli.target import cluster_socket
+from corral.config import linkedits
+from corral.config.schema import PRIORITY_MAX, ClusterConfig
+from corral.deploy import changing
 
 PRIORITY: Final = click.IntRange(0, PRIORITY_MAX)
 PRIORITY_HELP: Final = "Traffic uses the working link with the highest priority, and among equals the lowest number."

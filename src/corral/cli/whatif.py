@@ -5,16 +5,16 @@ from pathlib import Path
 from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
-from corral.cli.finding import cluster_socket
 from corral.cli.output import print_json, print_lines
+from corral.cli.target import cluster_socket
+from corral.config.names import NodeNames
+from corral.config.schema import load
 from corral.ipc.answers import MEMBERSHIP, VOTING_RULES
 from corral.ipc.votes import VotingRules
 from corral.monitor.whatif.forecast import Forecast, forecasts
 from corral.monitor.whatif.story import parse_story
-from corral.node.config import load
-from corral.node.names import NodeNames
-from corral.node.stored import record_of
-from corral.node.votes import rules_of
+from corral.node.answers.votes import rules_of
+from corral.node.membership.record import record_of
 
 
 def show(directory: Path, story: str, config: Path | None, *, as_json: bool) -> None:

@@ -29,7 +29,7 @@ Invariants
   RECOVERY-10  after the faults end, every request is answered and every group has finished, within a bound
   RECOVERY-11  a participant starts for the first time when every member has its process on disk, so that any of them
                can have it killed if its node fails
-  RECOVERY-12  node/reach.py
+  RECOVERY-12  node/supervision/portcheck.py
 
 The model is CMAN 2004 (`cman-kernel/src/sm_*.c`). Two things differ: the coordinator counts answers instead of using
 two-phase barriers, because its own failure makes a new view, which starts over; and above FENCE the order is per stack.

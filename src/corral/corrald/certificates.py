@@ -4,8 +4,8 @@
     cert.request   makes a key, which stays in memory, and returns the request for its certificate
     cert.install   stores that key with the signed certificate
 
-All processes of the node notice changed files by themselves (real/network.py). This node never accepts a change of the
-configuration, or a certificate, with which it could not connect any more (WORLD-14).
+All processes of the node notice changed files by themselves (real/net/network.py). This node never accepts a change of
+the configuration, or a certificate, with which it could not connect any more (WORLD-14).
 """
 
 import asyncio
@@ -24,13 +24,13 @@ from corral.base.ids import NodeId
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt
 from corral.base.time import SECOND, Instant
+from corral.config.schema import CertificatesTable, ClusterConfig
 from corral.ipc import log as logged
 from corral.ipc.certificates import CERTIFICATE, INSTALL, REQUEST, AuthorityState, CertificateState
-from corral.node.config import CertificatesTable, ClusterConfig
 from corral.node.node import Node
 from corral.real.atomic import write_file
-from corral.real.identity import Contexts, NodeCertificate, contexts_of, part_of
-from corral.real.trust import CertificateFiles, Trust
+from corral.real.pki.identity import Contexts, NodeCertificate, contexts_of, part_of
+from corral.real.pki.trust import CertificateFiles, Trust
 from corral.real.workers import Workers
 from corral.real.world import RealWorld
 
@@ -148,7 +148,7 @@ class CertificateKeeper:
 
     async def _request(self, _arguments: dict[str, Any]) -> bytes:
         try:
-            done = await self._world.process.run([sys.executable, "-m", "corral.real.keyrequest"], b"", REQUEST_NS)
+            done = await self._world.process.run([sys.executable, "-m", "corral.real.pki.keyrequest"], b"", REQUEST_NS)
         except OSError as error:  # TimeoutError is one.
             raise ClusterError(f"no key was made: {error or 'the machine is too busy'}; try again") from None
         if done.status != 0:

@@ -1,4 +1,4 @@
-"""The cluster.toml of this node on its disk. Implements `ConfigFile` of node/revisions/file.py, in a thread."""
+"""The cluster.toml of this node on its disk. Implements `ConfigFile` of node/membership/configfile.py, in a thread."""
 
 import asyncio
 import errno
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, final
 
 from corral.base.limits import FILE_MAX
-from corral.node.revisions.file import FilePlan
+from corral.node.membership.configfile import FilePlan
 from corral.real.atomic import sync_directory, write_beside
 from corral.real.workers import Workers
 

@@ -1,4 +1,4 @@
-"""The process that runs one action of a fence agent from a package (node/agents/package.py).
+"""The process that runs one action of a fence agent from a package (node/fencing/agents/package.py).
 
 It reads an `Order` from its standard input, and writes an `Answer` to its standard output. The agent's own output goes
 to the standard error.
@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from corral.api.proofs import KEYED, NONE, PROOF_NAMES
-from corral.api.providers import FENCE_AGENTS
 from corral.base.errors import FenceError, ProviderError
+from corral.base.proofs import KEYED, NONE, PROOF_NAMES
 from corral.base.text import encodable
-from corral.base.toml import WrongSetting
-from corral.node.agents.declared import declared_proof, proves, typed
-from corral.node.agents.package import Answer, Order
-from corral.node.providertables import check_settings
+from corral.config.agents import declared_proof, proves, typed
+from corral.config.providers import FENCE_AGENTS
+from corral.config.providertables import check_settings
+from corral.config.toml import WrongSetting
+from corral.node.fencing.agents.package import Answer, Order
 
 
 def _made(order: Order, parameters: dict[str, str]) -> Any:

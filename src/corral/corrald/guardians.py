@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from corral.base.world import ProcessId
-from corral.fuse.waiting import waiting_mounts, waits_at
-from corral.real.process import boot_id, start_time
+from corral.fuse.restart.waiting import waiting_mounts, waits_at
+from corral.real.proc.process import boot_id, start_time
 
 END_SECONDS: Final = 5.0
 LOOK_SECONDS: Final = 0.05

@@ -1,4 +1,4 @@
-"""Reads the mount tables and /etc/fstab for corrald (`node/hostmounts.py`).
+"""Reads the mount tables and /etc/fstab for corrald (`node/supervision/hostmounts.py`).
 
 Several corralds may share one machine. A line of /etc/fstab belongs to the one whose socket it names, or to the one
 with the default socket. The process of a mount is recognized by its name, so no mount is ever accessed.
@@ -17,9 +17,9 @@ from corral.base.errors import ProviderError
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
 from corral.fuse.mounttable import SUBTYPE, absolute, mounts, unescape
+from corral.fuse.restart.waiting import waiting_of, waits_at
 from corral.fuse.servername import servers_among
-from corral.fuse.waiting import waiting_of, waits_at
-from corral.node.hostmounts import Expected, KernelMount, MountTables, Place
+from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.real.atomic import write_file
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
 from corral.real.workers import Workers

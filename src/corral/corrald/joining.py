@@ -21,12 +21,12 @@ from corral.api.transport import uses_ip
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
-from corral.corrald.remounting import OF_THE_UNIT
+from corral.corrald.autoremount import OF_THE_UNIT
 from corral.ipc import joining
 from corral.ipc.joining import Invitation, Invited, StoredInvitation
 from corral.node.node import Node
 from corral.real.atomic import sync_directory, write_file
-from corral.real.identity import NodeCertificate
+from corral.real.pki.identity import NodeCertificate
 from corral.real.workers import Workers
 from corral.real.world import RealWorld
 

@@ -54,7 +54,7 @@ from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from corral.real import systemd
-from corral.real.certificate import load_certificate
+from corral.real.pki.certificate import load_certificate
 from corral.real.run import run
 from corral.real.world import RealWorld
 

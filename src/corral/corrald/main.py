@@ -25,38 +25,38 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from corral.api.lockproto import gives_of
-from corral.api.providers import LOCK_MANAGERS
 from corral.base.arguments import encoded_length
 from corral.base.errors import ClusterError, ConfigurationError, ProviderError
 from corral.base.text import encodable, printable
-from corral.base.toml import WrongSetting
 from corral.base.world import ProcessId
+from corral.config.names import find
+from corral.config.providers import LOCK_MANAGERS
+from corral.config.providertables import check_settings
+from corral.config.schema import ClusterConfig, load
+from corral.config.toml import WrongSetting
 from corral.corrald import restarting
+from corral.corrald.autoremount import Remounting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
+from corral.corrald.freespace import StateRoom
 from corral.corrald.guardians import unmount_waiting
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.joining import Invitations
 from corral.corrald.presence import follow, provider_of
 from corral.corrald.records import RecordReader
-from corral.corrald.remounting import Remounting
 from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, report
-from corral.corrald.room import StateRoom
 from corral.corrald.stuckmounts import abort_stuck
 from corral.ipc.condition import Installation
-from corral.node.config import ClusterConfig, load
-from corral.node.earlier import StateNotKept
-from corral.node.names import find
 from corral.node.node import Node, NodeExit, Paths
-from corral.node.providertables import check_settings
 from corral.node.restart import Restart
+from corral.node.supervision.incarnations import StateNotKept
 from corral.real import endnote, systemd
-from corral.real.certificate import ends_of, load_certificate
-from corral.real.hostfiles import RealHostFiles
-from corral.real.identity import NodeCertificate
+from corral.real.disk.hostfiles import RealHostFiles
+from corral.real.disk.reservations import RealUnits
 from corral.real.installation import local_node_of
-from corral.real.process import machine_id, start_time
-from corral.real.reservations import RealUnits
+from corral.real.pki.certificate import ends_of, load_certificate
+from corral.real.pki.identity import NodeCertificate
+from corral.real.proc.process import machine_id, start_time
 from corral.real.run import StoppedByBug, run
 from corral.real.watchdog import RealMachine
 from corral.real.world import RealWorld

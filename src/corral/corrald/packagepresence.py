@@ -13,12 +13,12 @@ from typing import Any, Final, final
 import msgspec
 
 from corral.api.cman import Presence
-from corral.api.providers import FAULTS, MEMBERSHIPS
 from corral.base.ids import NodeId
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
-from corral.node.config import ClusterConfig
-from corral.node.report import redactor_of
+from corral.config.providers import FAULTS, MEMBERSHIPS
+from corral.config.schema import ClusterConfig
+from corral.node.answers.report import redactor_of
 
 PAUSE_SECONDS: Final = 0.5  # until a provider that has failed is started again; doubled up to the next value
 PAUSE_SECONDS_MAX: Final = 10.0

@@ -19,8 +19,8 @@ from corral.base.errors import ClusterError, ConfigurationError, ProviderError
 from corral.base.ids import NodeId
 from corral.base.limits import NODE_NAME_MAX, QUOTED_MAX
 from corral.base.text import excerpt
+from corral.config.schema import NODES_MAX, ClusterConfig
 from corral.corrald.packagepresence import NOTHING, PAUSE_SECONDS, PAUSE_SECONDS_MAX, STATE_MAX, PackageProvider
-from corral.node.config import NODES_MAX, ClusterConfig
 
 LINE_MAX: Final = 1 << 16
 END_SECONDS: Final = 2.0  # for a program to end after its input was closed

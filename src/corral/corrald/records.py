@@ -14,10 +14,10 @@ from typing import Final, final
 import corral
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
+from corral.config.schema import ClusterConfig
+from corral.config.text import dumps
 from corral.ipc.report import LogEnd, NodeRecords, Software
-from corral.node.config import ClusterConfig
-from corral.node.configtext import dumps
-from corral.node.report import redactor_of, without_secrets
+from corral.node.answers.report import redactor_of, without_secrets
 from corral.real import systemd
 from corral.real.installation import local_node_of
 from corral.real.workers import Workers

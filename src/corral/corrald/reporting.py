@@ -12,7 +12,7 @@ from typing import Final
 from corral.base.text import printable
 from corral.base.time import SECOND
 from corral.client.corrald import answers
-from corral.node.config import ClusterConfig
+from corral.config.schema import ClusterConfig
 from corral.node.node import Node
 from corral.node.restart import Restart
 from corral.real import systemd

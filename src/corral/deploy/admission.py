@@ -31,6 +31,8 @@ from corral.base.ids import NodeId
 from corral.base.limits import SENTENCE_MAX
 from corral.base.text import shortened
 from corral.base.troubles import lines_of
+from corral.config.schema import ClusterConfig
+from corral.config.text import checked, dumps
 from corral.deploy import changing, member, nodelist, nodes, tokens
 from corral.deploy.authority import authority_of_one, key_of_request
 from corral.deploy.certificates import authorities_in, trusted_at, with_authorities
@@ -41,12 +43,10 @@ from corral.ipc.answers import SETTINGS, plain
 from corral.ipc.joining import Invitation, StoredInvitation
 from corral.monitor.snapshot import snapshot_at
 from corral.mount import processes
-from corral.node.config import ClusterConfig
-from corral.node.configtext import checked, dumps
-from corral.node.report import without_secrets
-from corral.real import address as addresses
+from corral.node.answers.report import without_secrets
 from corral.real.atomic import write_file
-from corral.real.certificate import load_certificate
+from corral.real.net import address as addresses
+from corral.real.pki.certificate import load_certificate
 
 STRANGER_SECONDS: Final = 15  # until the caller has shown the secret
 ADMISSION_SECONDS: Final = 900

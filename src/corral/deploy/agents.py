@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import Final
 
-from corral.api.fence_config import BUILT_IN_PROOF, PROGRAM_PROOF, FenceConfig
 from corral.base.errors import ConfigurationError
-from corral.node.agents.catalog import POWER_SWITCHES, UNCONFIRMED
-from corral.node.agents.declared import is_package
-from corral.node.agents.runner import DIRECTORIES
+from corral.config.agents import is_package
+from corral.config.fence import BUILT_IN_PROOF, PROGRAM_PROOF, FenceConfig
+from corral.node.fencing.agents.catalog import POWER_SWITCHES, UNCONFIRMED
+from corral.node.fencing.agents.runner import DIRECTORIES
 
 PREFIX: Final = "fence_"
 PACKAGED: Final = frozenset(name for name in (*POWER_SWITCHES, *UNCONFIRMED, *PROGRAM_PROOF) if name.startswith(PREFIX))

@@ -17,11 +17,11 @@ from typing import Final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.text import dumps
 from corral.deploy import units as unit
 from corral.deploy.authority import create_authority, create_node
 from corral.deploy.firststate import first_states
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.configtext import dumps
 from corral.real.atomic import write_file
 
 CONFIG: Final = "etc/corral/cluster.toml"

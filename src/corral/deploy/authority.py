@@ -2,7 +2,7 @@
 
 One directory holds `ca.crt`, `ca.key`, `node-N.crt`, `node-N.key`. A node needs ca.crt and its own pair; ca.key stays
 where certificates are made. During a rotation, `ca-next.pem` has the key and the certificate of the next authority.
-real/identity.py describes the content of a node's certificate. Keys are EC P-256 in files of mode 0600.
+real/pki/identity.py describes the content of a node's certificate. Keys are EC P-256 in files of mode 0600.
 """
 
 import datetime
@@ -24,10 +24,10 @@ from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NAME_MAX, NODE_MAX, NodeId
 from corral.base.text import quoted
 from corral.real.atomic import sync_directory, write_file
-from corral.real.identity import node_uri
-from corral.real.keyrequest import key_bytes, new_key
-from corral.real.pki import cluster_of, is_signed, read_certificate, read_key
-from corral.real.trust import CertificateFiles
+from corral.real.pki.files import cluster_of, is_signed, read_certificate, read_key
+from corral.real.pki.identity import node_uri
+from corral.real.pki.keyrequest import key_bytes, new_key
+from corral.real.pki.trust import CertificateFiles
 
 CA_YEARS: Final = 20
 NODE_YEARS: Final = 10

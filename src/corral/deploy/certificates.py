@@ -22,6 +22,8 @@ from corral.asking import connected
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles
+from corral.config.names import NodeNames
+from corral.config.schema import ClusterConfig
 from corral.corrald.certificates import trust_of
 from corral.deploy import authority as authorities
 from corral.deploy import changing
@@ -31,12 +33,10 @@ from corral.ipc.answers import NO_LINK, Question
 from corral.ipc.certificates import CERTIFICATE, INSTALL, REQUEST, CertificateState
 from corral.monitor.snapshot import NotKnown, ask_nodes
 from corral.mount import processes
-from corral.node.config import ClusterConfig
-from corral.node.names import NodeNames
 from corral.real.atomic import write_file
-from corral.real.keyrequest import key_bytes, new_key
-from corral.real.pki import cluster_of, read_certificate
-from corral.real.trust import CertificateFiles
+from corral.real.pki.files import cluster_of, read_certificate
+from corral.real.pki.keyrequest import key_bytes, new_key
+from corral.real.pki.trust import CertificateFiles
 
 T = TypeVar("T")
 Tell = Callable[[str], None]

@@ -19,6 +19,10 @@ from corral.base.time import MILLISECOND, from_seconds, to_seconds
 from corral.base.troubles import Troubles
 from corral.base.world import World
 from corral.client.corrald import CorraldClient
+from corral.config.names import NodeNames
+from corral.config.schema import ClusterConfig, parse
+from corral.config.tables import unstamped
+from corral.config.text import checked, dumps, stamped
 from corral.ipc.answers import MEMBERSHIP, plain
 from corral.ipc.changes import (
     CHANGE,
@@ -30,12 +34,8 @@ from corral.ipc.changes import (
     Outcome,
     pack,
 )
-from corral.node.changes import CHECK_NS
-from corral.node.config import ClusterConfig, parse
-from corral.node.configtext import checked, dumps, stamped
-from corral.node.names import NodeNames
-from corral.node.revisions.tables import unstamped
-from corral.real.users import user_name
+from corral.node.membership.changes import CHECK_NS
+from corral.real.proc.users import user_name
 from corral.real.world import RealWorld
 
 T = TypeVar("T")

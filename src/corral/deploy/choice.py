@@ -11,7 +11,10 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
-from corral.api.fence_config import (
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.base.troubles import Troubles
+from corral.config.fence import (
     RESERVATIONS,
     WATCHDOG,
     FenceConfig,
@@ -19,12 +22,9 @@ from corral.api.fence_config import (
     reservation_fencing,
     watchdog_fencing,
 )
-from corral.base.errors import ClusterError
-from corral.base.ids import NodeId
-from corral.base.troubles import Troubles
+from corral.config.schema import ClusterConfig
+from corral.config.text import checked
 from corral.deploy.host import Action, Report, UnitReport
-from corral.node.config import ClusterConfig
-from corral.node.configtext import checked
 
 MANUAL: Final = "manual"
 METHODS: Final = (RESERVATIONS, WATCHDOG, MANUAL)  # Each method is named after its agent. The best comes first.

@@ -13,8 +13,8 @@ import msgspec
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import shell_word
-from corral.node.config import ClusterConfig, load
-from corral.node.configtext import dumps, is_edited
+from corral.config.schema import ClusterConfig, load
+from corral.config.text import dumps, is_edited
 from corral.real.atomic import write_file
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from corral.api.transport import uses_ip
-from corral.node.config import ClusterConfig, NodeConfig, least_ports
+from corral.config.schema import ClusterConfig, NodeConfig, least_ports
 
 PORTS: Final = 16
 

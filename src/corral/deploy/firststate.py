@@ -7,8 +7,8 @@ from pathlib import Path
 from corral.base.ids import NodeId
 from corral.cman.state import first_state
 from corral.cman.wire import RECORDS
-from corral.node.config import ClusterConfig
-from corral.node.stored import record_of
+from corral.config.schema import ClusterConfig
+from corral.node.membership.record import record_of
 from corral.real.world import RealWorld
 
 

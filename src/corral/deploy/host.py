@@ -1,7 +1,7 @@
 """The part of `corral init` that runs on a node, in the corral that is installed there.
 
 `look` reports what the node could be fenced with, and changes nothing. The other actions are the steps of the trial of
-reservations (real/reservations/trial.py), each on all units below the device.
+reservations (real/disk/reservations/trial.py), each on all units below the device.
 """
 
 import asyncio
@@ -17,9 +17,10 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.tools.inuse import read_signs
-from corral.real import layers, watchdog
-from corral.real.blockdevices import SYSFS, attribute, device_at, device_number
-from corral.real.reservations import RealUnit, RealUnits, trial
+from corral.real import watchdog
+from corral.real.disk import layers
+from corral.real.disk.blockdevices import SYSFS, attribute, device_at, device_number
+from corral.real.disk.reservations import RealUnit, RealUnits, trial
 from corral.real.world import RealWorld
 
 SECONDS: Final = 60.0  # All actions of one call must end within this time.

@@ -20,6 +20,7 @@ from corral.base.ids import NodeId
 from corral.base.limits import SENTENCE_MAX
 from corral.base.text import shortened
 from corral.base.troubles import Troubles, lines_of
+from corral.config.schema import ClusterConfig, parse
 from corral.corrald.certificates import trust_of
 from corral.deploy import nodes, tokens
 from corral.deploy import units as unit
@@ -28,13 +29,12 @@ from corral.deploy.member import Share, Tell
 from corral.deploy.shell import Here
 from corral.deploy.tokens import Greeting, Hello, Offer, Ready, Refusal, Token, Welcome
 from corral.ipc import joining
-from corral.node.config import ClusterConfig, parse
-from corral.real import address as addresses
 from corral.real.atomic import write_file
-from corral.real.identity import names_of
 from corral.real.installation import DEFAULT_SOCKET
-from corral.real.keyrequest import key_bytes, new_key, request_for
-from corral.real.pki import read_key
+from corral.real.net import address as addresses
+from corral.real.pki.files import read_key
+from corral.real.pki.identity import names_of
+from corral.real.pki.keyrequest import key_bytes, new_key, request_for
 
 T = TypeVar("T")
 

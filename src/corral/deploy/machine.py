@@ -10,6 +10,7 @@ import msgspec
 
 from corral.api.transport import uses_ip
 from corral.base.ids import NodeId
+from corral.config.schema import ClusterConfig
 from corral.deploy import agents, archives, member
 from corral.deploy.member import Said, Share, Task
 from corral.deploy.shell import Shell
@@ -17,7 +18,6 @@ from corral.deploy.ssh import checks, probe, steps
 from corral.deploy.ssh.checks import Facts, Met
 from corral.deploy.ssh.survey import ANSWER_SECONDS
 from corral.mount.options import MountOptions
-from corral.node.config import ClusterConfig
 
 STEP_SECONDS: Final = 900.0  # An unmount may have much to write.
 

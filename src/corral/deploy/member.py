@@ -22,7 +22,7 @@ from corral.base.words import count
 from corral.deploy import host, restarting
 from corral.deploy.host import Action, Text
 from corral.deploy.shell import Here
-from corral.fuse import journals
+from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.users import named, users_of
 from corral.ipc.answers import NODE_STATE, SERVICE_GROUPS, SETTINGS

@@ -1,7 +1,7 @@
 """Writes new addresses or another transport into the cluster.toml of a stopped cluster (docs/guide/change-settings.md).
 
 The file keeps its version and gets a valid checksum. corrald then prefers it to that version in its quorum record,
-because the two differ only in these (`node/stored.py`).
+because the two differ only in these (`node/membership/record.py`).
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from corral.asking import is_served
 from corral.base.errors import ClusterError, ConfigurationError
-from corral.deploy import edits
-from corral.node.config import ClusterConfig, CommTable, load, require_installed
-from corral.node.configtext import is_edited, stamped
-from corral.node.revisions.rewrite import rewritten
-from corral.node.stored import differ_only_in_network
+from corral.config import edits
+from corral.config.rewrite import rewritten
+from corral.config.schema import ClusterConfig, CommTable, load, require_installed
+from corral.config.text import is_edited, stamped
+from corral.node.membership.record import differ_only_in_network
 from corral.real.atomic import write_file
 
 

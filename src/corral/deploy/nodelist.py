@@ -6,15 +6,15 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from corral.api import fence_edits
-from corral.api.fence_config import FenceConfig
 from corral.base.endpoints import port_of, with_port
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId
 from corral.cman.quorum import withholding
+from corral.config import fenceedits
+from corral.config.fence import FenceConfig
+from corral.config.schema import ClusterConfig, NodeConfig
 from corral.deploy.choice import with_fencing
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.stored import record_of
+from corral.node.membership.record import record_of
 
 
 class NewNode(msgspec.Struct, frozen=True):
@@ -89,9 +89,9 @@ def with_node(
     )
     fence = config.fence
     if not new.witness or new.fence:
-        fence = fence_edits.with_node(fence, node, replaces if replaces in fence.nodes else None, new.fence)
+        fence = fenceedits.with_node(fence, node, replaces if replaces in fence.nodes else None, new.fence)
     if replaces:
-        fence = fence_edits.without_node(fence, replaces)
+        fence = fenceedits.without_node(fence, replaces)
     return _with_nodes(config, [*(each for each in config.nodes if each.id != replaces), entry], fence, disk)
 
 
@@ -100,7 +100,7 @@ def without_node(config: ClusterConfig, node: NodeId, disk: str = "") -> Cluster
     no disk. Raises ConfigurationError."""
     others = [each for each in config.nodes if each.id != node]
     _require_a_vote(config, node)
-    return _with_nodes(config, others, fence_edits.without_node(config.fence, node), disk)
+    return _with_nodes(config, others, fenceedits.without_node(config.fence, node), disk)
 
 
 def leaving(config: ClusterConfig, node: NodeId) -> ClusterConfig:
@@ -179,5 +179,5 @@ def _with_entry(config: ClusterConfig, entry: NodeConfig) -> ClusterConfig:
 def _with_nodes(config: ClusterConfig, nodes: Iterable[NodeConfig], fence: FenceConfig, disk: str) -> ClusterConfig:
     changed = replace(config, nodes=tuple(nodes))
     if len(changed.nodes) == 2 and disk and lacks_disk(config):
-        fence = fence_edits.with_deciding_disk(fence, disk)
+        fence = fenceedits.with_deciding_disk(fence, disk)
     return with_fencing(changed, fence)

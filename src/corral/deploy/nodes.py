@@ -19,8 +19,10 @@ from corral.base.causes import unpacked
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.time import to_seconds
-from corral.base.toml import parse as parse_toml
 from corral.base.troubles import Troubles, lines_of
+from corral.config.names import NodeNames, find
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.toml import parse as parse_toml
 from corral.deploy import changing, nodelist
 from corral.deploy.member import Share, Task, Tell, is_usable
 from corral.deploy.nodelist import NewNode
@@ -28,8 +30,6 @@ from corral.ipc.answers import MEMBERSHIP, MembershipState
 from corral.ipc.condition import MountCondition
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.status import mounts_in, remedy_for
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.names import NodeNames, find
 
 WAIT_SECONDS: Final = 90.0  # This is the default limit of each wait for the cluster.
 LOOK_SECONDS: Final = 0.1

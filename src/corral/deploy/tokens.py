@@ -17,7 +17,7 @@ from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import FILE_MAX, SENTENCE_MAX
 from corral.deploy.member import Share
 from corral.ipc.joining import NUMBER_BYTES
-from corral.real import address as addresses
+from corral.real.net import address as addresses
 
 T = TypeVar("T")
 

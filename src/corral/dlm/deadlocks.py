@@ -16,7 +16,7 @@ operation with BREAKDEADLK that began to wait last. Then it informs the other me
 ends informs them too, so that status shows only the deadlocks that still exist.
 
 Members of earlier versions are not asked, so a cycle through them is not found. A new round ends all searches; they
-begin again after it. `corral.gfs.locking.posix.deadlocks` does the same for the record locks of a filesystem.
+begin again after it. `corral.gfs.filelocks.deadlocks` does the same for the record locks of a filesystem.
 """
 
 from collections import deque

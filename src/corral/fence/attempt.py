@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Final, final
 
-from corral.api.fence_config import FenceConfig, Method
 from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND, Instant, Nanoseconds, from_seconds
+from corral.config.fence import FenceConfig, Method
 from corral.fence.events import RunAttempt
 from corral.fence.wire import TEXT_MAX
 

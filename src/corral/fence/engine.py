@@ -49,12 +49,12 @@ from corral.api.fence import (
     FenceStarted,
     FenceStatus,
 )
-from corral.api.fence_config import WATCHDOG, FenceConfig, Method
 from corral.base.causes import FenceAbandoned, FenceCause, FenceQuorum, Label
 from corral.base.engine import Ready, Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds, from_seconds
 from corral.base.view import Round
+from corral.config.fence import WATCHDOG, FenceConfig, Method
 from corral.fence.attempt import GRACE, Attempt, has_room_for, make_attempt, method_of
 from corral.fence.events import (
     AttemptDone,

@@ -7,10 +7,10 @@ the recovery coordinator: RoundDone, ExpelNode. For the agents: RunAttempt, Canc
 from typing import NamedTuple
 
 from corral.api.fence import NONE
-from corral.api.fence_config import DeviceUse, FenceConfig
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Nanoseconds
 from corral.base.view import Round
+from corral.config.fence import DeviceUse, FenceConfig
 
 # --- in ------------------------------------------------------------------------------------------------------------
 

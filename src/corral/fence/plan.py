@@ -3,10 +3,10 @@
 from typing import final
 
 from corral.api.fence import ANY_INCARNATION
-from corral.api.fence_config import FenceConfig
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Nanoseconds, from_seconds
 from corral.base.view import Round
+from corral.config.fence import FenceConfig
 from corral.fence.events import Start
 
 

@@ -15,8 +15,8 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from corral.api.fence import KEYED, NONE, WAITED
-from corral.api.fence_config import RESERVATIONS, WATCHDOG, DeviceUse, FenceConfig, Method, program_name
 from corral.base.ids import NodeId
+from corral.config.fence import RESERVATIONS, WATCHDOG, DeviceUse, FenceConfig, Method, program_name
 
 ONLINE: Final = frozenset((RESERVATIONS, WATCHDOG))  # A node can make these for writers that already run.
 IDENTIFYING: Final = ("devices", "key", "plug", "port")  # These parameters select the disks, and the node on them.

@@ -26,11 +26,11 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
 from corral.participant.endpoint import native_endpoint
-from corral.participant.mount import NativeMount, log_damage
+from corral.participant.filesystem.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
-from corral.real.certificate import load_certificate
+from corral.real.disk.hostfiles import mounted_disk
 from corral.real.fork import FORKED
-from corral.real.hostfiles import mounted_disk
+from corral.real.pki.certificate import load_certificate
 from corral.real.world import RealWorld
 
 log = logging.getLogger("corral.files")

@@ -19,7 +19,7 @@ from typing import Final, final
 
 from corral.base.world import Buffer
 from corral.fuse import protocol
-from corral.fuse.ledger import STAMP, STAMPS
+from corral.fuse.restart.ledger import STAMP, STAMPS
 
 DETACHED_MAX: Final = 32
 SPARES_MAX: Final = 4

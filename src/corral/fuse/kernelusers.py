@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from corral.fuse.ledger import Ledger
 from corral.fuse.mounttable import MountEntry, mounts
 from corral.fuse.processes import Process, name_of
+from corral.fuse.restart.ledger import Ledger
 
 BLOCK_DEVICES: Final = Path("/sys/block")
 NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")

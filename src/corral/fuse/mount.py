@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from corral.api.gfs import Filesystem, Notifier
+from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.control import open_control
-from corral.fuse.ledger import Ledger
 from corral.fuse.mounting import (
     DEFAULTS,
     MountError,
@@ -28,7 +28,7 @@ from corral.fuse.mounting import (
 )
 from corral.fuse.mounttable import SUBTYPE, MountEntry, is_mounted, mounted_at, namespaces_with
 from corral.fuse.negotiation import FuseLimits
-from corral.fuse.notify import KernelNotifier
+from corral.fuse.restart.ledger import Ledger
 from corral.fuse.session import Session
 from corral.real.polling import Polling
 

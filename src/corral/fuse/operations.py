@@ -31,13 +31,14 @@ from corral.api.gfs import (
     is_direct,
 )
 from corral.base.world import Buffer
-from corral.fuse import cloning, fileflags, freezing, growing, quotas, replies, scrubbing, trimming
 from corral.fuse import protocol as p
-from corral.fuse.applied import SetattrReplies
-from corral.fuse.detours import Detours
-from corral.fuse.ledger import DIRECTORY, FLAGS, Ledger
-from corral.fuse.losses import report_loss
-from corral.fuse.stakes import HARMLESS, Durability, Stakes
+from corral.fuse import replies
+from corral.fuse.coherence.applied import SetattrReplies
+from corral.fuse.ioctl import cloning, fileflags, freezing, growing, quotas, scrubbing, trimming
+from corral.fuse.restart.detours import Detours
+from corral.fuse.restart.ledger import DIRECTORY, FLAGS, Ledger
+from corral.fuse.restart.losses import report_loss
+from corral.fuse.restart.stakes import HARMLESS, Durability, Stakes
 from corral.fuse.xattrs import XattrOperations
 
 Payload: TypeAlias = bytes | Sequence[Buffer]

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from corral.real.procstat import PF_EXITING, fields_of
-from corral.real.procstates import pid_of
+from corral.real.proc.procstat import PF_EXITING, fields_of
+from corral.real.proc.procstates import pid_of
 
 ANCESTORS_MAX: Final = 64
 PF_WQ_WORKER: Final = 0x20

@@ -10,10 +10,10 @@ from typing import Final, final
 
 from corral.base.coroutines import awaited_by
 from corral.base.world import Buffer
-from corral.fuse import freezing, growing
 from corral.fuse import protocol as p
-from corral.fuse.backlog import interrupt_of
 from corral.fuse.interrupts import READ_ONLY
+from corral.fuse.ioctl import freezing, growing
+from corral.fuse.restart.backlog import interrupt_of
 
 # The next process can begin these again, however far they have got.
 _REPEATABLE: Final = READ_ONLY | {p.SETLK, p.SETLKW, p.FLUSH}

@@ -8,12 +8,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from corral.real.procstat import fields_of, has_died
+from corral.real.proc.procstat import fields_of, has_died
 
 NAME: Final = "corral:"  # the kernel keeps 15 characters
 GUARDIAN: Final = "corral-guard"  # A guardian has this name while another process serves.
 SUCCESSOR: Final = "corral-start"  # A successor has this name until it serves.
-BARRIER: Final = "corral-barrier"  # A thread has this name while it may wait for the lock of a file (barrier.py).
+BARRIER: Final = (
+    "corral-barrier"  # A thread has this name while it may wait for the lock of a file (coherence/barrier.py).
+)
 NO_CONNECTION: Final = 0  # the kernel gives this number to no mount
 _PR_SET_NAME: Final = 15
 _PR_GET_NAME: Final = 16

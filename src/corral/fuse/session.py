@@ -1,6 +1,6 @@
 """Serves one mounted filesystem: reads requests, runs their handlers and replies, until the mount has ended.
 
-The direct loop (direct.py) serves the reads and writes that a grant covers. All other requests take the same way.
+The direct loop (direct/loop.py) serves the reads and writes that a grant covers. All other requests take the same way.
 `send(None)` starts the coroutine of the handler. If it finishes, the reply is written at once; otherwise a task
 continues the suspended coroutine and replies. A handler therefore starts outside any task: it may await futures, but
 must not ask for the current task (asyncio.timeout does).
@@ -14,12 +14,12 @@ Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
     FUSE-2  The buffer with the data of a WRITE is not read into before its handler has ended.
     FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, which reports no state of the filesystem,
-            those of barrier.py, and that to a SYNCFS with nothing to do. Held replies are sent in order, or become EIO
-            by `withdraw` (see heldreplies.py).
+            those of coherence/barrier.py, and that to a SYNCFS with nothing to do. Held replies are sent in order, or
+            become EIO by `withdraw` (see heldreplies.py).
     FUSE-4  Lookups and handles of a reply that the kernel did not accept are returned to the filesystem.
-    FUSE-5  This thread never writes notifications (see notify.py).
+    FUSE-5  This thread never writes notifications (see coherence/notify.py).
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
-            LINK for it, or after a warning that names the file (see applied.py).
+            LINK for it, or after a warning that names the file (see coherence/applied.py).
 
 Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py.
 
@@ -45,20 +45,20 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.applied import Asking
-from corral.fuse.barred import Barred
+from corral.fuse.coherence.applied import Asking
+from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.control import write_control
-from corral.fuse.direct import DirectLoop
+from corral.fuse.direct.loop import DirectLoop
 from corral.fuse.errors import Withdrawn
-from corral.fuse.freezing import Freezes
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.interrupts import READ_ONLY, Signalled
-from corral.fuse.ledger import MINOR, SYNCFS, Ledger
+from corral.fuse.ioctl.freezing import Freezes
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
-from corral.fuse.notify import KernelNotifier
 from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.requests import Waiting
-from corral.fuse.stakes import Durability
+from corral.fuse.restart.barred import Barred
+from corral.fuse.restart.ledger import MINOR, SYNCFS, Ledger
+from corral.fuse.restart.stakes import Durability
 from corral.fuse.statistics import Counts, FuseStatistics
 from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling

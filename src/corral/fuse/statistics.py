@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, final
 from corral.api.gfs import FileUse
 from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
-from corral.fuse.direct import DirectLoop
+from corral.fuse.direct.loop import DirectLoop
 from corral.fuse.operations import FuseOperations
 
 

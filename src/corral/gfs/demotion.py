@@ -11,12 +11,12 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.executables import Executables
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.journal.sector import sector_change
 from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
-from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.ops.executables import Executables
 from corral.gfs.volume import Volume
 
 

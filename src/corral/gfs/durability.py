@@ -1,4 +1,4 @@
-"""Reports what a crash of the mount's process would lose. It implements the protocol in fuse/stakes.py."""
+"""Reports what a crash of the mount's process would lose. It implements the protocol in fuse/restart/stakes.py."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -6,10 +6,10 @@ from errno import ENOENT
 from typing import Final, final
 
 from corral.api.gfs import O_TRUNC, ROOT
+from corral.gfs.cache.inode import S_IFLNK, S_IFMT, Inode
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.inode import S_IFLNK, S_IFMT, Inode
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.locking.glock import SH
-from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.names import Names
 

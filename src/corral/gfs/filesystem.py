@@ -50,47 +50,47 @@ from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.base.world import World
-from corral.gfs.allocation import Allocation
-from corral.gfs.changes import OPEN
-from corral.gfs.commits import PeriodicCommits, synced
-from corral.gfs.creation import Creation
+from corral.gfs.admin.discards import Discards
+from corral.gfs.admin.freezing import Freezing, gated
+from corral.gfs.admin.grow import Grower
+from corral.gfs.admin.jadd import Journals
+from corral.gfs.admin.pausing import Pausing
+from corral.gfs.admin.quotas import QuotaCommands
+from corral.gfs.admin.recovery import JournalRecovery
+from corral.gfs.admin.resuming import Resuming
+from corral.gfs.admin.scrub.scrubs import Scrubs
+from corral.gfs.admin.verdict import Verdict
 from corral.gfs.demotion import Demotion
-from corral.gfs.discards import Discards
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.durability import Durability
-from corral.gfs.executables import Executables
-from corral.gfs.freezing import Freezing, gated
+from corral.gfs.filelocks.filelocks import FileLocks
+from corral.gfs.filelocks.flocks import Flocks
+from corral.gfs.filelocks.recordlocks import RecordLocks
+from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.features import PROTECTION, XATTRS
 from corral.gfs.locking.glock import EX, PHASE_NAMES, STATE_NAMES
-from corral.gfs.locking.posix.filelocks import FileLocks
-from corral.gfs.locking.posix.flocks import Flocks
-from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.clones import Clones
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.direct import Direct
+from corral.gfs.ops.executables import Executables
 from corral.gfs.ops.fileflags import FileFlags
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.glimpses import Glimpses
-from corral.gfs.ops.grow import Grower
 from corral.gfs.ops.handles import Handles
-from corral.gfs.ops.jadd import Journals
 from corral.gfs.ops.listing import Listing
-from corral.gfs.ops.making import Making
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.prefetch import Prefetch
 from corral.gfs.ops.references import References
 from corral.gfs.ops.renames import Renames
-from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.ops.xattrs import Xattrs
-from corral.gfs.quota.commands import QuotaCommands
-from corral.gfs.recovery import JournalRecovery
-from corral.gfs.restart.pausing import Pausing
-from corral.gfs.restart.resuming import Resuming
-from corral.gfs.scrub.scrubs import Scrubs
-from corral.gfs.totals import Totals
-from corral.gfs.verdict import Verdict
+from corral.gfs.space.allocation import Allocation
+from corral.gfs.space.commits import PeriodicCommits, synced
+from corral.gfs.space.creation import Creation
+from corral.gfs.space.making import Making
+from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
+from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume, VolumeOptions
 
 

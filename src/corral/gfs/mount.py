@@ -13,12 +13,12 @@ from typing import Final
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
 from corral.base.world import Disk, World, always
+from corral.gfs.cache.system import read_master, read_rindex_entries, ring_of
 from corral.gfs.disk.device import Device, Guard
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.owner import Ownership
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.disk.system import read_master, read_rindex_entries, ring_of
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.journal.journal import Journal
 from corral.gfs.journal.replay import JournalDamaged, read_headers, replay_slot

@@ -16,26 +16,27 @@ from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
-from corral.gfs.changes import ChangeGate
-from corral.gfs.damage import Damaged
-from corral.gfs.data import DataCache, FileData
+from corral.gfs.cache.damage import Damaged
+from corral.gfs.cache.data import DataCache, FileData
+from corral.gfs.cache.graces import Graces
+from corral.gfs.cache.grants import Grants
+from corral.gfs.cache.groups import Groups
+from corral.gfs.cache.handovers import HandOvers
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inodetable import InodeTable
+from corral.gfs.cache.kernel.caches import KernelCaches
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.extentnode import END, Extent
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.grown import measure
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import Read
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import DeviceTooSmall, MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.grants import Grants
-from corral.gfs.groups import Groups
-from corral.gfs.handovers import HandOvers
-from corral.gfs.inodetable import InodeTable
 from corral.gfs.journal.journal import Journal
-from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.locking.changes import ChangeGate
 from corral.gfs.locking.features import Features
 from corral.gfs.locking.glock import (
     EX,
@@ -52,9 +53,8 @@ from corral.gfs.locking.glock import (
     Glock,
 )
 from corral.gfs.locking.glocks import Glocks
-from corral.gfs.pace import NODE_STEPS, Pace
-from corral.gfs.restart.graces import Graces
-from corral.gfs.turns import Turns
+from corral.gfs.locking.ioqueue import Turns
+from corral.gfs.locking.yielding import NODE_STEPS, Pace
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
@@ -69,13 +69,13 @@ class VolumeOptions:
     """The options of a mount. `commit_ns`: the longest time until an acknowledged change of names is durable without
     fsync. `withdrawn(reason)` is called once. `read_only`: this mount changes nothing, and its journal stays as it is.
     It only replays the journals of members that failed, because other nodes wait for that. `keep_names`: the kernel may
-    keep the names of much used directories for a moment (kernel/keptnames.py). `damaged(description)` is called once
-    for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
+    keep the names of much used directories for a moment (cache/kernel/keptnames.py). `damaged(description)` is called
+    once for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
     `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
     the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause of the changes
-    begins a commit (commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be stored.
-    With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay."""
+    begins a commit (space/commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be
+    stored. With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay."""
 
     def __init__(
         self,
@@ -132,7 +132,7 @@ class Volume:
         self.slot = slot
         self.root = superblock.root
         self.fsid = superblock.fsid
-        self.report_damage: Callable[[], None] = lambda: None  # See verdict.py.
+        self.report_damage: Callable[[], None] = lambda: None  # See admin/verdict.py.
         self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         self.report_change: Callable[[Inode], None] = lambda _inode: None  # See durability.py.
@@ -248,8 +248,8 @@ class Volume:
 
     def damage(self, error: BlockDamaged, what: str) -> OSError:
         """Returns the error for an operation that needs a damaged block. The block is counted and named in the
-        statistics, and the filesystem is marked as damaged (verdict.py). So the caller must have read the block under
-        its glock, and twice if it was wrong, as `read_block` does (GFS-91)."""
+        statistics, and the filesystem is marked as damaged (admin/verdict.py). So the caller must have read the block
+        under its glock, and twice if it was wrong, as `read_block` does (GFS-91)."""
         self.counts["damaged"] += 1
         if len(self.damaged) < DAMAGED_MAX and error.number not in self.damaged:
             self.damaged[error.number] = f"{what}: {error}"

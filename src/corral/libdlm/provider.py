@@ -4,8 +4,8 @@ import hashlib
 from typing import ClassVar, final
 
 from corral.api.lockproto import Gives, Mounting
-from corral.api.providers import NoSettings
 from corral.base.errors import ProviderError
+from corral.config.providers import NoSettings
 from corral.libdlm.device import VALUE_SIZE
 from corral.libdlm.library import LibraryDevice, Unavailable
 from corral.libdlm.space import KernelSpace

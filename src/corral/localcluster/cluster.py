@@ -20,6 +20,7 @@ from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.words import count
 from corral.base.world import ProcessId
+from corral.config.schema import ClusterConfig
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout, NodeFiles
 from corral.localcluster.mounts import Mounts
@@ -27,9 +28,8 @@ from corral.localcluster.status import LocalStatus, local_status
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
 from corral.mount.control import Progress
-from corral.node.config import ClusterConfig
 from corral.real.atomic import write_file
-from corral.real.procstat import fields_of
+from corral.real.proc.procstat import fields_of
 
 READY_SECONDS: Final = 60.0
 READY_SECONDS_EACH: Final = 5.0  # in addition, for each node that starts at the same time

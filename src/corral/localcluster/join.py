@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Final, final
 
 from corral.base.ids import NodeId
+from corral.config.schema import ClusterConfig
 from corral.deploy.member import Share
 from corral.deploy.nodelist import Wanted
 from corral.deploy.tokens import Offer
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.site import LocalNewcomer, LocalSite
-from corral.node.config import ClusterConfig
 from corral.real.atomic import write_file
 
 

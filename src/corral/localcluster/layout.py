@@ -19,15 +19,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from corral.api.fence_config import FenceConfig, process_fencing
 from corral.base.errors import AccessDenied, ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.time import Seconds, from_seconds
-from corral.deploy.firststate import first_states
-from corral.localcluster.underlay import KINDS, Underlay
-from corral.mount import processes
-from corral.node.config import (
+from corral.config.fence import FenceConfig, process_fencing
+from corral.config.schema import (
     DETECT_MAX,
     DETECT_MIN,
     DISK_TIMEOUT_MAX,
@@ -40,8 +37,11 @@ from corral.node.config import (
     load,
     require_installed,
 )
-from corral.node.configtext import write
-from corral.real.process import machine_id
+from corral.config.text import write
+from corral.deploy.firststate import first_states
+from corral.localcluster.underlay import KINDS, Underlay
+from corral.mount import processes
+from corral.real.proc.process import machine_id
 
 # Below Linux's ephemeral ports, so that the kernel does not give one to another program.
 PORTS: Final = range(20000, 30000)
@@ -205,7 +205,7 @@ def make(
         )
 
     def configure() -> ClusterConfig:
-        from corral.deploy.edits import assigned  # Only a new cluster needs it.
+        from corral.config.edits import assigned  # Only a new cluster needs it.
 
         ids = range(1, nodes + 1)
         taken: set[int] = set()

@@ -14,8 +14,8 @@ from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at
+from corral.fuse.restart.waiting import waiting_of
 from corral.fuse.users import named, users_of
-from corral.fuse.waiting import waiting_of
 from corral.ipc.restart import WaitKind
 from corral.localcluster.layout import Layout
 from corral.mount import processes, servers, succession

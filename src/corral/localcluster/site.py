@@ -8,6 +8,7 @@ from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
+from corral.config.schema import ClusterConfig, NodeConfig
 from corral.deploy import member
 from corral.deploy.member import Share, Task
 from corral.deploy.nodelist import NewNode, Wanted, named
@@ -15,7 +16,6 @@ from corral.deploy.nodes import NoSuchMachine
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import free_port
-from corral.node.config import ClusterConfig, NodeConfig
 
 
 @final

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 from corral.base.errors import ClusterError, NoAnswer
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
+from corral.config.schema import ClusterConfig
 from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for
-from corral.node.config import ClusterConfig
 
 
 class LocalStatus(NamedTuple):

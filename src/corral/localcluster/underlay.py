@@ -21,8 +21,8 @@ from typing import Final, NamedTuple, final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
+from corral.config.schema import ClusterConfig
 from corral.mount import processes
-from corral.node.config import ClusterConfig
 from corral.real.atomic import write_file
 
 READY_SECONDS: Final = 30.0

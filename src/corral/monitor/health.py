@@ -14,6 +14,7 @@ from corral.base.errors import AccessDenied, NoAnswer
 from corral.base.ids import NO_VIEW, NodeId
 from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
+from corral.config.names import NodeNames
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
 from corral.monitor import findings
@@ -24,7 +25,6 @@ from corral.monitor.scrubs import last_scrubs
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
 from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
-from corral.node.names import NodeNames
 from corral.real import endnote
 from corral.real.installation import has_filesystem, local_node_of
 

@@ -7,7 +7,7 @@ from typing import Any
 from corral.base.ids import NodeId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
-from corral.fuse.waiting import waiting_mounts, waiting_of, waits_at
+from corral.fuse.restart.waiting import waiting_mounts, waiting_of, waits_at
 from corral.ipc.answers import plain
 from corral.ipc.condition import MountCondition, waiting_condition
 from corral.mount import servers

@@ -23,6 +23,8 @@ from corral.asking import Corrald
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import encodable, printable
+from corral.config.names import NodeNames
+from corral.config.schema import load
 from corral.corrald.records import read_records, software
 from corral.ipc import answers
 from corral.ipc.answers import Askable, Question
@@ -35,8 +37,6 @@ from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.ownmounts import mounts_of
 from corral.monitor.snapshot import OWN_LIMIT_S, NotKnown, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
-from corral.node.config import load
-from corral.node.names import NodeNames
 
 TOP: Final = "corral-report"  # the directory in the archive
 CONTENTS: Final = (

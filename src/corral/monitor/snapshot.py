@@ -1,7 +1,7 @@
 """The state of the whole cluster as one node collects it. Every tool that shows the cluster starts from a `Snapshot`.
 
-The asked corrald passes the question on to the others (node/relay.py). A node without an answer has a `NotKnown` in
-place of its state, so no tool can take it for a healthy one.
+The asked corrald passes the question on to the others (node/answers/relay.py). A node without an answer has a
+`NotKnown` in place of its state, so no tool can take it for a healthy one.
 """
 
 import asyncio
@@ -15,9 +15,9 @@ from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
+from corral.config.names import NodeNames
 from corral.ipc import answers
 from corral.ipc.answers import Askable, MembershipState, NodeAnswer, NodeState, Question, ServiceGroupState
-from corral.node.names import NodeNames
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from corral.base.ids import NodeId
 from corral.base.text import shell_word, shell_words
+from corral.config.names import NodeNames
 from corral.ipc.condition import Installation, MountCondition
-from corral.node.names import NodeNames
 from corral.real.installation import DEFAULT_SOCKET, LocalNode
 
 

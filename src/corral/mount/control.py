@@ -17,14 +17,14 @@ from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
-from corral.fuse.waiting import waits_at
+from corral.fuse.restart.waiting import waits_at
 from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.restart import WaitingMount
 from corral.mount import callers, processes, servers
 from corral.mount.options import parse
 from corral.mount.result import EndingMount
-from corral.real import scopes
 from corral.real.atomic import open_private, write_file
+from corral.real.proc import scopes
 
 MOUNT_SECONDS: Final = 20.0  # This is the time limit of the programs mount and umount.
 # A mount must start within this time while the cluster waits for nothing. A busy host starts it slowly.

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Self, final
 
 from corral.base.text import encodable
-from corral.fuse import freezing
+from corral.fuse.ioctl import freezing
 from corral.ipc.freezes import NAME_MAX, FreezeReply, FreezeRequest, ThawRequest
 
 # The command waits this much longer than the request allows, so that the mount can find the cause of a delay.

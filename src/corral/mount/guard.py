@@ -8,10 +8,10 @@ from typing import Final, final
 
 import msgspec
 
-from corral.fuse.backlog import write_backlog
-from corral.fuse.ledger import FINAL, OVERFLOWED
+from corral.fuse.restart.backlog import write_backlog
+from corral.fuse.restart.ledger import FINAL, OVERFLOWED
 from corral.fuse.session import Session
-from corral.gfs.restart.state import RestartState
+from corral.gfs.cache.restartstate import RestartState
 from corral.mount import succession
 from corral.mount.succession import HandedOver, MountPoint, Orders
 

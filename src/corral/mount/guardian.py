@@ -30,20 +30,20 @@ from msgspec.structs import replace
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
 from corral.base.time import SECOND
-from corral.fuse.backlog import read_backlog, write_backlog
-from corral.fuse.ledger import FINAL, OVERFLOWED, SERVER, Ledger
 from corral.fuse.mounting import abort_and_detach, abort_connection
 from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
+from corral.fuse.restart.backlog import read_backlog, write_backlog
+from corral.fuse.restart.ledger import FINAL, OVERFLOWED, SERVER, Ledger
+from corral.fuse.restart.standin import StandIn
+from corral.fuse.restart.waiting import ShownWait
 from corral.fuse.servername import NO_CONNECTION, is_barrier, take_guardian_name, take_name
-from corral.fuse.standin import StandIn
-from corral.fuse.waiting import ShownWait
 from corral.ipc.restart import WaitingMount, WaitKind
 from corral.mount import processes, succession
 from corral.mount.options import parse
 from corral.mount.succession import Channel, Failed, Go, HandedOver, Orders, Ready
 from corral.real import systemd
-from corral.real.procstat import fields_of, shows_end
-from corral.real.resident import stay_in_memory
+from corral.real.proc.procstat import fields_of, shows_end
+from corral.real.proc.resident import stay_in_memory
 
 PR_SET_PDEATHSIG: Final = 1
 WATCH_S: Final = 1.0  # The main thread of a killed process can wait for a silent disk, and then sends no signal.

@@ -12,7 +12,7 @@ from corral.base.time import SECOND
 from corral.fuse.session import Session
 from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, LEAVE_QUEUE, OUTCOME, QUEUE, Delay
 from corral.mount.guard import Guard
-from corral.participant.restarting import Restarting
+from corral.participant.filesystem.restarting import Restarting
 
 RESERVE_SECONDS: Final = 3  # A mount calls off so long before corrald does, so that it can report the reason.
 

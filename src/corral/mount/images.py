@@ -25,8 +25,8 @@ from corral.gfs.tools.claim import WATCH, Claim
 from corral.gfs.tools.inuse import close_record, refuse_mounted
 from corral.gfs.tools.mkfs import Made
 from corral.gfs.tools.mkfs import format as make
-from corral.real.claim import may_have_writer
-from corral.real.disk import is_read_only, may_be_shared
+from corral.real.disk.claim import may_have_writer
+from corral.real.disk.device import is_read_only, may_be_shared
 from corral.real.world import RealWorld
 
 T = TypeVar("T")

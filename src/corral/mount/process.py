@@ -21,14 +21,14 @@ from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import encodable, excerpt, printable
-from corral.fuse.direct import DirectLoop
+from corral.fuse.coherence.notify import KernelNotifier
+from corral.fuse.coherence.probe import Barriers, probe
+from corral.fuse.direct.loop import DirectLoop
+from corral.fuse.direct.pump import RealPump, fastest_calls
 from corral.fuse.kernelusers import dead_loops, kernel_users
-from corral.fuse.ledger import SERVER
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
-from corral.fuse.notify import KernelNotifier
-from corral.fuse.probe import Barriers, probe
-from corral.fuse.pump import RealPump, fastest_calls
+from corral.fuse.restart.ledger import SERVER
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
 from corral.gfs.filesystem import GfsFilesystem
@@ -47,14 +47,14 @@ from corral.mount.report import MountReporter, sync_of
 from corral.mount.result import MountResult
 from corral.mount.succession import MountPoint
 from corral.participant.endpoint import native_endpoint
-from corral.participant.localmount import LocalMount, ReadingMount
-from corral.participant.mount import NativeMount, log_damage
+from corral.participant.filesystem.localmount import LocalMount, ReadingMount
+from corral.participant.filesystem.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real import systemd
-from corral.real.certificate import load_certificate
-from corral.real.disk import RealDisk
-from corral.real.hostfiles import mounted_disk
-from corral.real.resident import stay_in_memory
+from corral.real.disk.device import RealDisk
+from corral.real.disk.hostfiles import mounted_disk
+from corral.real.pki.certificate import load_certificate
+from corral.real.proc.resident import stay_in_memory
 from corral.real.run import StoppedByBug, run, shutdown_signals
 from corral.real.world import RealWorld
 

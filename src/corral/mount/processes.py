@@ -19,8 +19,8 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.real.atomic import open_private, write_file
-from corral.real.process import boot_id, start_time
-from corral.real.procstat import has_died
+from corral.real.proc.process import boot_id, start_time
+from corral.real.proc.procstat import has_died
 from corral.real.reserve import spending
 
 END_SECONDS: Final = 10.0

@@ -14,11 +14,11 @@ from corral.base.text import encodable
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
 from corral.fuse.kernelusers import LoopDevice
-from corral.fuse.ledger import SYNCFS
-from corral.fuse.losses import last_loss
+from corral.fuse.restart.ledger import SYNCFS
+from corral.fuse.restart.losses import last_loss
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.kernel.lostpages import LostPages
+from corral.gfs.ops.kernel.lostpages import LostPages
 from corral.ipc.condition import BARRED_MAX, ChangeLoss, DeadLoop, MountReport, PageLoss, ScrubResult, SyncKind
 from corral.ipc.freezes import Freeze
 

@@ -18,10 +18,10 @@ from typing import Final
 from corral.base.world import ProcessId
 from corral.fuse import servername
 from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
-from corral.fuse.waiting import waiting_mounts, waiting_of, waits_at
+from corral.fuse.restart.waiting import waiting_mounts, waiting_of, waits_at
 from corral.ipc.restart import WaitingMount
 from corral.mount import processes
-from corral.real.process import boot_id, start_time
+from corral.real.proc.process import boot_id, start_time
 
 LEDGER: Final = "/memfd:corral-ledger"
 

@@ -13,9 +13,9 @@ from corral.base.errors import ClusterError
 from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
 from corral.mount.options import MountOptions
-from corral.participant.localmount import LEFT_OUT, LocalMount, ReadingMount
-from corral.real.disk import RealDisk, is_read_only, may_be_shared
-from corral.real.process import boot_id
+from corral.participant.filesystem.localmount import LEFT_OUT, LocalMount, ReadingMount
+from corral.real.disk.device import RealDisk, is_read_only, may_be_shared
+from corral.real.proc.process import boot_id
 from corral.real.world import RealWorld
 
 ROOT_DIRECTORY: Final = Path("/run/corral-mounts")  # not /run/corral, which systemd removes when corrald stops

@@ -19,7 +19,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
 from corral.base.world import ProcessId
 from corral.fuse.mounttable import MountEntry
-from corral.real.process import boot_id, start_time
+from corral.real.proc.process import boot_id, start_time
 
 STATE_MAGIC: Final = b"corralRS"
 STATE_VERSION: Final = 1

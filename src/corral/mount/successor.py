@@ -21,22 +21,22 @@ from corral.asking import connected
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
 from corral.fuse import protocol as p
-from corral.fuse.backlog import head_of, read_backlog
-from corral.fuse.barred import Barred
+from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.kernelusers import remember_loops
-from corral.fuse.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
 from corral.fuse.mount import Mount, served
 from corral.fuse.mounttable import SUBTYPE, MountEntry
-from corral.fuse.notify import KernelNotifier
+from corral.fuse.restart.backlog import head_of, read_backlog
+from corral.fuse.restart.barred import Barred
+from corral.fuse.restart.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
 from corral.fuse.servername import take_successor_name
+from corral.gfs.cache.restartstate import KernelState, KnownFile, OpenFile, RestartState
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused, read
-from corral.gfs.restart.state import KernelState, KnownFile, OpenFile, RestartState
 from corral.mount import process, succession
 from corral.mount.options import parse
 from corral.mount.succession import Channel, Go, Orders, Ready, StateDamaged
-from corral.participant.gracekeeper import GraceLost
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.gracekeeper import GraceLost
+from corral.participant.filesystem.mount import NativeMount
 from corral.real import systemd
 from corral.real.world import RealWorld
 

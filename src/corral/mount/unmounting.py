@@ -20,7 +20,7 @@ from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import MountError, abort_and_detach, is_dead, unmount
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts, namespaces_with
-from corral.fuse.waiting import waiting_of
+from corral.fuse.restart.waiting import waiting_of
 from corral.ipc.restart import WaitKind
 from corral.mount import processes, servers
 from corral.mount.control import LOOK_SECONDS, MOUNT_SECONDS, Progress

@@ -44,10 +44,10 @@ from corral.ipc.control import (
 from corral.ipc.end import SocketEnd, peer_of
 from corral.ipc.questions import check_question
 from corral.node.access import guarded
-from corral.node.guestquestions import GuestQuestions
-from corral.node.inquiries import Inquiries
-from corral.node.local import Local
-from corral.node.supervisor import PARTICIPANTS_MAX, Supervisor
+from corral.node.answers.guests import GuestQuestions
+from corral.node.supervision.inquiries import Inquiries
+from corral.node.supervision.participants import Local
+from corral.node.supervision.supervisor import PARTICIPANTS_MAX, Supervisor
 
 CALLERS_MAX: Final = 512
 FULL: Final = f"corrald serves at most {CALLERS_MAX} programs; end one first"

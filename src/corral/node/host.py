@@ -6,7 +6,7 @@ from corral.base.ids import NodeId
 from corral.base.view import View
 from corral.base.world import World
 from corral.node.eventlog import EventLog
-from corral.node.roster import Roster
+from corral.node.membership.roster import Roster
 
 
 class NodeHost(Protocol):

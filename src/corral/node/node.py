@@ -50,50 +50,50 @@ from corral.cman.recovery_wire import (
     Attachment,
 )
 from corral.comm.wire import FEATURE_PORTS, FEATURE_RELAY
+from corral.config.names import NodeNames
+from corral.config.schema import ClusterConfig
 from corral.fence.key import cluster_tag
 from corral.group.events import ViewInstalled
 from corral.ipc import log as logged
 from corral.ipc.condition import Installation
 from corral.ipc.control import Attached, ViewNow
 from corral.ipc.page import PAGE_SIZE, PageWriter
-from corral.node.agreement import Agreement
-from corral.node.changes import Changes
-from corral.node.condition import ConditionWatch
-from corral.node.config import ClusterConfig
+from corral.node.answers.condition import ConditionWatch
+from corral.node.answers.metrics import Measuring, RecoveryTimes
+from corral.node.answers.relay import Relay
+from corral.node.answers.report import ReadRecords
+from corral.node.answers.status import Answers
 from corral.node.control import ControlSocket
-from corral.node.diskwatch import DiskWatch
-from corral.node.earlier import EarlierWriters, read_state
 from corral.node.eventlog import EventLog
 from corral.node.events.service import EventService
-from corral.node.fencechanges import FenceChanges, names_of
-from corral.node.fencechecks import FenceChecks
-from corral.node.fencing import Fencing
+from corral.node.fencing.changes import FenceChanges, names_of
+from corral.node.fencing.checks import FenceChecks
+from corral.node.fencing.keys.answer import describe_unit, without_units
+from corral.node.fencing.keys.service import KeyService, KeysNode
+from corral.node.fencing.service import Fencing
+from corral.node.fencing.victims import processes_of
+from corral.node.fencing.watchdog import Feeder
 from corral.node.groups.absences import read_members
 from corral.node.groups.service import GroupService
-from corral.node.hostmounts import HostMounts
-from corral.node.keys.answer import describe_unit, without_units
-from corral.node.keys.service import KeyService, KeysNode
-from corral.node.measuring import Measuring, RecoveryTimes
-from corral.node.names import NodeNames
-from corral.node.network import NodeNetwork
+from corral.node.membership.agreement import Agreement
+from corral.node.membership.changes import Changes
+from corral.node.membership.configfile import ConfigFile
+from corral.node.membership.network import NodeNetwork
+from corral.node.membership.roster import Roster
+from corral.node.membership.stateless import announce, leave_without_state
+from corral.node.membership.voteclaim import VoteClaim
 from corral.node.parts import NodeParts, Paths
 from corral.node.ports.node import NodePorts
 from corral.node.publishing import publish
-from corral.node.reach import PortTests
-from corral.node.relay import Relay
-from corral.node.report import ReadRecords
-from corral.node.revisions.file import ConfigFile
-from corral.node.roles import Roles
-from corral.node.roster import Roster
 from corral.node.rounds import Receivers, Rounds
-from corral.node.settings import follow_settings
-from corral.node.stateless import announce, leave_without_state
-from corral.node.status import Answers
-from corral.node.supervisor import Supervisor
-from corral.node.victims import processes_of
-from corral.node.voteclaim import VoteClaim
-from corral.node.watchdog import Feeder
-from corral.node.writers import Writers
+from corral.node.supervision.disktimeout import DiskWatch
+from corral.node.supervision.hostmounts import HostMounts
+from corral.node.supervision.incarnations import EarlierWriters, read_state
+from corral.node.supervision.portcheck import PortTests
+from corral.node.supervision.roles import Roles
+from corral.node.supervision.settings import follow_settings
+from corral.node.supervision.supervisor import Supervisor
+from corral.node.supervision.writers import Writers
 from corral.participant.comm import Limits, NativeComm, Rejected
 from corral.wire.frame import PORT_FENCE, PORT_GROUP, PORT_KEYS
 

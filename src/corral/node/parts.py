@@ -9,26 +9,26 @@ from corral.base.view import View
 from corral.base.world import World
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.timing import Timing
-from corral.node.agreement import Agreement
-from corral.node.changes import Changes
-from corral.node.condition import ConditionWatch
-from corral.node.config import ClusterConfig
+from corral.config.names import NodeNames
+from corral.config.schema import ClusterConfig
+from corral.node.answers.condition import ConditionWatch
+from corral.node.answers.metrics import Measuring, RecoveryTimes
+from corral.node.answers.relay import Relay
+from corral.node.answers.report import ReadRecords
 from corral.node.control import ControlSocket
 from corral.node.eventlog import EventLog
 from corral.node.events.service import EventService
-from corral.node.fencing import Fencing
+from corral.node.fencing.keys.service import KeyService
+from corral.node.fencing.service import Fencing
 from corral.node.groups.service import GroupService
-from corral.node.keys.service import KeyService
-from corral.node.measuring import Measuring, RecoveryTimes
-from corral.node.names import NodeNames
-from corral.node.network import NodeNetwork
+from corral.node.membership.agreement import Agreement
+from corral.node.membership.changes import Changes
+from corral.node.membership.network import NodeNetwork
+from corral.node.membership.roster import Roster
+from corral.node.membership.voteclaim import VoteClaim
 from corral.node.ports.node import NodePorts
-from corral.node.reach import PortTests
-from corral.node.relay import Relay
-from corral.node.report import ReadRecords
-from corral.node.roster import Roster
-from corral.node.supervisor import Supervisor
-from corral.node.voteclaim import VoteClaim
+from corral.node.supervision.portcheck import PortTests
+from corral.node.supervision.supervisor import Supervisor
 from corral.participant.comm import NativeComm
 
 

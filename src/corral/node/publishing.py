@@ -4,8 +4,8 @@ import json
 from typing import Final
 
 from corral.api.event import CLUSTER_CHANNEL
+from corral.config.schema import NodeConfig
 from corral.ipc.log import LogEntry
-from corral.node.config import NodeConfig
 from corral.node.events.service import EventService
 
 EVERYWHERE: Final = frozenset({"view", "round", "active", "fence"})  # kinds of entries that every member has

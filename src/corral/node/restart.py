@@ -36,9 +36,9 @@ from corral.ipc.restart import (
     RESTART,
     Delay,
 )
-from corral.node.inquiries import ANSWER_NS, Unanswered
-from corral.node.local import Local
 from corral.node.node import Node
+from corral.node.supervision.inquiries import ANSWER_NS, Unanswered
+from corral.node.supervision.participants import Local
 
 ASK_AGAIN_NS: Final = 200 * MILLISECOND
 LOOK_NS: Final = 5 * MILLISECOND  # Programs wait while corrald looks for the end of a hand-over.

@@ -27,9 +27,9 @@ from corral.cman.recovery_wire import ATTACHMENT_CODEC, CODEC, GROUP_SERVICE, ST
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.ipc import log as logged
-from corral.node.earlier import Stored
+from corral.node.membership.roster import Roster
 from corral.node.parts import NodeParts
-from corral.node.roster import Roster
+from corral.node.supervision.incarnations import Stored
 from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_RECOVERY
 

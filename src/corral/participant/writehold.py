@@ -1,4 +1,4 @@
-"""The hold that corrald puts on the writes of a participant, as that process sees it (node/writers.py).
+"""The hold that corrald puts on the writes of a participant, as that process sees it (node/supervision/writers.py).
 
 DISK-1  From the answer to a hold until its release, the process has no write or flush under way and begins none.
 """

@@ -1,5 +1,4 @@
 """The real World: asyncio on uvloop, TLS 1.3, UDP, Unix sockets, O_DIRECT, pidfds (docs/design/engines.md).
 
-`world.RealWorld` implements base/world.py, and `run.run` starts a process on it. `certificate` loads the
-certificate of a node, and `pki` finds the cause when that fails.
+`world.RealWorld` implements base/world.py, and `run.run` starts a process on it.
 """

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import uvloop
 
-from corral.real.identity import NodeCertificate
+from corral.real.pki.identity import NodeCertificate
 from corral.real.pulse import Pulse
 from corral.real.world import RealWorld
 

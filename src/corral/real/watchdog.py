@@ -19,10 +19,10 @@ import msgspec
 
 from corral.base.machine import WATCHDOG_DEVICE, WatchdogNote, WriterNote
 from corral.base.text import printable
-from corral.real import interfaces
 from corral.real.atomic import write_file
-from corral.real.layers import beyond_reset
-from corral.real.reservations.device import FROM_KERNEL, TO_KERNEL, request
+from corral.real.disk.layers import beyond_reset
+from corral.real.disk.reservations.device import FROM_KERNEL, TO_KERNEL, request
+from corral.real.net import interfaces
 from corral.real.workers import Workers
 
 SUPPORT: Final = struct.Struct("=II32s")

@@ -18,13 +18,13 @@ from random import Random
 from typing import Any, Final, final
 
 from corral.base.time import Instant
-from corral.real.disk import THREADS, RealDisk, open_disk
-from corral.real.identity import NodeCertificate
-from corral.real.local import RealLocal
-from corral.real.network import RealNetwork
-from corral.real.opendisks import OpenDisks
+from corral.real.disk.device import THREADS, RealDisk, open_disk
+from corral.real.disk.opendisks import OpenDisks
+from corral.real.net.local import RealLocal
+from corral.real.net.network import RealNetwork
 from corral.real.page import map_page
-from corral.real.process import RealProcesses
+from corral.real.pki.identity import NodeCertificate
+from corral.real.proc.process import RealProcesses
 from corral.real.pulse import Pulse
 from corral.real.store import RealStore
 from corral.real.turn import Turn

@@ -568,9 +568,9 @@ class SimKernel:
             await self.in_kernel(self.copies_written(self.inodes[ino]))
 
     async def setattr_applied(self, ino: int) -> None:
-        """Waits for the replies to SETATTR as fuse/applied.py does: a system call waits for the file's lock. A request
-        whose caller holds this lock proves the same, and may itself wait for the cluster lock that the server is about
-        to give up."""
+        """Waits for the replies to SETATTR as fuse/coherence/applied.py does: a system call waits for the file's lock.
+        A request whose caller holds this lock proves the same, and may itself wait for the cluster lock that the server
+        is about to give up."""
         inode = self.inodes.get(ino)
         if inode is None or self.withdrawn or not inode.resized:
             return

@@ -24,7 +24,7 @@ from corral.group import wire as group_wire
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire
 from corral.ipc import groups as group_ipc
-from corral.node import relaywire
+from corral.node.answers import relaywire
 from corral.wire import frame
 
 MESSAGES_MAX: Final = 8  # of one entry of a trace

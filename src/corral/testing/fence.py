@@ -21,13 +21,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, NamedTuple, NoReturn
 
 from corral.api.fence import ANY_INCARNATION, NONE, PROOF_NAMES, Agent, Fence
-from corral.api.fence_config import Device
 from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import Seconds
-from corral.node.agents.declared import declared_proof
-from corral.node.agents.package import PackageAgent
-from corral.node.agents.runner import Naming, Program, ProgramAgent
+from corral.config.agents import declared_proof
+from corral.config.fence import Device
+from corral.node.fencing.agents.package import PackageAgent
+from corral.node.fencing.agents.runner import Naming, Program, ProgramAgent
 from corral.real.world import RealWorld
 from corral.testing.suite import Check, Maker, eventually
 

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from corral.api.transport import Bound, Datagrams, Listening, Transport
 from corral.base.endpoints import port_of
-from corral.real.transports.chosen import ChosenTransport
+from corral.real.net.transports.chosen import ChosenTransport
 from corral.testing.suite import Check, Maker
 
 REFUSAL: Final = "refusals from other machines"

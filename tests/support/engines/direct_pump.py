@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
-from corral.fuse.direct import DirectLoop
+from corral.fuse.direct.loop import DirectLoop
 
 PASSED_ON = object()  # This is the result of a request that the loop has given to the session.
 

@@ -16,8 +16,8 @@ from unittest.mock import patch
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, O_RDWR, ROOT, Changes
 from corral.fuse import protocol as p
-from corral.gfs import families
 from corral.gfs.ops import sharing
+from corral.gfs.space import families
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
 from tests.support.engines.gfs_crash import (
     HOW,

@@ -19,8 +19,8 @@ from typing import Any
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
-from corral.participant.recordwaits import RecordWaits
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK
+from corral.participant.filesystem.recordwaits import RecordWaits
 from tests.support.engines.gfs_crash import ViolationError
 from tests.support.engines.gfs_nodes import NODES, Cluster, Node, sleep
 from tests.support.engines.gfs_records import NAMES, Call, Interrupted, play

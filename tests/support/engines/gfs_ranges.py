@@ -16,10 +16,10 @@ from random import Random
 from corral.api.dlm import EX, PR
 from corral.api.gfs import LockRange
 from corral.base.time import FOREVER
+from corral.gfs.cache.graces import Grace
+from corral.gfs.cache.restartstate import HeldLock
+from corral.gfs.filelocks.marks import FEW
 from corral.gfs.locking.glock import PLOCK, RANGES, lock_name
-from corral.gfs.locking.posix.marks import FEW
-from corral.gfs.restart.graces import Grace
-from corral.gfs.restart.state import HeldLock
 from tests.support.engines import gfs_records
 from tests.support.engines.gfs_crash import ViolationError
 from tests.support.engines.gfs_nodes import Cluster, Node, sleep

@@ -20,8 +20,8 @@ from random import Random
 from typing import Any
 
 from corral.api.gfs import ROOT, LockRange
+from corral.gfs.filelocks.recordlocks import TABLES_MAX
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.posix.recordlocks import TABLES_MAX
 from tests.support.engines.gfs_crash import ViolationError
 from tests.support.engines.gfs_nodes import ME, NODES, Cluster, Node, NodeWorld, sleep
 from tests.support.engines.gfs_story import tell

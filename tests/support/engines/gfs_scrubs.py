@@ -13,10 +13,10 @@ from corral.api.gfs import ROOT
 from corral.api.scrubs import Finding, Progress, ScrubOptions
 from corral.base.ids import MemberId
 from corral.base.view import Round, Slotted
+from corral.gfs.admin.scrub import parts, scrubs, survey
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import Features
-from corral.gfs.scrub import parts, scrubs, survey
-from corral.participant.scrubpeers import ScrubPeers
+from corral.participant.filesystem.scrubpeers import ScrubPeers
 from tests.support.engines import gfs_nodes
 from tests.support.engines.gfs_crash import ViolationError
 from tests.support.engines.gfs_nodes import ME, Cluster, Node

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from corral.api.fence import FenceConfig
 from corral.base.world import Completed
-from corral.node.agents.service import FenceAgents
+from corral.node.fencing.agents.service import FenceAgents
 from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 from tests.support.fence.pacemaker import Pacemaker, device
 

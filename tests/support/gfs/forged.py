@@ -13,8 +13,8 @@ from random import Random
 from typing import NamedTuple
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, RENAME_EXCHANGE, ROOT, Caller, Changes
+from corral.gfs.cache import quota
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk import quota
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
 from tests.support.gfs.acls import acl_of

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from corral.gfs import allocation, data, inodetable, room
+from corral.gfs.cache import data, dirtylimit, inodetable
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal, ordered
 from corral.gfs.ops import prefetch
+from corral.gfs.space import allocation
 
 CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (inodetable, "INODES_MAX", (6, 12, 20_000)),
@@ -28,7 +29,7 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (extent, "NODE_ITEMS", (3,)),
     (fmt, "HEIGHT_MAX", (16,)),
     (allocation, "BITMAPS_MAX", (0, 1, 1024)),
-    (room, "LOAD_MAX", (4, 30, 12288)),
+    (dirtylimit, "LOAD_MAX", (4, 30, 12288)),
 )
 
 

@@ -4,11 +4,11 @@ from contextlib import suppress
 from typing import Any
 
 from corral.api.dlm import Completion, Request
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import Glock
 from corral.gfs.volume import Volume
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.mount import NativeMount
 from corral.sim.disk import SimDevice
 
 

@@ -8,7 +8,7 @@ from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
 from corral.gfs.filesystem import GfsFilesystem
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.simulation import Simulation
 from tests.support.nodes import files

@@ -11,18 +11,18 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import Completed, World
+from corral.gfs.cache.system import read_master, ring_of
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.owner import UNNAMED, Ownership
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.tools import mkfs
 from corral.gfs.volume import VolumeOptions
-from corral.node.causes import cause_of_participant
+from corral.node.answers.causes import cause_of_participant
 from corral.participant.endpoint import native_endpoint
-from corral.participant.identitylock import hold_identity
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.identitylock import hold_identity
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim import harness
 from corral.sim.disk import SimDevice as SharedDisk

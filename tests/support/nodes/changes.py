@@ -19,17 +19,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from corral.api.dlm import EX, Request
-from corral.api.fence_config import RESERVATIONS
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
+from corral.config.fence import RESERVATIONS
+from corral.config.schema import ClusterConfig
 from corral.deploy.changing import ChangeRefused
-from corral.node.config import ClusterConfig
 from corral.participant.backend import NativeBackend
 from corral.participant.endpoint import native_endpoint
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.lockspace import NativeLockspace
-from corral.participant.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.machine import Machine
 from corral.sim.simulation import Simulation

@@ -26,11 +26,11 @@ from corral.base.time import MILLISECOND, SECOND, Nanoseconds
 from corral.base.view import QuorumRecord
 from corral.base.world import Completed, World
 from corral.cman.events import Installed
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.text import checked
 from corral.deploy.changing import change_in
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.configtext import checked
+from corral.node.membership.record import record_of
 from corral.node.node import Node
-from corral.node.stored import record_of
 from corral.sim.machine import Machine
 from corral.sim.simulation import Simulation
 from tests.support.nodes.configfile import SimConfigFile

@@ -1,7 +1,7 @@
 """The cluster.toml of a simulated node."""
 
-from corral.node.config import parse
-from corral.node.configtext import dumps
+from corral.config.schema import parse
+from corral.config.text import dumps
 
 
 class SimConfigFile:

@@ -11,12 +11,12 @@ from random import Random
 from msgspec.structs import replace
 
 from corral.api.fence import PROOF_NAMES, NodeFenced
-from corral.api.fence_config import RESERVATIONS, WATCHDOG, Device, Method, NodeFencing
 from corral.base.hostfiles import MountedDisk
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.base.world import World
-from corral.node.config import ClusterConfig
+from corral.config.fence import RESERVATIONS, WATCHDOG, Device, Method, NodeFencing
+from corral.config.schema import ClusterConfig
 from corral.node.node import Node
 from corral.sim.simulation import Simulation
 from corral.sim.units import SimUnits

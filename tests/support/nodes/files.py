@@ -36,7 +36,7 @@ from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from corral.localcluster.demo.checks import Failed, check_records
 from corral.participant.endpoint import native_endpoint
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.disk import Flushed, Landed
 from corral.sim.faults import Pause, Scope, Timed, draw_outages, draw_plan, inject

@@ -20,8 +20,8 @@ from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.freezes import FreezeReply, FreezeRequest, ThawRequest
-from corral.participant.localmount import ReadingMount
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.localmount import ReadingMount
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.disk import Flushed, Landed, SimDevice
 from corral.sim.kernel import SimKernel

@@ -9,11 +9,11 @@ No machine is switched off by a fence, so a write of a fenced node is stopped on
 
 import msgspec
 
-from corral.api.fence_config import reservation_fencing
 from corral.base.hostfiles import MountedDisk
 from corral.base.reservations import Reservation
 from corral.base.time import MILLISECOND, SECOND
-from corral.node.config import CmanTable
+from corral.config.fence import reservation_fencing
+from corral.config.schema import CmanTable
 from corral.sim import faults
 from corral.sim.disk import Outage
 from corral.sim.faults import DiskOutage, Halt, Partition, Scope, Timed, draw_plan, inject

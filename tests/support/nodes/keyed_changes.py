@@ -8,12 +8,12 @@ SIM-2, and a write of a fenced node as SIM-3.
 
 from msgspec.structs import replace
 
-from corral.api.fence_edits import with_node, without_node
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.time import MILLISECOND, SECOND
-from corral.node.config import NodeConfig
-from corral.node.configtext import checked
-from corral.node.stored import record_of
+from corral.config.fenceedits import with_node, without_node
+from corral.config.schema import NodeConfig
+from corral.config.text import checked
+from corral.node.membership.record import record_of
 from corral.sim.faults import Kill, Partition, Timed, inject
 from tests.support.nodes import files
 from tests.support.nodes.files import DEVICE, SIZE

@@ -7,7 +7,7 @@ import msgspec
 from corral.base.reservations import Conflict
 from corral.base.time import SECOND
 from corral.fence.key import Key
-from corral.node.keys.watch import DOUBT_NS
+from corral.node.fencing.keys.watch import DOUBT_NS
 from corral.sim.disk import DiskWrite, Outage
 from corral.sim.registrations import Login
 from corral.sim.units import HeldWrites, LostKeys, PathFault

@@ -17,14 +17,14 @@ from typing import Any, NamedTuple
 from corral.api.gfs import INO_MASK, REPLY_HELD, Entry
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.barred import Barred
-from corral.fuse.barrier import FileBarrier
+from corral.fuse.coherence.barrier import FileBarrier
 from corral.fuse.device import FuseDevice
-from corral.fuse.ledger import STAMP, Ledger
 from corral.fuse.negotiation import FuseLimits
+from corral.fuse.restart.barred import Barred
+from corral.fuse.restart.ledger import STAMP, Ledger
+from corral.fuse.restart.standin import StandIn
+from corral.fuse.restart.victims import Losses, Victims
 from corral.fuse.session import Session
-from corral.fuse.standin import StandIn
-from corral.fuse.victims import Losses, Victims
 from corral.sim.kernel import STALL, KernelInode, SimKernel, fail
 from corral.sim.openfiles import OpenFile
 from corral.sim.process import Process

@@ -19,8 +19,8 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.node.config import ClusterConfig
-from corral.node.configtext import checked
+from corral.config.schema import ClusterConfig
+from corral.config.text import checked
 from corral.node.node import Node
 from corral.participant.participant import Participant
 from corral.sim.links import Cut, LaidRule, Loss, Narrow, Rule

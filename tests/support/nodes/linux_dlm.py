@@ -14,9 +14,9 @@ from unittest import mock
 from corral.api.dlm import CONVERT, NL, Completion, Request
 from corral.api.lockbackend import Blocking, Completed
 from corral.api.lockproto import Mounting
-from corral.api.providers import LOCK_MANAGERS
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import Round
+from corral.config.providers import LOCK_MANAGERS
 from corral.dlm.events import Blocked, ClientGone, Done, Submit
 from corral.dlm.modes import COMPATIBLE, is_down
 from corral.dlm.solo import solo

@@ -13,15 +13,15 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 
-from corral.api.fence_config import RESERVATIONS, WATCHDOG
 from corral.base.ids import NO_VIEW, NodeId
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.view import QuorumRecord, View
 from corral.cman import quorum
-from corral.node.config import ClusterConfig
-from corral.node.configtext import dumps
+from corral.config.fence import RESERVATIONS, WATCHDOG
+from corral.config.schema import ClusterConfig
+from corral.config.text import dumps
+from corral.node.membership.record import record_of
 from corral.node.node import Node
-from corral.node.stored import record_of
 from corral.sim import faults
 from corral.sim.simulation import Simulation
 from tests.support.nodes.fence_kinds import FencedFiles

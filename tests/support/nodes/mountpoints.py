@@ -17,11 +17,11 @@ from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.fuse import protocol as p
-from corral.fuse.backlog import head_of
-from corral.fuse.ledger import MINOR, Ledger
 from corral.fuse.mount import Mount
 from corral.fuse.mounttable import SUBTYPE, MountEntry
-from corral.gfs.restart.state import RestartState
+from corral.fuse.restart.backlog import head_of
+from corral.fuse.restart.ledger import MINOR, Ledger
+from corral.gfs.cache.restartstate import RestartState
 from corral.ipc.control import MountRequest, ParticipantKind
 from corral.ipc.restart import RESTART
 from corral.mount import process as serving
@@ -29,8 +29,8 @@ from corral.mount.guardian import LOOK_S, RESTART_PAUSE_S
 from corral.mount.handover import HandOver
 from corral.mount.successor import CORRALD_S, POLL_S, kernel_state
 from corral.participant.endpoint import native_endpoint
-from corral.participant.gracekeeper import GraceLost
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.gracekeeper import GraceLost
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.process import Process
 from tests.support.gfs.discards import check_discards, discards_in

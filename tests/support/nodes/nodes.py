@@ -28,10 +28,10 @@ from corral.base.world import Completed, World
 from corral.cman.state import first_state
 from corral.cman.timing import Timing
 from corral.cman.wire import RECORDS
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.hostmounts import HostMounts
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.node.membership.configfile import ConfigFile
 from corral.node.node import Node, Paths
-from corral.node.revisions.file import ConfigFile
+from corral.node.supervision.hostmounts import HostMounts
 from corral.participant.backend import NativeBackend
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace

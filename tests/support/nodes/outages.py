@@ -13,12 +13,12 @@ from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import Cache
 from corral.cman.timing import Timing
+from corral.config.schema import ClusterConfig
 from corral.gfs.disk.format import BLOCK
 from corral.ipc.condition import Removal
-from corral.node.config import ClusterConfig
-from corral.node.local import Local
-from corral.node.stored import record_of
-from corral.node.writers import Writers
+from corral.node.membership.record import record_of
+from corral.node.supervision.participants import Local
+from corral.node.supervision.writers import Writers
 from corral.sim.disk import Flushed, Landed, Outage
 from corral.sim.harness import Body
 from corral.sim.simulation import Simulation

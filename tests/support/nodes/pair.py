@@ -12,7 +12,7 @@ import msgspec
 
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
-from corral.node.config import CmanTable
+from corral.config.schema import CmanTable
 from corral.sim.simulation import Simulation
 from tests.support.nodes import nodes
 

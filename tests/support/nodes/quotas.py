@@ -13,7 +13,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.mount import mount
-from corral.participant.mount import NativeMount
+from corral.participant.filesystem.mount import NativeMount
 from corral.participant.participant import Participant
 from corral.sim.faults import Scope, draw_plan, inject
 from corral.sim.simulation import Simulation

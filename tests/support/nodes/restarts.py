@@ -31,7 +31,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.gfs.mount import mount
 from corral.ipc.freezes import FreezeRequest
 from corral.ipc.restart import BEGIN, CHECK, OUTCOME, QUEUE

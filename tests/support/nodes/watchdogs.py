@@ -15,13 +15,13 @@ from random import Random
 from msgspec.structs import replace
 
 from corral.api.cman import LEVEL_GFS
-from corral.api.fence_config import Device, FenceConfig, watchdog_fencing
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.view import Round
 from corral.base.world import ProcessId, World
-from corral.node.config import ClusterConfig
+from corral.config.fence import Device, FenceConfig, watchdog_fencing
+from corral.config.schema import ClusterConfig
 from corral.node.node import Node
 from corral.participant.participant import Participant
 from corral.sim import faults as kinds

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corral.gfs.disk.inode import Inode
+from corral.gfs.cache.inode import Inode
 
 
 def keep_attributes_without_the_glock(patch: pytest.MonkeyPatch) -> None:

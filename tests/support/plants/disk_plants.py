@@ -3,13 +3,13 @@
 import pytest
 
 from corral.base.time import SECOND
-from corral.node.diskwatch import DiskWatch
-from corral.node.killed import KilledProcesses
-from corral.node.local import Local
-from corral.node.supervisor import Supervisor
-from corral.participant.mount import NativeMount
-from corral.participant.unflushed import Unflushed
-from corral.participant.watcheddisk import WatchedDisk
+from corral.node.supervision.disktimeout import DiskWatch
+from corral.node.supervision.killed import KilledProcesses
+from corral.node.supervision.participants import Local
+from corral.node.supervision.supervisor import Supervisor
+from corral.participant.filesystem.mount import NativeMount
+from corral.participant.filesystem.unflushed import Unflushed
+from corral.participant.filesystem.watcheddisk import WatchedDisk
 from corral.participant.writehold import WriteHold
 from tests.support.nodes import outages
 from tests.support.nodes.outages import scenario

@@ -10,27 +10,27 @@ import pytest
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.base.world import Write
-from corral.gfs import discards
-from corral.gfs.allocation import HeldGroups
-from corral.gfs.data import DataCache, FileData
+from corral.gfs.admin import discards
+from corral.gfs.admin.recovery import JournalRecovery
+from corral.gfs.cache.data import DataCache, FileData
+from corral.gfs.cache.grants import Grant, Grants
+from corral.gfs.cache.inode import Inode
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extentnode import END
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.rgrp import Rgrp, first_free, free_run
-from corral.gfs.grants import Grant, Grants
+from corral.gfs.filelocks.deadlocks import RecordDeadlocks
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.journal import replay
 from corral.gfs.journal.journal import Journal, Transaction
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.replay import JournalState
 from corral.gfs.locking.glock import IDLE, INVALIDATING, Glock, GlockTable
 from corral.gfs.locking.glocks import Glocks
-from corral.gfs.locking.posix.deadlocks import RecordDeadlocks
-from corral.gfs.locking.posix.recordlocks import RecordLocks
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.direct import Direct
 from corral.gfs.ops.thin import Thin
-from corral.gfs.recovery import JournalRecovery
+from corral.gfs.space.allocation import HeldGroups
 from tests.support.gfs import discards as discard_checks
 
 Plant = Callable[[pytest.MonkeyPatch], None]

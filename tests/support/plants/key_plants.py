@@ -6,8 +6,8 @@ from typing import NamedTuple
 from corral.fence import race
 from corral.fence.keeper import Keeper
 from corral.fence.key import Key
-from corral.node.keys.aborts import AbortRecord
-from corral.node.keys.service import KeyService
+from corral.node.fencing.keys.aborts import AbortRecord
+from corral.node.fencing.keys.service import KeyService
 from tests.support.nodes import keyed_stories
 
 

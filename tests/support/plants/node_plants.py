@@ -19,34 +19,34 @@ from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.recovery_events import LocalGone, LocalLeave
 from corral.cman.secondvote import SecondVote
 from corral.dlm.recovery import Recovery
-from corral.gfs.data import DataCache, FileData
+from corral.gfs.cache.data import DataCache, FileData
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.kernel.caches import KernelCaches
+from corral.gfs.cache.kernel.keptnames import KeptNames
+from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.demotion import Demotion
-from corral.gfs.disk.inode import Inode
+from corral.gfs.filelocks.flocks import Flocks
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.journal import replay
-from corral.gfs.kernel.caches import KernelCaches
-from corral.gfs.kernel.keptnames import KeptNames
-from corral.gfs.kernel.lockedreads import LockedReads
-from corral.gfs.kernel.sizedreads import SizedReads
-from corral.gfs.kernel.view import KernelView
 from corral.gfs.locking.glock import EX
-from corral.gfs.locking.posix.flocks import Flocks
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK
-from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.kernel.lockedreads import LockedReads
+from corral.gfs.ops.kernel.sizedreads import SizedReads
 from corral.gfs.ops.names import Names
-from corral.gfs.totals import Totals
+from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
 from corral.ipc.control import Deregister, StartRound
 from corral.ipc.page import PageReader
 from corral.locks.handles import HandleTable
 from corral.locks.owners import Unaware
-from corral.node.keys.service import KeyService
-from corral.node.local import Local
+from corral.node.fencing.keys.service import KeyService
+from corral.node.membership.roster import Roster
 from corral.node.node import Node
-from corral.node.reach import PortTests
-from corral.node.roster import Roster
-from corral.node.supervisor import Supervisor
+from corral.node.supervision.participants import Local
+from corral.node.supervision.portcheck import PortTests
+from corral.node.supervision.supervisor import Supervisor
 from corral.participant.backend import NativeBackend
 from corral.participant.participant import Participant
 from corral.recipes import Counter, RateLimit

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corral.gfs.quota.tickets import Ticket
+from corral.gfs.space.quota.tickets import Ticket
 
 
 def a_run_is_never_shortened(patch: pytest.MonkeyPatch) -> None:

@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 
 from corral.fuse import replies
-from corral.fuse.backlog import head_of
+from corral.fuse.restart.backlog import head_of
 from corral.fuse.session import Session
-from corral.gfs.kernel.caches import KernelCaches
+from corral.gfs.admin import pausing
+from corral.gfs.admin.resuming import Resuming
+from corral.gfs.cache.graces import Graces
+from corral.gfs.cache.kernel.caches import KernelCaches
 from corral.gfs.ops.references import References
-from corral.gfs.restart import pausing
-from corral.gfs.restart.graces import Graces
-from corral.gfs.restart.resuming import Resuming
 from corral.node.restart import Restart
-from corral.participant.gracekeeper import GraceKeeper
+from corral.participant.filesystem.gracekeeper import GraceKeeper
 from tests.support.nodes import restarts
 from tests.support.plants.node_plants import Plant
 

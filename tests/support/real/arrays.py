@@ -1,4 +1,4 @@
-"""Stand-ins for a disk array and for the kernels of its hosts, below the ioctls of `corral.real.reservations`.
+"""Stand-ins for a disk array and for the kernels of its hosts, below the ioctls of `corral.real.disk.reservations`.
 
 The units follow SPC-4 and NVMe Base 2.0. A host behaves like Linux 6.1 or like Linux 6.19. All numbers and layouts are
 written out here again, so that a wrong constant in the product fails a test. No real device is opened.
@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from corral.real.reservations import RealUnits, users
+from corral.real.disk.reservations import RealUnits, users
 
 GOOD, CHECK, CONFLICT = 0, 2, 0x18
 SCSI_TYPES = {1: 1, 2: 3, 3: 5, 4: 6, 5: 7, 6: 8}  # by the number in the ioctls, which is that of NVMe

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from corral.base.errors import ClusterError
+from corral.config.schema import ClusterConfig
+from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.demo import worker
 from corral.localcluster.demo.applications import Writers
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
-from corral.node.config import ClusterConfig
-from corral.node.configtext import write
 
 DETECT = 0.5
 RECOVER = 5 * DETECT

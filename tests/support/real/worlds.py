@@ -11,8 +11,8 @@ from typing import Any
 import uvloop
 
 from corral.deploy.authority import create_authority, create_node
-from corral.real import pki
-from corral.real.identity import NodeCertificate
+from corral.real.pki import files as pki
+from corral.real.pki.identity import NodeCertificate
 from corral.real.world import RealWorld
 
 TIMEOUT = 60.0  # seconds until a waiting test fails

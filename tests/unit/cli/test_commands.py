@@ -23,11 +23,14 @@ from corral import asking
 from corral.api.event import Event
 from corral.base.errors import ClusterError
 from corral.base.world import ProcessId
-from corral.cli import event, fence, local, nodes, output
+from corral.cli import event, fence, nodenames, output
 from corral.cli.main import main
+from corral.cli.setup import local
 from corral.client.corrald import CorraldClient
+from corral.config.schema import load
 from corral.deploy import units as unit
-from corral.fuse import journals, mounting
+from corral.fuse import mounting
+from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.users import named, users_of
 from corral.ipc.answers import ConfiguredNode, FenceRecord, plain
@@ -41,9 +44,8 @@ from corral.monitor import ownmounts
 from corral.mount import control as mounts
 from corral.mount import images, processes, repairs
 from corral.mount import options as mountoptions
-from corral.node.config import load
 from corral.real import clock
-from corral.real.process import boot_id, start_time
+from corral.real.proc.process import boot_id, start_time
 from corral.real.world import RealWorld
 from tests.support.states import fencing_state, membership
 
@@ -86,7 +88,7 @@ def test_a_table_shows_plain_text_and_wraps_no_line_for_programs(capsys):
 def test_a_fence_that_was_not_needed_has_no_date(monkeypatch):
     fencing = fencing_state(history=[FenceRecord(1, 1, "member", "none", "", "", 1, 0, 0, "")])
     monkeypatch.setattr(fence, "answer_to", lambda *_: fencing)
-    monkeypatch.setattr(nodes, "answer_to", lambda *_: membership())
+    monkeypatch.setattr(nodenames, "answer_to", lambda *_: membership())
     assert corral("fence", "status").output.splitlines()[-1].split() == ["-", "1", "member", "none", "-", "0", "ms"]
 
 
@@ -174,7 +176,7 @@ def test_shells_complete_names_of_nodes(made, monkeypatch):
     assert completed("node", "kill", "--dir", str(made.root), "no") == ["node1"]
     assert completed("node", "kill", "--dir", str(made.root / "none"), "") == []
     assert completed("--socket", str(made.root / "none"), "fence", "ack", "") == []
-    monkeypatch.setattr(nodes, "ask", answer)
+    monkeypatch.setattr(nodenames, "ask", answer)
     assert completed("--socket", "/s", "fence", "ack", "") == ["alpha", "2", "gamma"]
     assert completed("--socket", "/s", "dlm", "purge", "orders", "--node", "g") == ["gamma"]
 
@@ -327,14 +329,14 @@ def test_up_continues_with_the_nodes_of_an_existing_cluster(made, monkeypatch):
 
 def test_a_command_is_imported_at_its_use():
     """So Ctrl-C right after the start reaches a program that can handle it."""
-    code = "import sys, corral.cli.main; sys.exit('corral.cli.local' in sys.modules)"
+    code = "import sys, corral.cli.main; sys.exit('corral.cli.setup.local' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.parametrize("group", ["cman", "gfs"])
 def test_the_commands_of_a_node_do_not_load_the_local_cluster(group):
     """That would take a quarter of their time."""
-    code = f"import sys, corral.cli.{group}; sys.exit('corral.cli.local' in sys.modules)"
+    code = f"import sys, corral.cli.{group}; sys.exit('corral.cli.setup.local' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
@@ -598,7 +600,7 @@ def test_a_program_that_is_checked_has_options_of_its_own(monkeypatch):
         show(f"{config.node(node).name}: {program} for {seconds:g} s")
         return ""
 
-    monkeypatch.setattr("corral.cli.providercheck.check", check)
+    monkeypatch.setattr("corral.cli.setup.providercheck.check", check)
     done = corral("cman", "check-provider", "--seconds", "1", "sh", "-c", "cat")
     assert (done.exit_code, done.output) == (0, "node1: ['sh', '-c', 'cat'] for 1 s\n")
 
@@ -691,9 +693,9 @@ def test_mount_options_are_those_of_mount_8():
 
 
 def test_a_node_has_a_number_and_a_name(made):
-    assert nodes.find("2", [(1, "2"), (2, "beta")]) == nodes.find("beta", [(1, "2"), (2, "beta")]) == 2
+    assert nodenames.find("2", [(1, "2"), (2, "beta")]) == nodenames.find("beta", [(1, "2"), (2, "beta")]) == 2
     with pytest.raises(ClusterError, match=r"no node '9' in this cluster; its nodes are 1 \(alpha\), 2"):
-        nodes.find("9", [(1, "alpha"), (2, "")])
+        nodenames.find("9", [(1, "alpha"), (2, "")])
     assert "node 1 has no running process" in corral("node", "kill", "node1", "--dir", made.root).output
 
 

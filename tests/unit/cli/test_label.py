@@ -13,7 +13,7 @@ from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from corral.gfs.tools import tune
 from corral.gfs.tools.label import LABEL
 from corral.mount import images
-from corral.real import claim
+from corral.real.disk import claim
 from tests.support.plants.beside import caught_by
 
 

@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from corral.api.fence import KILLED
-from corral.api.fence_config import BUILT_IN_PROOF
-from corral.api.providers import FENCE_AGENTS, LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.cli.main import main
-from corral.node.config import PROVIDERS, load
+from corral.config.fence import BUILT_IN_PROOF
+from corral.config.providers import FENCE_AGENTS, LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
+from corral.config.schema import PROVIDERS, load
 from tests.support.packages import install
 
 KINDS = (MEMBERSHIPS, FENCE_AGENTS, TRANSPORTS, LOCK_MANAGERS)

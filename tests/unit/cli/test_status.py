@@ -9,8 +9,8 @@ from click.testing import CliRunner
 from corral.api.dlm import EX, WaitInfo
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
-from corral.cli import nodestatus
 from corral.cli.main import main
+from corral.cli.monitor import status as nodestatus
 from corral.fuse.mounttable import MountEntry
 from corral.ipc.answers import NO_ANSWER, DiskWait, LongLockWait, ParticipantState
 from corral.ipc.condition import MountCondition, MountState, NodeCondition

@@ -9,13 +9,13 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import Device, manual_fencing
+from corral.config.fence import Device, manual_fencing
+from corral.config.schema import CmanTable, load
+from corral.config.text import dumps, stamped
 from corral.corrald import configfile
 from corral.corrald.configfile import RealConfigFile
 from corral.ipc.condition import FileCondition, FileState
-from corral.node.config import CmanTable, load
-from corral.node.configtext import dumps, stamped
-from corral.node.revisions.file import FilePlan, Known, plan_for
+from corral.node.membership.configfile import FilePlan, Known, plan_for
 from tests.support.configurations import CONFIG
 
 CURRENT = FileCondition(FileState.CURRENT, "")

@@ -3,7 +3,7 @@
 import asyncio
 
 from corral.corrald.hostmounts import RealHostMounts
-from corral.node.hostmounts import Expected
+from corral.node.supervision.hostmounts import Expected
 from corral.real.installation import DEFAULT_SOCKET
 
 FSTAB = """\

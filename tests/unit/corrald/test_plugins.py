@@ -8,9 +8,9 @@ import pytest
 
 from corral.api.cman import Presence
 from corral.base.errors import ConfigurationError
+from corral.config.schema import ClusterConfig, parse
 from corral.corrald import packagepresence
 from corral.corrald.presence import provider_of
-from corral.node.config import ClusterConfig, parse
 from tests.support.plants.beside import caught_by
 
 PACKAGE = """

@@ -13,9 +13,9 @@ from corral.api.cman import Presence
 from corral.api.fence import manual_fencing
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
-from corral.cli.providercheck import check
+from corral.cli.setup.providercheck import check
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig
 from corral.corrald.presence import NOTHING, ProgramProvider, ReportReader
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "membership.md").read_text()
 NODES = tuple(

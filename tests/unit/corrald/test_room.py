@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from corral.base.troubles import lines_of
-from corral.corrald.room import NEEDED, lack_of_room
+from corral.config.names import NodeNames
+from corral.corrald.freespace import NEEDED, lack_of_room
 from corral.deploy.changing import ChangeRefused
 from corral.ipc.changes import Objection
-from corral.node.names import NodeNames
 
 BLOCKS = NEEDED // 4096
 

@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from corral.api.fence_config import manual_fencing
 from corral.base.errors import ClusterError
 from corral.base.reservations import Unsupported
+from corral.config.fence import manual_fencing
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig, parse
+from corral.config.text import dumps
 from corral.deploy import host
 from corral.deploy.choice import METHODS, Choice, method_of
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig, parse
-from corral.node.configtext import dumps
-from corral.real.reservations.commands import Capabilities
+from corral.real.disk.reservations.commands import Capabilities
 from corral.sim.registrations import Login, Registrations
 from tests.support.real.arrays import Host
 
@@ -120,7 +120,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path, monkeypatch):
     (tmp_path / "size").write_text(str(SIZE // 512))
-    monkeypatch.setattr("corral.real.reservations.trial.used_devices", AsyncMock(return_value=[]))
+    monkeypatch.setattr("corral.real.disk.reservations.trial.used_devices", AsyncMock(return_value=[]))
     return Site(tmp_path)
 
 

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from corral.base.errors import ClusterError
 from corral.base.reservations import Unsupported
 from corral.cli.main import main
+from corral.config.names import NodeNames
 from corral.deploy.disks import check, host, keys, pairing, users
 from corral.deploy.disks.cluster import ClusterView
 from corral.fence.key import Key
@@ -21,10 +22,9 @@ from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import DiskOfNode
 from corral.monitor.snapshot import NotKnown
 from corral.mount import images
-from corral.node.names import NodeNames
-from corral.participant.localmount import LocalMount
-from corral.real.disk import RealDisk
-from corral.real.reservations import trial
+from corral.participant.filesystem.localmount import LocalMount
+from corral.real.disk.device import RealDisk
+from corral.real.disk.reservations import trial
 from corral.real.world import RealWorld
 from tests.support.real.arrays import ALL_REGISTRANTS, Host, Lun, processes  # noqa: F401
 
@@ -57,7 +57,7 @@ class Site:
         monkeypatch.setattr(users, "_volumes", volumes)
         monkeypatch.setattr(check, "read_and_flush", lambda _, size: self.image.read_bytes()[:size])
         monkeypatch.setattr(check, "check", partial(check.check, sysfs=self.host.sysfs))
-        monkeypatch.setattr("corral.real.reservations.RealUnits", self.host.units)
+        monkeypatch.setattr("corral.real.disk.reservations.RealUnits", self.host.units)
         monkeypatch.setattr(host, "ask_multipathd", self._multipathd)
 
     def _multipathd(self, command):
@@ -332,7 +332,7 @@ def test_clear_refuses_a_disk_that_this_host_writes_to(site, tmp_path):
 
 def test_clear_spares_a_key_that_came_after_the_question(site, monkeypatch):
     reserve(site)
-    monkeypatch.setattr("corral.cli.disks.confirm", lambda _: site.lun.keys.update(new=OWN + 1))
+    monkeypatch.setattr("corral.cli.gfs.disks.confirm", lambda _: site.lun.keys.update(new=OWN + 1))
     assert "nothing was removed" in site.run("fence", "clear").output
     assert site.lun.generation == 0
 

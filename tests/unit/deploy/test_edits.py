@@ -4,14 +4,14 @@ import pytest
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.time import SECOND
-from corral.base.toml import parse as parse_toml
-from corral.base.tomlwrite import text_of
+from corral.config import edits
+from corral.config.schema import parse
+from corral.config.secrets import masked
+from corral.config.tables import differences, dotted, table_of, unstamped
+from corral.config.text import dumps, stamped
+from corral.config.toml import parse as parse_toml
+from corral.config.tomlwrite import text_of
 from corral.config.versions import PastVersion
-from corral.deploy import edits
-from corral.node.config import parse
-from corral.node.configtext import dumps, stamped
-from corral.node.revisions.secrets import masked
-from corral.node.revisions.tables import differences, dotted, table_of, unstamped
 from tests.support.configurations import CONFIG, TEXT
 
 PASSWORD = "fence.devices.pdu.parameters.password"

@@ -5,9 +5,9 @@ import pytest
 from corral.api.fence import process_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.time import SECOND
-from corral.deploy.linkedits import hosts_in, with_changed_link, with_link, without_link
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.configtext import checked, dumps
+from corral.config.linkedits import hosts_in, with_changed_link, with_link, without_link
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.text import checked, dumps
 
 NODES = tuple(NodeConfig(number, f"a{number}:7400", f"n{number}") for number in (1, 2, 3))
 ONE = ClusterConfig(

@@ -3,9 +3,9 @@
 import pytest
 
 from corral.base.errors import ConfigurationError
+from corral.config.schema import CommTable, load
+from corral.config.text import dumps, is_edited
 from corral.deploy.moving import move
-from corral.node.config import CommTable, load
-from corral.node.configtext import dumps, is_edited
 from tests.unit.node.configs import config_of
 
 

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import (
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.time import SECOND
+from corral.config.fence import (
     Device,
     DeviceUse,
     FenceConfig,
@@ -17,15 +19,13 @@ from corral.api.fence_config import (
     reservation_fencing,
     watchdog_fencing,
 )
-from corral.base.errors import ClusterError, ConfigurationError
-from corral.base.time import SECOND
+from corral.config.linkedits import with_link
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig, load
+from corral.config.text import checked, stamped, write
 from corral.deploy import nodelist
 from corral.deploy.directory import InitDirectory
-from corral.deploy.linkedits import with_link
 from corral.deploy.nodelist import NewNode, Wanted
 from corral.deploy.ssh.relay import Relay
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig, load
-from corral.node.configtext import checked, stamped, write
 
 UUID = "7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27"
 DELTA = NewNode("delta", "192.0.2.9:7400")

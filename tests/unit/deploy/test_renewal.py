@@ -11,7 +11,7 @@ from corral.cli.main import main
 from corral.corrald.main import installation_of, paths_of
 from corral.deploy import authority
 from corral.localcluster.layout import Layout, make
-from corral.real.certificate import ends_of, load_certificate
+from corral.real.pki.certificate import ends_of, load_certificate
 
 YEAR = 365 * 24 * 3600
 

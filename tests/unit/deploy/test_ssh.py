@@ -12,8 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from corral.base.errors import ClusterError
-from corral.cli.init import destination_of
 from corral.cli.main import main
+from corral.cli.setup.init import destination_of
+from corral.config.schema import ClusterConfig, load
 from corral.deploy.ssh import checks, disk, rollout, steps, wheels
 from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import DiskReport
@@ -23,7 +24,6 @@ from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.tools.label import LABEL
 from corral.localcluster.layout import free_port
-from corral.node.config import ClusterConfig, load
 
 NAMES = {1: "alpha", 2: "beta"}
 CLUSTER = "7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27"

@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.config.schema import CertificatesTable
 from corral.corrald import joining
 from corral.deploy import changing, tokens
 from corral.deploy.admission import Admission
 from corral.ipc.joining import Invitation, StoredInvitation
 from corral.localcluster.layout import Layout, make
-from corral.node.config import CertificatesTable
-from corral.real.keyrequest import new_key, request_for
+from corral.real.pki.keyrequest import new_key, request_for
 from tests.support.plants.beside import caught_by
 
 TOKEN = tokens.Token(b"12345678", bytes(range(20)), bytes(range(32)), "[2001:db8::1]:7400")

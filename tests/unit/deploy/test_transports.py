@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from corral.config.schema import CommTable
 from corral.deploy.firewall import firewall_lines
 from corral.deploy.machine import Machine
 from corral.deploy.ssh import checks
-from corral.node.config import CommTable
 from tests.unit.node.configs import config_of
 
 

@@ -10,7 +10,7 @@ from corral.base.view import Round, Slotted, View, ViewId
 from corral.base.world import Completed
 from corral.fence.events import Start
 from corral.node.eventlog import EventLog
-from corral.node.fencing import Fencing
+from corral.node.fencing.service import Fencing
 from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 
 METADATA = Path(__file__).parents[2] / "support" / "fence" / "metadata"

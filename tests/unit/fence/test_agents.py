@@ -13,8 +13,8 @@ from corral.base.ids import NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import Completed, ProcessId
 from corral.fence.events import AttemptDone, CancelAttempt, RunAttempt
-from corral.node.agents.process import ProcessAgent
-from corral.node.agents.service import FenceAgents
+from corral.node.fencing.agents.process import ProcessAgent
+from corral.node.fencing.agents.service import FenceAgents
 from tests.support.fence.fake_world import BOOT, FakeWorld, in_virtual_time
 
 VICTIM = NodeIncarnation(3, 7)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from corral.api.fence_config import (
+from corral.base.errors import ConfigurationError
+from corral.config.fence import (
     check_fencing,
     manual_fencing,
     parse_fencing,
@@ -10,8 +11,7 @@ from corral.api.fence_config import (
     reservation_fencing,
     watchdog_fencing,
 )
-from corral.api.fence_edits import with_deciding_disk, with_node, without_node
-from corral.base.errors import ConfigurationError
+from corral.config.fenceedits import with_deciding_disk, with_node, without_node
 
 
 def table(devices, uses):

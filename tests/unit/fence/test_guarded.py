@@ -6,7 +6,7 @@ import pytest
 
 from corral.base.hostfiles import MountedDisk
 from corral.base.world import Completed
-from corral.node.agents.guarded import GuardedDisks
+from corral.node.fencing.agents.guarded import GuardedDisks
 from tests.support.fence.pacemaker import Pacemaker, device, level
 from tests.support.plants.beside import caught_by
 from tests.unit.fence.rig import ME, Rig, table

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from corral.base.errors import ConfigurationError
-from corral.node.agents.metadata import DEPTH_MAX, ELEMENTS_MAX, SIZE_MAX, parse_metadata
+from corral.node.fencing.agents.metadata import DEPTH_MAX, ELEMENTS_MAX, SIZE_MAX, parse_metadata
 
 FIXTURES = Path(__file__).parents[2] / "support" / "fence" / "metadata"
 NAMES = sorted(path.stem for path in FIXTURES.glob("*.xml"))

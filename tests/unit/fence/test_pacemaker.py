@@ -7,7 +7,7 @@ import pytest
 
 from corral.base.errors import ConfigurationError
 from corral.base.world import Completed
-from corral.node.agents.pacemaker import PacemakerAgent
+from corral.node.fencing.agents.pacemaker import PacemakerAgent
 from tests.support.fence.pacemaker import Pacemaker, device, level, pairs
 from tests.support.plants.beside import caught_by
 from tests.unit.fence.rig import VICTIM, Rig, table

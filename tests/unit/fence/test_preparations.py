@@ -3,7 +3,7 @@
 import pytest
 
 from corral.fence.preparations import Fenced, objection_of_writer, why_unprepared
-from corral.node.admission import Admission
+from corral.node.fencing.admission import Admission
 from tests.unit.fence.rig import table
 
 POWER = {"name": "power", "agent": "fence_apc"}

@@ -12,9 +12,9 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import SECOND
 from corral.base.world import Completed
 from corral.fence.events import AttemptDone, RunAttempt
-from corral.node.agents.runner import ProgramAgent
-from corral.node.agents.service import FenceAgents
-from corral.node.agents.storage import StorageAccess
+from corral.node.fencing.agents.runner import ProgramAgent
+from corral.node.fencing.agents.service import FenceAgents
+from corral.node.fencing.agents.storage import StorageAccess
 from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 from tests.support.plants.beside import caught_by
 

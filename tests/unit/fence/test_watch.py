@@ -8,7 +8,7 @@ import pytest
 from corral.api.fence import Device, FenceConfig
 from corral.cli.fence import warnings_of
 from corral.ipc.answers import FenceSetup
-from corral.node.fencewatch import CHECK_SECONDS, FenceWatch, digest_of
+from corral.node.fencing.readiness import CHECK_SECONDS, FenceWatch, digest_of
 from tests.support.fence.pacemaker import Pacemaker, device
 from tests.support.plants.beside import caught_by
 from tests.unit.fence.rig import UUID, Rig, table

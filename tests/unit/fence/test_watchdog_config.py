@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import Device, DeviceUse, Method, NodeFencing, check_fencing, watchdog_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeIncarnation, ViewId
 from corral.base.time import SECOND
@@ -12,8 +11,9 @@ from corral.base.world import ProcessId
 from corral.cman.recovery_events import NewView
 from corral.cman.recovery_wire import Attachment, RecoveryState, WatchdogLimit
 from corral.cman.watchdogs import merge_watchdogs
-from corral.node.config import ClusterConfig, CmanTable, NodeConfig
-from corral.node.configtext import checked
+from corral.config.fence import Device, DeviceUse, Method, NodeFencing, check_fencing, watchdog_fencing
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig
+from corral.config.text import checked
 
 ALL = (1, 2, 3)
 WAIT = Method("wait", ["watchdog"])

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from corral.fuse import pump, transfers
+from corral.fuse.direct import pump, transfers
 
-SOURCE = Path(__file__).parents[3] / "src/corral/fuse/_transfers.c"
+SOURCE = Path(__file__).parents[3] / "src/corral/fuse/direct/_transfers.c"
 
 
 @pytest.fixture(scope="session")

@@ -9,8 +9,8 @@ from typing import Any
 
 from corral.api.gfs import Filesystem
 from corral.fuse import protocol as p
+from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.negotiation import FuseLimits
-from corral.fuse.notify import KernelNotifier
 from corral.fuse.session import Session
 
 OUT = struct.Struct("=IiQ")

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from corral.fuse import applied
 from corral.fuse import protocol as p
-from corral.fuse.applied import Asking, Named, SetattrReplies
+from corral.fuse.coherence import applied
+from corral.fuse.coherence.applied import Asking, Named, SetattrReplies
 
 FILE, OTHER, DIRECTORY = 10, 11, 1
 THREAD = 500

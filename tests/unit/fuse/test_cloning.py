@@ -4,8 +4,8 @@ import asyncio
 import errno
 import struct
 
-from corral.fuse import cloning
 from corral.fuse import protocol as p
+from corral.fuse.ioctl import cloning
 from tests.support.models.memfs import MemoryFilesystem
 from tests.unit.fuse.kernel import Kernel
 

@@ -11,16 +11,16 @@ from contextlib import asynccontextmanager
 import pytest
 
 from corral.base.hitters import HeavyHitters
-from corral.fuse import direct
 from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
-from corral.fuse.pump import RealPump
-from corral.fuse.transfers import PAGE, Transfers
+from corral.fuse.direct import loop as direct
+from corral.fuse.direct.pump import RealPump
+from corral.fuse.direct.transfers import PAGE, Transfers
+from corral.gfs.cache.grants import Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
-from corral.gfs.grants import Grants
 from corral.gfs.locking.glock import INODE, Glock
-from corral.real.disk import BLOCK, RealDisk, open_disk
+from corral.real.disk.device import BLOCK, RealDisk, open_disk
 from corral.real.polling import Polling
 from corral.real.workers import Workers
 from tests.support.gfs.world import World

@@ -9,14 +9,14 @@ from contextlib import closing
 
 import pytest
 
-from corral.fuse import ledger as ledgers
 from corral.fuse import protocol as p
 from corral.fuse import replies, requests
-from corral.fuse.backlog import head_of, read_backlog, write_backlog
-from corral.fuse.barred import Barred
 from corral.fuse.errors import LedgerError
-from corral.fuse.ledger import DEAD, FLOCKED, RETIRED, Ledger
-from corral.fuse.victims import mark_losses
+from corral.fuse.restart import ledger as ledgers
+from corral.fuse.restart.backlog import head_of, read_backlog, write_backlog
+from corral.fuse.restart.barred import Barred
+from corral.fuse.restart.ledger import DEAD, FLOCKED, RETIRED, Ledger
+from corral.fuse.restart.victims import mark_losses
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
 from tests.support.plants.beside import caught_by
 from tests.unit.fuse.kernel import Kernel, request

@@ -11,13 +11,15 @@ from unittest import mock
 import pytest
 
 from corral.api.gfs import INO_MASK, RENAME_EXCHANGE, ROOT
-from corral.fuse import detours, fileflags, losses, operations, replies, stakes
+from corral.fuse import operations, replies
 from corral.fuse import protocol as p
-from corral.fuse.applied import SetattrReplies
-from corral.fuse.ledger import RECORD_LOCKED, Ledger
+from corral.fuse.coherence.applied import SetattrReplies
+from corral.fuse.ioctl import fileflags
 from corral.fuse.operations import FuseOperations
 from corral.fuse.processes import ticks_now
-from corral.fuse.victims import mark_losses
+from corral.fuse.restart import detours, losses, stakes
+from corral.fuse.restart.ledger import RECORD_LOCKED, Ledger
+from corral.fuse.restart.victims import mark_losses
 from tests.support.gfs.mounted import Mounted, fails
 from tests.support.plants.beside import caught_by
 

@@ -15,11 +15,11 @@ import pytest
 from corral.base.time import SECOND
 from corral.fuse import protocol, replies, session, window
 from corral.fuse import protocol as p
+from corral.fuse.coherence.notify import KernelNotifier, _Writers
 from corral.fuse.device import FuseDevice
 from corral.fuse.heldreplies import POLL_S, HeldReplies
 from corral.fuse.interrupts import LOOKS, Signalled
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel
-from corral.fuse.notify import KernelNotifier, _Writers
 from corral.fuse.operations import FuseOperations
 from corral.fuse.session import FORGETS_A_TURN, Session, Withdrawn
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem

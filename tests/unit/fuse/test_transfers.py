@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from corral.fuse import protocol as p
-from corral.fuse.ledger import STAMP
-from corral.fuse.transfers import PAGE, Transfers
+from corral.fuse.direct.transfers import PAGE, Transfers
+from corral.fuse.restart.ledger import STAMP
 
 SLOTS, ROOM = 4, 3 * PAGE
 

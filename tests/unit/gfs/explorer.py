@@ -22,7 +22,7 @@ from itertools import count, product, repeat
 from operator import attrgetter
 from typing import NamedTuple
 
-from corral.gfs.kernel.view import KernelView
+from corral.gfs.cache.kernel.view import KernelView
 
 STATES_MAX = 1_000_000
 PAGE = 2

@@ -14,18 +14,18 @@ from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_IMMUTABLE, O_DIRECT, O_DSYNC, Caller, Changes
 from corral.base.ids import MemberId
-from corral.gfs import families
-from corral.gfs.changes import CLOSED
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentmap import ExtentMap
 from corral.gfs.disk.family import Counts, Family
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
+from corral.gfs.locking.changes import CLOSED
 from corral.gfs.locking.features import Features
 from corral.gfs.locking.glock import FAMILY
 from corral.gfs.ops.clones import Clones
 from corral.gfs.ops.sharing import Sharing
+from corral.gfs.space import families
 from corral.gfs.volume import VolumeOptions
 
 MIB = 1 << 20

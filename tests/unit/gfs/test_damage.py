@@ -11,15 +11,15 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair, until
 
 from corral.api.gfs import RENAME_EXCHANGE, ROOT
+from corral.gfs.cache.quota import RECORDS_AT
+from corral.gfs.cache.restartstate import KernelState, KnownFile
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.overlay import Overlay
-from corral.gfs.disk.quota import RECORDS_AT
 from corral.gfs.disk.superblock import Superblock, parse
 from corral.gfs.journal import replay
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.ops.names import Names
-from corral.gfs.restart.state import KernelState, KnownFile
 from corral.gfs.volume import VolumeOptions
 
 BLOCK = fmt.BLOCK

@@ -8,8 +8,9 @@ from tests.support.plants.beside import caught_by
 from tests.support.plants.gfs_plants import withdraw_without_a_drain
 
 from corral.api.gfs import O_DIRECT, Changes
-from corral.gfs import grants, turns
-from corral.gfs.data import FileData
+from corral.gfs.cache import grants
+from corral.gfs.cache.data import FileData
+from corral.gfs.locking import ioqueue
 from corral.gfs.ops.direct import Direct
 
 
@@ -146,7 +147,7 @@ def test_an_image_that_grows_by_direct_writes_gets_long_extents():
 
 def test_files_take_turns_at_the_device():
     world, order = World(), []
-    gate = turns.Turns(world)
+    gate = ioqueue.Turns(world)
 
     async def transfer(file):
         await gate.take(file)
@@ -157,5 +158,5 @@ def test_files_take_turns_at_the_device():
     for file in [1] * 100 + [2] * 2:
         world.spawn(transfer(file), "transfer")
     world.run(world.sleep_until(1000))
-    assert order[turns.TURNS : turns.TURNS + 4] == [1, 2, 1, 2]
+    assert order[ioqueue.TURNS : ioqueue.TURNS + 4] == [1, 2, 1, 2]
     assert len(order) == 102

@@ -13,7 +13,7 @@ from tests.unit.gfs.pair import ME, O_RDWR, Pair
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
-from corral.gfs import discards
+from corral.gfs.admin import discards
 from corral.gfs.disk.format import BLOCK, FREE
 from corral.gfs.locking.glock import RGRP, SH
 from corral.gfs.volume import VolumeOptions

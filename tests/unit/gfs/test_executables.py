@@ -8,9 +8,9 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import O_RDONLY, O_WRONLY, Pair
 
 from corral.api.gfs import O_EXEC, O_TRUNC, ROOT, Changes
-from corral.gfs.executables import PATIENCE, Executables
 from corral.gfs.locking.glock import RUNNING, WRITING
 from corral.gfs.locking.glocks import Glocks
+from corral.gfs.ops.executables import PATIENCE, Executables
 
 
 def program(mode=0o755):

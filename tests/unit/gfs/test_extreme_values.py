@@ -15,9 +15,9 @@ from tests.support.gfs.mounted import ME, Mounted
 
 from corral.api.gfs import ROOT
 from corral.fuse import protocol as p
-from corral.fuse.applied import SetattrReplies
-from corral.fuse.ledger import Ledger
+from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.operations import FuseOperations
+from corral.fuse.restart.ledger import Ledger
 
 WIDTHS = {"I": 32, "Q": 64, "q": 64}
 HEAD = (0, 0, 1, 0, 1000, 100, 1, 0, 0)

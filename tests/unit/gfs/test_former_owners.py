@@ -8,7 +8,7 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import ROOT, Caller, Changes
-from corral.gfs import protection
+from corral.gfs.ops import protection
 
 USER = Caller(7, 7, 70)
 ACL = b"system.posix_acl_access"

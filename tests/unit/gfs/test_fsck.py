@@ -7,11 +7,11 @@ from itertools import islice
 import pytest
 from tests.support.gfs.mounted import Mounted
 
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.system import read_system_inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.superblock import MountRefused
-from corral.gfs.disk.system import read_system_inode
 from corral.gfs.journal.replay import JournalDamaged, scan
 from corral.gfs.locking.glock import INODE, Glock
 

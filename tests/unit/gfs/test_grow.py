@@ -14,12 +14,12 @@ from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import ROOT
 from corral.base.time import MILLISECOND
+from corral.gfs.admin.grow import Grower
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.grown import GrownArea
 from corral.gfs.disk.superblock import DeviceTooSmall, MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.ops.grow import Grower
 from corral.gfs.tools import grow as unmounted
 from corral.gfs.tools import tune
 from corral.gfs.tools.fsck import check as fsck

@@ -12,6 +12,7 @@ from tests.unit.gfs.pair import O_RDONLY, O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
+from corral.gfs.cache import values
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
@@ -20,7 +21,6 @@ from corral.gfs.journal.journal import Journal
 from corral.gfs.journal.known import KnownBlocks
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.undo import Undo
-from corral.gfs.locking import values
 from corral.gfs.locking.glock import SH, UN, Glock
 
 LARGE = b"a" * (2 * BLOCK + 100)

@@ -8,10 +8,10 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import O_APPEND, O_RDWR, Kernel, Pair
 
 from corral.api.gfs import FLAG_IMMUTABLE, O_DIRECT, ROOT, RWF_APPEND, RWF_NOAPPEND, Privileges
+from corral.gfs.cache.kernel.outdated import OutdatedBytes
+from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.kernel.lostpages import REMEMBERED, LostPages
-from corral.gfs.kernel.outdated import OutdatedBytes
-from corral.gfs.kernel.view import KernelView
+from corral.gfs.ops.kernel.lostpages import REMEMBERED, LostPages
 
 THREAD = 70
 

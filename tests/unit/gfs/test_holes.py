@@ -12,7 +12,7 @@ from tests.support.plants.beside import caught_by
 from corral.api.gfs import FALLOC_KEEP_SIZE as KEEP
 from corral.api.gfs import FALLOC_PUNCH_HOLE
 from corral.api.gfs import FALLOC_ZERO_RANGE as ZERO
-from corral.gfs.data import FileData
+from corral.gfs.cache.data import FileData
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK

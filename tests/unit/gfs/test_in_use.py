@@ -2,8 +2,8 @@
 
 from tests.support.gfs.mounted import Mounted
 
-from corral.gfs.commits import SIGN_INTERVAL
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.space.commits import SIGN_INTERVAL
 from corral.gfs.tools.inuse import WATCH, refuse_mounted
 from corral.gfs.volume import VolumeOptions
 

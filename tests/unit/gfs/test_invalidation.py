@@ -13,9 +13,9 @@ from tests.unit.gfs.pair import O_APPEND, O_RDONLY, O_RDWR, O_WRONLY, Pair, unti
 
 from corral.api.gfs import O_DIRECT, ROOT, Changes
 from corral.base.time import SECOND
-from corral.gfs.disk.inode import Inode
-from corral.gfs.kernel import caches
-from corral.gfs.kernel.caches import FOREVER_VALID, KernelCaches
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.kernel import caches
+from corral.gfs.cache.kernel.caches import FOREVER_VALID, KernelCaches
 from corral.gfs.locking.glock import EX, INODE, INVALIDATING, IOPEN, SH, UN
 
 

@@ -14,11 +14,11 @@ from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
-from corral.gfs.disk import system
+from corral.gfs.admin.jadd import Journals
+from corral.gfs.cache import system
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import SLOT_DIRECTORIES
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.ops.jadd import Journals
 from corral.gfs.tools.fsck import check as fsck
 
 

@@ -8,7 +8,7 @@ from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import RENAME_EXCHANGE, REPLY_HELD, ROOT, Caller, Changes
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs.kernel.keptnames import LASTING, LATE, LOOK, NAMES_MAX, PAUSE, PROGRESS, VALID
+from corral.gfs.cache.kernel.keptnames import LASTING, LATE, LOOK, NAMES_MAX, PAUSE, PROGRESS, VALID
 from corral.gfs.ops.names import MUCH_USED
 
 SILENT = Caller(0, 0, 77)  # a thread that sends no other request

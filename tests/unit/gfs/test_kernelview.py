@@ -7,7 +7,7 @@ import pytest
 from tests.unit.gfs.explorer import VIEW_FIELDS, Bound, State, Violation, explore
 
 import corral
-from corral.gfs.kernel.view import KernelView
+from corral.gfs.cache.kernel.view import KernelView
 
 CHANGES = (
     *(("write", at) for at in (0, 2, 3)),

@@ -8,8 +8,8 @@ from tests.support.gfs.mounted import ME, Mounted
 from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
-from corral.gfs import inodetable
-from corral.gfs.kernel import caches as kernelcaches
+from corral.gfs.cache import inodetable
+from corral.gfs.cache.kernel import caches as kernelcaches
 from corral.gfs.locking.glock import INODE
 
 MANY = 40

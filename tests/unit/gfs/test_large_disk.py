@@ -8,8 +8,8 @@ import pytest
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, SparseDisk, World
 
-from corral.gfs import allocation
 from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.space import allocation
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import claims, groups

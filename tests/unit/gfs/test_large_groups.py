@@ -11,12 +11,12 @@ from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import Changes
 from corral.base.time import MILLISECOND
-from corral.gfs import allocation
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk import superblock
 from corral.gfs.disk.grown import GrownArea
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.locking.glock import RGRP, Glock
+from corral.gfs.space import allocation
 from corral.gfs.tools import mkfs
 from corral.gfs.volume import Volume
 

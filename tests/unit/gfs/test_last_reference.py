@@ -10,8 +10,8 @@ from tests.support.gfs.world import World
 
 from corral.api.gfs import O_TRUNC, ROOT
 from corral.base.time import SECOND
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX
 
 

@@ -7,9 +7,9 @@ from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import SECOND
-from corral.gfs.kernel.caches import KernelCaches
-from corral.gfs.kernel.lingering import PAUSE_MIN
+from corral.gfs.cache.kernel.caches import KernelCaches
 from corral.gfs.locking.glock import INODE, IOPEN
+from corral.gfs.ops.kernel.lingering import PAUSE_MIN
 from corral.gfs.ops.references import FREEING_MAX, PAUSE_MAX
 
 

@@ -8,7 +8,7 @@ from tests.support.engines.gfs_nodes import ME, Cluster
 from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT
-from corral.gfs.disk.inode import Inode
+from corral.gfs.cache.inode import Inode
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.renames import RENAME_EXCHANGE
 

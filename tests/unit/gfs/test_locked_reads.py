@@ -8,7 +8,7 @@ from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair, until
 
 from corral.api.gfs import Changes, LockRange
 from corral.gfs.locking.glock import EX, SH
-from corral.gfs.locking.posix.ranges import F_UNLCK, F_WRLCK
+from corral.gfs.locking.ranges import F_UNLCK, F_WRLCK
 
 
 class Locking:

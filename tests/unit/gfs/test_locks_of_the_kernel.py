@@ -13,12 +13,12 @@ import pytest
 from tests.support.gfs.world import World
 
 from corral.api.gfs import LockRange
+from corral.gfs.cache.graces import Graces
+from corral.gfs.filelocks.locktable import RecordTable
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.locking.glock import PLOCK
 from corral.gfs.locking.glocks import Glocks
-from corral.gfs.locking.posix.locktable import RecordTable
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
-from corral.gfs.locking.posix.recordlocks import RecordLocks
-from corral.gfs.restart.graces import Graces
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 
 SIZE = 12  # bytes of the small world
 WAITS = 1  # in the place of an error

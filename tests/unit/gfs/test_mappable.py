@@ -6,9 +6,9 @@ from asyncio import Future
 import pytest
 from tests.support.gfs.mounted import Mounted
 
-from corral.fuse.applied import SetattrReplies
-from corral.fuse.ledger import Ledger
+from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.operations import FuseOperations
+from corral.fuse.restart.ledger import Ledger
 
 HEAD = (0, 0, 1, 0, 1000, 100, 1, 0, 0)
 

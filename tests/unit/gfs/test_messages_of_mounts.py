@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from corral.base.ids import MemberId
-from corral.gfs.locking.posix import wire
-from corral.gfs.restart.state import KeptRange
-from corral.gfs.scrub.parts import Outcome, Part
-from corral.participant import devicesights, directwriters, gracekeeper, parcels, scrubpeers
+from corral.gfs.admin.scrub.parts import Outcome, Part
+from corral.gfs.cache.restartstate import KeptRange
+from corral.gfs.filelocks import wire
+from corral.participant.filesystem import devicesizes, directwriters, gracekeeper, parcels, scrubpeers
 from corral.wire.codec import Codec
 
 PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
@@ -23,7 +23,7 @@ TYPES |= {list[bytes] | None: "array of bytes or nil"}
 TYPES |= {list[Part]: "array of Part", Part | None: "Part or nil", list[Outcome | None]: "array of Outcome or nil"}
 TYPES |= {dict[int, str]: "map of int to str", bytes: "bytes"}
 
-MODULES = (wire, devicesights, directwriters, gracekeeper, parcels, scrubpeers)
+MODULES = (wire, devicesizes, directwriters, gracekeeper, parcels, scrubpeers)
 CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
@@ -31,8 +31,8 @@ WAIT_BYTES = "9b93010203 0405060708 090a010b 9193010203"
 VERSION_1 = [
     (wire.FindHolders(1, WAIT), "9301 01" + WAIT_BYTES),
     (wire.Holders(1, [wire.RecordHolder(6, 7, 12, [WAIT])]), "9302 01919406070c91" + WAIT_BYTES),
-    (devicesights.LookAtDevice(1, 2), "9303 0102"),
-    (devicesights.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
+    (devicesizes.LookAtDevice(1, 2), "9303 0102"),
+    (devicesizes.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
     (directwriters.DirectWrites([1, 2], [3]), "9305 920102 9103"),
     (directwriters.Glimpse(1, 2, 3), "9406 010203"),
     (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1, [b"a"]), "9c07 0102030405 0607 0809ff 91c40161"),

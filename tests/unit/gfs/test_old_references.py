@@ -9,12 +9,12 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import O_RDWR, ROOT
-from corral.gfs.creation import Creation
+from corral.gfs.admin.resuming import Resuming
+from corral.gfs.cache.restartstate import KernelState, KnownFile
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, INODE
-from corral.gfs.restart.resuming import Resuming
-from corral.gfs.restart.state import KernelState, KnownFile
+from corral.gfs.space.creation import Creation
 from corral.gfs.volume import Volume
 
 

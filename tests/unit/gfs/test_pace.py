@@ -7,9 +7,9 @@ from tests.support.gfs.mounted import O_RDWR, Mounted
 from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT
-from corral.gfs import pace
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.journal import journal
+from corral.gfs.locking import yielding
 from corral.gfs.ops import freeing
 from corral.gfs.ops.content import SEEK_DATA, SEEK_HOLE
 
@@ -102,7 +102,7 @@ OPERATIONS = {
 
 @pytest.fixture
 def image(monkeypatch):
-    monkeypatch.setattr(pace, "STEPS", 8)
+    monkeypatch.setattr(yielding, "STEPS", 8)
     monkeypatch.setattr(freeing, "STEP_EXTENTS", 8)
     monkeypatch.setattr(journal, "RELEASES_MAX", 32)
     return Image()
@@ -117,4 +117,4 @@ def test_the_work_between_two_turns_does_not_grow_with_the_extents(image, name):
 def test_a_walk_never_pauses(monkeypatch):
     async def step(_pace, _count=1): ...
 
-    monkeypatch.setattr(pace.Pace, "step", step)
+    monkeypatch.setattr(yielding.Pace, "step", step)

@@ -9,11 +9,11 @@ from tests.unit.gfs.small_files import O_WRONLY, make_files, two_nodes
 
 from corral.api.gfs import ROOT
 from corral.base.time import SECOND
-from corral.gfs.commits import PUBLISH_INTERVAL
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.glock import EX, RGRP
 from corral.gfs.ops import reserve
-from corral.gfs.placement import GroupOrder
+from corral.gfs.space.commits import PUBLISH_INTERVAL
+from corral.gfs.space.placement import GroupOrder
 
 
 def groups_of(filesystem: GfsFilesystem, numbers: list[int]) -> set[int]:

@@ -7,7 +7,7 @@ from tests.support.engines.gfs_nodes import ME
 from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import ROOT
-from corral.gfs import inodetable
+from corral.gfs.cache import inodetable
 from corral.gfs.disk.format import BLOCK
 
 

@@ -14,11 +14,11 @@ from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, RENAME_EXCHANGE, ROOT, Caller, Changes
 from corral.api.quotas import Kind
+from corral.gfs.cache.quota import ENTRIES_MAX, RECORDS_AT, RECORDS_MAX, USER, bucket_of, key_of
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.quota import ENTRIES_MAX, RECORDS_AT, RECORDS_MAX, USER, bucket_of, key_of
 from corral.gfs.locking.glock import EX
-from corral.gfs.quota.tickets import Ticket
+from corral.gfs.space.quota.tickets import Ticket
 from corral.gfs.volume import VolumeOptions
 
 

@@ -10,8 +10,8 @@ from random import Random
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs.locking.posix.deadlocks import RecordDeadlocked, RecordDeadlocks
-from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
+from corral.gfs.filelocks.deadlocks import RecordDeadlocked, RecordDeadlocks
+from corral.gfs.filelocks.wire import FindHolders, Holders, RecordHolder, RecordWait
 
 MEMBERS = [MemberId(node, 1, 1) for node in (1, 2, 3)]
 OWNERS = [(member, number) for member in MEMBERS for number in (1, 2)]

@@ -14,7 +14,7 @@ from tests.support.gfs.world import World
 
 from corral.api.gfs import FileHolder, FileWait, LockRange
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 
 A, B, C = 1001, 1002, 1003
 

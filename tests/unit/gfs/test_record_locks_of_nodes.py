@@ -12,9 +12,9 @@ from tests.support.gfs.world import World
 
 from corral.api.gfs import ROOT, LockRange
 from corral.gfs.disk.format import LOCKS_MAX
+from corral.gfs.filelocks.recordlocks import RecordTable
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.posix.ranges import F_RDLCK, OFFSET_MAX
-from corral.gfs.locking.posix.recordlocks import RecordTable
+from corral.gfs.locking.ranges import F_RDLCK, OFFSET_MAX
 
 O_RDWR = 2
 

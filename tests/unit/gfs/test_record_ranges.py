@@ -16,14 +16,14 @@ from tests.support.gfs.world import Future, World
 from tests.support.plants.beside import caught_by
 
 from corral.api.gfs import FileHolder, LockRange
+from corral.gfs.filelocks import mirror, recordlocks
+from corral.gfs.filelocks.asking import Asking
+from corral.gfs.filelocks.locktable import RecordTable
+from corral.gfs.filelocks.marks import FEW
+from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.locking.features import Features
 from corral.gfs.locking.glock import PLOCK
-from corral.gfs.locking.posix import mirror, recordlocks
-from corral.gfs.locking.posix.asking import Asking
-from corral.gfs.locking.posix.locktable import RecordTable
-from corral.gfs.locking.posix.marks import FEW
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, OFFSET_MAX
-from corral.gfs.locking.posix.recordlocks import RecordLocks
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK, OFFSET_MAX
 
 FILE = 1001
 PERIOD = 100_000  # steps

@@ -5,8 +5,8 @@ from tests.support.plants.beside import caught_by
 
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
-from corral.gfs.locking.posix import deadlocks
-from corral.gfs.locking.posix.deadlocks import (
+from corral.gfs.filelocks import deadlocks
+from corral.gfs.filelocks.deadlocks import (
     AGAIN,
     SEARCH_NS,
     VISITED_MAX,
@@ -15,7 +15,7 @@ from corral.gfs.locking.posix.deadlocks import (
     RecordDeadlocks,
     RecordsExplained,
 )
-from corral.gfs.locking.posix.wire import FindHolders, Holders, RecordHolder, RecordWait
+from corral.gfs.filelocks.wire import FindHolders, Holders, RecordHolder, RecordWait
 
 ONE, TWO = MemberId(1, 1, 1), MemberId(2, 1, 1)
 OWNER = 70

@@ -8,8 +8,8 @@ import pytest
 from corral.api.gfs import LockRange
 from corral.base.ids import MemberId
 from corral.gfs.disk import format as fmt
-from corral.gfs.locking.posix.locktable import RecordTable, decode
-from corral.gfs.locking.posix.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges, Span
+from corral.gfs.filelocks.locktable import RecordTable, decode
+from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK, Ranges, Span
 
 ME = MemberId(1, 1750000000, 3)
 OTHER = MemberId(2, 1750000001, 4)

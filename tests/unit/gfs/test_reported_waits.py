@@ -5,7 +5,7 @@ from tests.unit.gfs.pair import ME, O_RDWR, Pair
 from corral.api.gfs import ROOT, WaitingRequest
 from corral.base.time import SECOND
 from corral.gfs.locking.glock import INODE, lock_name
-from corral.participant.mountanswers import MountAnswers
+from corral.participant.filesystem.answers import MountAnswers
 
 
 def test_a_lookup_waits_for_a_glock_whose_holder_waits_for_its_disk():

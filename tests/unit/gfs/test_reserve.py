@@ -8,7 +8,7 @@ from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair
 from corral.api.gfs import FALLOC_KEEP_SIZE, ROOT
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops.reserve import SPARE, reserve
-from corral.gfs.totals import Totals
+from corral.gfs.space.totals import Totals
 
 
 @pytest.mark.interpreted

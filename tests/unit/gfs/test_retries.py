@@ -4,7 +4,7 @@ import pytest
 from tests.unit.gfs.pair import O_RDWR, Pair
 
 from corral.api.gfs import O_EXCL, ROOT, Caller
-from corral.gfs.kernel.retries import RETRY_MAX
+from corral.gfs.ops.kernel.retries import RETRY_MAX
 
 ME, OTHER = Caller(0, 0, 1), Caller(0, 0, 2)
 

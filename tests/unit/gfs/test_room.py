@@ -10,10 +10,10 @@ from tests.unit.gfs.pair import ME, O_RDWR, Pair, until
 
 from corral.api.gfs import O_DIRECT, ROOT
 from corral.base.time import MILLISECOND, SECOND
-from corral.gfs import room
-from corral.gfs.data import Pass
+from corral.gfs.cache import dirtylimit
+from corral.gfs.cache.data import Pass
+from corral.gfs.cache.dirtylimit import Room
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.room import Room
 
 FILE_BLOCKS = 512
 
@@ -83,7 +83,7 @@ class Busy:
 
 @pytest.fixture
 def busy(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(room, "LOAD_MAX", 200)
+    monkeypatch.setattr(dirtylimit, "LOAD_MAX", 200)
     made = Busy()
     yield made
     made.world.abandon()
@@ -149,14 +149,14 @@ def test_all_writes_end_and_leave_no_load(busy: Busy) -> None:
 
 def test_the_limit_follows_the_speed_of_the_device() -> None:
     limited = Room(World(), lambda: None)
-    limited.passed(room.LOAD_MAX, 10 * room.PASS_NS)
-    assert limited.limit == room.LOAD_MAX // 10
-    limited.passed(10, room.PASS_NS // 2)
-    assert limited.limit == room.LOAD_MAX // 10, "a small pass shows nothing"
+    limited.passed(dirtylimit.LOAD_MAX, 10 * dirtylimit.PASS_NS)
+    assert limited.limit == dirtylimit.LOAD_MAX // 10
+    limited.passed(10, dirtylimit.PASS_NS // 2)
+    assert limited.limit == dirtylimit.LOAD_MAX // 10, "a small pass shows nothing"
     limited.passed(10, 60 * SECOND)
-    assert limited.limit == room.LOAD_MIN
-    limited.passed(room.LOAD_MIN, MILLISECOND)
-    assert limited.limit == room.LOAD_MAX
+    assert limited.limit == dirtylimit.LOAD_MIN
+    limited.passed(dirtylimit.LOAD_MIN, MILLISECOND)
+    assert limited.limit == dirtylimit.LOAD_MAX
 
 
 def test_a_block_that_was_added_twice_is_written_once_with_its_newest_content() -> None:

@@ -15,12 +15,12 @@ from tests.unit.gfs.pair import ME, O_RDWR, Pair
 from corral.api.gfs import ROOT
 from corral.api.scrubs import LastScrub, Progress, ScrubOptions
 from corral.base.time import SECOND
+from corral.gfs.admin.scrub import holder, run, survey
+from corral.gfs.admin.scrub.holder import Holder
+from corral.gfs.admin.scrub.parts import Part
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, TRY
-from corral.gfs.scrub import holder, run, survey
-from corral.gfs.scrub.holder import Holder
-from corral.gfs.scrub.parts import Part
 
 ODD = "a\nb\x1b[2J"
 WALKED = (

@@ -8,10 +8,10 @@ from tests.unit.gfs.pair import Pair
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs import filesystem
-from corral.gfs.commits import PeriodicCommits
+from corral.gfs.cache.grants import Grants
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.grants import Grants
 from corral.gfs.ops.files import FileOperations
+from corral.gfs.space.commits import PeriodicCommits
 from corral.gfs.volume import Volume, VolumeOptions
 
 CONTENT = b"x" * 300_000

@@ -11,7 +11,7 @@ from tests.unit.gfs.pair import until
 from corral.api.gfs import ROOT, Changes
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import Write
-from corral.gfs import data as cache
+from corral.gfs.cache import data as cache
 from corral.gfs.locking.glock import EX
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs

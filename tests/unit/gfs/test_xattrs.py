@@ -12,9 +12,9 @@ from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
 
 from corral.api.gfs import O_DIRECT, RENAME_WHITEOUT, ROOT, XATTR_CREATE, XATTR_REPLACE, Caller, Changes
-from corral.gfs.changes import CLOSED, OPEN
+from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.disk import format as fmt
-from corral.gfs.kernel.view import KernelView
+from corral.gfs.locking.changes import CLOSED, OPEN
 from corral.gfs.locking.glock import EX, SH
 
 CAPABILITY = b"security.capability"

@@ -9,12 +9,12 @@ from urllib.parse import quote
 import pytest
 from click.testing import CliRunner
 
-from corral.api.redaction import Redactor, secrets_in
 from corral.base.errors import ClusterError
 from corral.cli.main import main
+from corral.config.redaction import Redactor, secrets_in
+from corral.config.schema import parse
 from corral.corrald import records
-from corral.node.config import parse
-from corral.node.report import ReportAnswers
+from corral.node.answers.report import ReportAnswers
 from tests.support.reports import unpacked
 
 SECRETS = ("hunter-one", "hunter-two", "hunter-three", "hunter-four", "hunter-five")

@@ -18,7 +18,7 @@ from corral.cman.quorum import first_record
 from corral.ipc.votes import VotingRules
 from corral.monitor.whatif.forecast import forecasts
 from corral.monitor.whatif.story import parse_story
-from corral.node.votes import may_fail
+from corral.node.answers.votes import may_fail
 
 NAMES = [(1, "alpha"), (2, "web-1"), (3, "web-2"), (4, "")]
 PAGE = Path(__file__).parents[3] / "docs/guide/votes.md"

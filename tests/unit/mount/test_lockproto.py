@@ -7,7 +7,7 @@ import pytest
 from corral.api.lockproto import Gives, gives_of
 from corral.base.errors import ClusterError
 from corral.gfs.locking.features import BLOCKS, RANGES, SUPPORTED
-from corral.gfs.locking.needs import features_with, no_record_locks
+from corral.gfs.needs import features_with, no_record_locks
 from corral.mount.options import parse
 from corral.mount.standalone import is_standalone
 

@@ -10,7 +10,7 @@ import pytest
 from corral.corrald import restarting
 from corral.mount import callers, control
 from corral.real import run as running
-from corral.real import scopes
+from corral.real.proc import scopes
 from corral.real.world import RealWorld
 from tests.support.plants.beside import caught_by
 

@@ -9,15 +9,17 @@ import msgspec
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.fuse import ledger
-from corral.gfs.restart import state
+from corral.fuse.restart import ledger
+from corral.gfs.cache import restartstate
 from corral.mount import succession
 from corral.mount.options import parse
 
 PAGE = Path(__file__).parents[3] / "docs/format/restart.md"
-LOCK = state.HeldLock(state.KeptRange(5, True, 1, 0, 6), 7, 8, 9)
-KNOWN, OPEN = state.KnownFile(10, 11, 12, 13, 14, 1, b"a"), state.OpenFile(8, 10, 2, False, True)
-STATE = state.RestartState(1, 2, state.OpenJournal(3, 4), [LOCK], state.KernelState([KNOWN], [OPEN], [15], 16))
+LOCK = restartstate.HeldLock(restartstate.KeptRange(5, True, 1, 0, 6), 7, 8, 9)
+KNOWN, OPEN = restartstate.KnownFile(10, 11, 12, 13, 14, 1, b"a"), restartstate.OpenFile(8, 10, 2, False, True)
+STATE = restartstate.RestartState(
+    1, 2, restartstate.OpenJournal(3, 4), [LOCK], restartstate.KernelState([KNOWN], [OPEN], [15], 16)
+)
 BODY = "95 01 02 920304 91 94 9505c3010006 070809 94 91 970a0b0c0d0e01c40161 91 95080a02c2c3 910f 10"
 
 
@@ -32,8 +34,14 @@ def test_the_page_has_every_field_in_its_order():
     described = {}
     for kind, field in re.findall(r"^\| ([A-Z]\w+) \| (\w+) \|", PAGE.read_text(), re.MULTILINE):
         described.setdefault(kind, []).append(field)
-    kinds = (succession.Orders, succession.MountPoint, state.RestartState, state.OpenJournal, state.HeldLock)
-    kinds += (state.KernelState, state.KnownFile, state.OpenFile)
+    kinds = (
+        succession.Orders,
+        succession.MountPoint,
+        restartstate.RestartState,
+        restartstate.OpenJournal,
+        restartstate.HeldLock,
+    )
+    kinds += (restartstate.KernelState, restartstate.KnownFile, restartstate.OpenFile)
     assert described == {kind.__name__: list(kind.__struct_fields__) for kind in kinds}
 
 
@@ -50,7 +58,7 @@ def test_the_bytes_of_version_1(written):
 
 def test_a_state_with_further_fields_is_read():
     newer = [*msgspec.msgpack.decode(bytes.fromhex(BODY)), "more"]
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(newer), type=state.RestartState) == STATE
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(newer), type=restartstate.RestartState) == STATE
 
 
 def test_every_changed_or_missing_byte_is_noticed(written):

@@ -4,8 +4,8 @@ from uuid import UUID
 
 from corral.api.fence import Device, FenceConfig, Method, NodeFencing
 from corral.base.time import SECOND
-from corral.node.config import ClusterConfig, NodeConfig
-from corral.node.configtext import checked, stamped
+from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.text import checked, stamped
 
 
 def config_of(version, detect=2, nodes=(1, 2)):

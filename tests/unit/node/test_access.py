@@ -8,8 +8,8 @@ import pytest
 from corral.base.world import Credentials
 from corral.ipc import control, events, groups, ports
 from corral.node import access
+from corral.node.answers.relay import NOT_PASSED
 from corral.node.control import CHANGING
-from corral.node.relay import NOT_PASSED
 from tests.support.plants.beside import caught_by
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guide" / "security.md"

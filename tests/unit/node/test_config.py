@@ -12,10 +12,10 @@ import tomlkit
 
 from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing, process_fencing
 from corral.base.errors import ConfigurationError
-from corral.base.settings import reference, settings_of
 from corral.base.time import SECOND
-from corral.node.config import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
-from corral.node.configtext import dumps, write
+from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
+from corral.config.settings import reference, settings_of
+from corral.config.text import dumps, write
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guide"
 UUID = "11111111-2222-3333-4444-555555555555"

@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corral.base.tomlwrite import text_of
-from corral.node import config, configtext
-from corral.node.configtext import dumps, tables_in_file
+from corral.config import schema
+from corral.config import text as configtext
+from corral.config.text import dumps, tables_in_file
+from corral.config.tomlwrite import text_of
 
 TEXT = """
 node = [{id = 1, address = "192.0.2.1:7400", links = ["198.51.100.1"]}, {id = 2, address = "192.0.2.2:7400", votes = 0}]
@@ -42,13 +43,13 @@ def test_every_character_is_read_back():
 
 
 def test_the_tables_are_those_of_the_text_and_share_nothing_with_the_configuration():
-    found = config.parse(TEXT, "cluster.toml")
+    found = schema.parse(TEXT, "cluster.toml")
     tables = tables_in_file(found)
     assert tables == tomllib.loads(dumps(found))
     tables["cluster"]["link_priorities"].clear()
     tables["node"][0]["links"].clear()
     tables["fence"]["devices"][0]["parameters"].clear()
-    assert found == config.parse(TEXT, "cluster.toml") == config.parse(dumps(found), "cluster.toml")
+    assert found == schema.parse(TEXT, "cluster.toml") == schema.parse(dumps(found), "cluster.toml")
 
 
 def test_a_change_needs_no_tomlkit_for_a_file_that_corral_has_written():
@@ -67,6 +68,6 @@ assert "tomlkit" not in sys.modules
 
 
 def test_the_released_functions_keep_their_module():
-    assert (config.checked, config.dumps, config.write) == (configtext.checked, configtext.dumps, configtext.write)
+    assert (schema.checked, schema.dumps, schema.write) == (configtext.checked, configtext.dumps, configtext.write)
     with pytest.raises(AttributeError, match="dump"):
-        _ = config.dump
+        _ = schema.dump

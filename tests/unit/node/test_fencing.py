@@ -1,7 +1,7 @@
 """For how long a node has known a victim as a member, which bounds how old a fencing by Pacemaker may be."""
 
 from corral.base.ids import NodeIncarnation
-from corral.node.fencing import KnownMembers
+from corral.node.fencing.service import KnownMembers
 
 
 def test_each_incarnation_is_known_since_its_own_first_view() -> None:

@@ -7,13 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corral.base import limits, toml
+from corral.base import limits
 from corral.base.errors import ConfigurationError
-from corral.base.tomlscan import statements
+from corral.config import toml
+from corral.config.schema import NODES_MAX, load, parse
+from corral.config.tomlscan import statements
 from corral.deploy.ssh import probe
 from corral.dlm.replay import Malformed, runs
-from corral.node.config import NODES_MAX, load, parse
-from corral.real.certificate import load_certificate
+from corral.real.pki.certificate import load_certificate
 
 UUID = "11111111-2222-3333-4444-555555555555"
 HEAD = f'cluster = {{name = "home", uuid = "{UUID}"}}\nnode = [{{id = 1, address = "h:1"}}]\n'

@@ -7,7 +7,7 @@ import pytest
 from corral.api.cman import Presence
 from corral.base.time import SECOND
 from corral.cman.timing import Timing
-from corral.node.links import HeartbeatLinks, ProvidedLinks
+from corral.node.membership.links import HeartbeatLinks, ProvidedLinks
 
 
 def why_down(disconnected: str, reported: frozenset[int] | None, overdue_ns: int = 0) -> str:

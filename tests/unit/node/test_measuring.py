@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.ipc.control import FROM_CORRALD, Inquire, Inquired
-from corral.node.inquiries import Inquiries
-from corral.node.measuring import ANSWER_NS, Measuring, RecoveryTimes
+from corral.node.answers.metrics import ANSWER_NS, Measuring, RecoveryTimes
+from corral.node.supervision.inquiries import Inquiries
 from corral.participant.participant import FIGURES, Participant
 from tests.unit.participant.standins import GROUP, Endpoint, Service, ToCorrald
 from tests.unit.sim.rig import simulate

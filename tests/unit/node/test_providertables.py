@@ -4,17 +4,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from corral.api.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.base.errors import ConfigurationError, ProviderError
-from corral.base.toml import parse as parse_toml
-from corral.deploy import edits
-from corral.node.changes import fixed_setting
-from corral.node.config import parse
-from corral.node.configtext import dumps, is_edited, stamped
-from corral.node.report import redactor_of, without_secrets
-from corral.node.revisions.secrets import masked, unmasked
-from corral.node.revisions.tables import table_of
-from corral.node.stored import pack, record_of, unpack
+from corral.config import edits
+from corral.config.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
+from corral.config.schema import parse
+from corral.config.secrets import masked, unmasked
+from corral.config.tables import table_of
+from corral.config.text import dumps, is_edited, stamped
+from corral.config.toml import parse as parse_toml
+from corral.node.answers.report import redactor_of, without_secrets
+from corral.node.membership.changes import fixed_setting
+from corral.node.membership.record import pack, record_of, unpack
 from tests.support.packages import install
 
 PLAIN = """\

@@ -5,19 +5,19 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
-from corral.api.fence_config import reservation_fencing
 from corral.base.errors import ConfigurationError
+from corral.config import edits, history
+from corral.config.fence import reservation_fencing
+from corral.config.rewrite import rewritten
+from corral.config.schema import parse
+from corral.config.secrets import masked, secrets_of
+from corral.config.tables import table_of
+from corral.config.text import dumps, is_edited, stamped
 from corral.config.versions import Revision
-from corral.deploy import edits
 from corral.ipc import changes
 from corral.ipc.condition import FileState
-from corral.node.config import parse
-from corral.node.configtext import dumps, is_edited, stamped
-from corral.node.revisions import file, history
-from corral.node.revisions.file import Known, plan_for
-from corral.node.revisions.rewrite import rewritten
-from corral.node.revisions.secrets import masked, secrets_of
-from corral.node.revisions.tables import table_of
+from corral.node.membership import configfile
+from corral.node.membership.configfile import Known, plan_for
 from tests.support.configurations import CONFIG, TEXT
 from tests.support.plants.beside import caught_by
 
@@ -114,7 +114,7 @@ def test_an_edit_is_reported_and_never_replaced():
 
 @caught_by("CONFIG-4", test_an_edit_is_reported_and_never_replaced)
 def test_plant_edits_are_overwritten(monkeypatch):
-    monkeypatch.setattr(file, "_has_edit", lambda known, found: not known.config.version)
+    monkeypatch.setattr(configfile, "_has_edit", lambda known, found: not known.config.version)
 
 
 def test_an_edit_that_was_applied_gets_its_version():

@@ -7,10 +7,10 @@ from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeIncarnation, ViewId
 from corral.base.time import SECOND
 from corral.base.view import View
-from corral.node.config import CommTable, NodeConfig
-from corral.node.configtext import stamped
-from corral.node.roster import Roster
-from corral.node.stored import pack, record_of
+from corral.config.schema import CommTable, NodeConfig
+from corral.config.text import stamped
+from corral.node.membership.record import pack, record_of
+from corral.node.membership.roster import Roster
 from tests.unit.node.configs import config_of
 
 VIEW = View(ViewId(9, 1), (NodeIncarnation(1, 1),), True)

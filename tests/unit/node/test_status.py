@@ -10,12 +10,12 @@ from corral.base.errors import ClusterError
 from corral.base.time import FOREVER
 from corral.cman.events import LeaseExtended, LeaseLapsed
 from corral.cman.quorum import first_record
+from corral.config.names import NodeNames
+from corral.config.schema import CmanTable, NodeConfig
 from corral.ipc.log import NodeExpelled
-from corral.node.config import CmanTable, NodeConfig
+from corral.node.answers.status import Answers
 from corral.node.eventlog import EventLog
-from corral.node.names import NodeNames
 from corral.node.node import Node
-from corral.node.status import Answers
 
 WATCH = SimpleNamespace(checked=True, problems=[], table_of=lambda node: "same")
 

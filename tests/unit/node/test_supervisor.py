@@ -15,8 +15,8 @@ from corral.cman.recovery_events import LocalLeft, StartGroup
 from corral.cman.timing import Timing
 from corral.ipc.control import PARTICIPANT, Attach, Deregister, Register
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
-from corral.node.local import Local
-from corral.node.supervisor import Supervisor
+from corral.node.supervision.participants import Local
+from corral.node.supervision.supervisor import Supervisor
 from corral.sim.simulation import Simulation
 from tests.unit.sim.rig import simulate
 

@@ -8,7 +8,7 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.fence.key import cluster_tag
 from corral.ipc.answers import DiskOfNode
-from corral.node.keys.answer import describe_unit
+from corral.node.fencing.keys.answer import describe_unit
 from tests.support.real.arrays import Host, Lun
 
 UUID = "12345678" * 4

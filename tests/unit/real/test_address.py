@@ -1,6 +1,6 @@
 import pytest
 
-from corral.real.address import names_only_itself, parse, unparse
+from corral.real.net.address import names_only_itself, parse, unparse
 
 
 @pytest.mark.parametrize(

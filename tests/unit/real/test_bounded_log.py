@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from corral.base.time import SECOND
-from corral.real.bounded_log import LINES_MAX, SOURCES_MAX, BoundedLog
+from corral.real.net.bounded_log import LINES_MAX, SOURCES_MAX, BoundedLog
 
 
 @pytest.fixture

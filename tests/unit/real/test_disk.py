@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from corral.base.world import Write
-from corral.real import aio
-from corral.real import disk as disks
-from corral.real.disk import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
+from corral.real.disk import aio
+from corral.real.disk import device as disks
+from corral.real.disk.device import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
 from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Bench, eventually, on_loop
 

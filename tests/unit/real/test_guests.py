@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from corral.real import guests, local
-from corral.real.stream import GREETING
+from corral.real.net import guests, local
+from corral.real.net.stream import GREETING
 from corral.real.world import RealWorld
 
 

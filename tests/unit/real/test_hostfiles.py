@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from corral.real.hostfiles import RealHostFiles, mounted_disk
+from corral.real.disk.hostfiles import RealHostFiles, mounted_disk
 
 # By directory: the minor number, the uuid of a mapped device, and the devices below it.
 DEVICES = {

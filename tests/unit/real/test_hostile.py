@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from corral.base.world import StoreDamaged
-from corral.real import address
-from corral.real.identity import names_of, parse_node_uri
-from corral.real.participants import parse_lines
+from corral.real.net import address
+from corral.real.pki.identity import names_of, parse_node_uri
+from corral.real.proc.participants import parse_lines
 from corral.real.store import FRAME, HEADER_SIZE, MAGIC, pack_frame, parse
 
 HEADER = MAGIC + bytes(HEADER_SIZE - len(MAGIC))

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from corral.real import interfaces
-from corral.real.interfaces import Interface, has_lost_network
+from corral.real.net import interfaces
+from corral.real.net.interfaces import Interface, has_lost_network
 
 LOWERS = {"br0": ("bond0", "tap0"), "bond0": ("eth0", "eth1"), "eth0": (), "eth1": (), "eth2": (), "tap0": ()}
 ADDRESSES = {"br0": ip_address("192.0.2.1"), "eth2": ip_address("2001:db8::1")}

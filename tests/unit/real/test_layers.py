@@ -2,8 +2,8 @@
 
 import pytest
 
-from corral.real import layers
-from corral.real.blockdevices import device_at
+from corral.real.disk import layers
+from corral.real.disk.blockdevices import device_at
 from tests.support.plants.beside import caught_by
 from tests.support.real.arrays import Host, Lun
 

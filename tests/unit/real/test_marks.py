@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from corral.real import claim, marks
-from corral.real.process import start_time
+from corral.real.disk import claim, marks
+from corral.real.proc.process import start_time
 
 
 @pytest.mark.parametrize("take", [claim.share, claim.own])

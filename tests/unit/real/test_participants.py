@@ -4,7 +4,7 @@ import fcntl
 from pathlib import Path
 
 from corral.base.world import ProcessId
-from corral.real.participants import surviving_participants
+from corral.real.proc.participants import surviving_participants
 
 
 def test_a_participant_after_many_others_is_listed(tmp_path: Path) -> None:

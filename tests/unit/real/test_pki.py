@@ -12,9 +12,9 @@ import pytest
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NODE_MAX
 from corral.deploy.authority import create_authority, create_node
-from corral.real import pki
-from corral.real.certificate import load_certificate
-from corral.real.identity import names_of, node_uri, parse_node_uri
+from corral.real.pki import files as pki
+from corral.real.pki.certificate import load_certificate
+from corral.real.pki.identity import names_of, node_uri, parse_node_uri
 from tests.support.real.worlds import authority
 
 
@@ -107,7 +107,7 @@ def test_an_error_names_the_mistake_and_the_next_step(home: Path, what: str, sen
 def test_a_certificate_that_is_in_order_is_loaded_without_the_large_library(home: Path) -> None:
     code = f"""
 import sys
-from corral.real.certificate import load_certificate
+from corral.real.pki.certificate import load_certificate
 assert load_certificate({str(home)!r}, 1).node == 1
 assert "cryptography" not in sys.modules
 """

@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 
-from corral.real.procstates import states_of
+from corral.real.proc.procstates import states_of
 from tests.support.real.stories import until
 
 # After its thread has ended, it waits in vfork() while its child opens a pipe that has no writer.

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from corral.base.reservations import Conflict, KeyList, Reservation, Unsupported, split_keys
-from corral.real.reservations import device, inventory, trial
-from corral.real.reservations.units import WAITING_MAX
-from corral.real.reservations.users import used_devices
+from corral.real.disk.reservations import device, inventory, trial
+from corral.real.disk.reservations.units import WAITING_MAX
+from corral.real.disk.reservations.users import used_devices
 from tests.support.plants.beside import caught_by
 from tests.support.real import arrays
 from tests.support.real.arrays import Host, Lun, processes  # noqa: F401

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from corral.real.stream import GREETING, MESSAGE_LIMIT, MessageStream
+from corral.real.net.stream import GREETING, MESSAGE_LIMIT, MessageStream
 from corral.real.turn import Turn
 
 

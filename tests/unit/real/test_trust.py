@@ -8,15 +8,15 @@ import pytest
 import uvloop
 
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.config.schema import CertificatesTable
 from corral.corrald import certificates as keeper
 from corral.deploy import authority
-from corral.node.config import CertificatesTable
-from corral.real import network
 from corral.real.atomic import write_file
-from corral.real.certificate import load_certificate
-from corral.real.identity import Contexts
-from corral.real.keyrequest import key_bytes, new_key
-from corral.real.trust import CertificateFiles, Trust
+from corral.real.net import network
+from corral.real.pki.certificate import load_certificate
+from corral.real.pki.identity import Contexts
+from corral.real.pki.keyrequest import key_bytes, new_key
+from corral.real.pki.trust import CertificateFiles, Trust
 from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Acceptor, Bench, Recorder
 

@@ -6,7 +6,7 @@ import pytest
 
 from corral.base.time import SECOND
 from corral.base.world import Completed, World
-from corral.node.agents.metadata import parse_metadata
+from corral.node.fencing.agents.metadata import parse_metadata
 from corral.sim.disk import BLOCK
 from corral.sim.power import METADATA, PATH, STATUS_OFF, PowerSwitch
 from corral.sim.simulation import Simulation

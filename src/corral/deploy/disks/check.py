@@ -13,6 +13,7 @@ from corral.base.errors import ClusterError
 from corral.base.reservations import Reservation, Unsupported, split_keys
 from corral.base.text import shell_word
 from corral.base.time import to_seconds
+from corral.config.schema import DISK_TIMEOUT_NS
 from corral.deploy.disks import pairing
 from corral.deploy.disks.cluster import ClusterView, view_of
 from corral.deploy.disks.findings import Finding, Level, judge, worst
@@ -23,10 +24,9 @@ from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamage
 from corral.gfs.disk.format import check as check_block
 from corral.gfs.tools.label import has_label, has_partitions
 from corral.ipc.answers import DiskOfNode
-from corral.node.config import DISK_TIMEOUT_NS
-from corral.real.blockdevices import SYSFS, device_at, device_number
-from corral.real.layers import PLAIN_LAYERS, host_state
-from corral.real.reservations import RealUnit, RealUnits, trial
+from corral.real.disk.blockdevices import SYSFS, device_at, device_number
+from corral.real.disk.layers import PLAIN_LAYERS, host_state
+from corral.real.disk.reservations import RealUnit, RealUnits, trial
 from corral.real.workers import Workers
 
 TRIAL_LIMIT_S: Final = 120.0

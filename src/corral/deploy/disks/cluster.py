@@ -5,10 +5,10 @@ from typing import Final, NamedTuple
 
 from corral.asking import Corrald, is_served, silence
 from corral.base.ids import NodeId
+from corral.config.names import NodeNames
 from corral.ipc import answers
 from corral.ipc.answers import DiskOfNode
 from corral.monitor.snapshot import NotKnown, ask_nodes, names_in
-from corral.node.names import NodeNames
 
 LIMIT_S: Final = 5.0  # Each node must answer within this time.
 

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from corral.real.blockdevices import attribute, disks_below, multipath_uuid
+from corral.real.disk.blockdevices import attribute, disks_below, multipath_uuid
 
 MULTIPATHD_LIMIT_S: Final = 10
 SECTOR: Final = 512  # sysfs gives sizes and offsets in this unit.

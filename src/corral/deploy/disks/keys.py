@@ -16,9 +16,9 @@ from corral.deploy.disks.cluster import ClusterView, view_of
 from corral.deploy.disks.users import written_volumes
 from corral.fence.key import Key
 from corral.ipc.answers import DiskOfNode
-from corral.real.blockdevices import device_number
-from corral.real.reservations import RealUnit, RealUnits, trial
-from corral.real.reservations.users import used_devices
+from corral.real.disk.blockdevices import device_number
+from corral.real.disk.reservations import RealUnit, RealUnits, trial
+from corral.real.disk.reservations.users import used_devices
 
 T = TypeVar("T")
 PATH_LIMIT_S: Final = 10.0

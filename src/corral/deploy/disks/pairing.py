@@ -1,4 +1,4 @@
-"""Runs the trial of `real/reservations/trial.py` between two hosts that share nothing but the unit.
+"""Runs the trial of `real/disk/reservations/trial.py` between two hosts that share nothing but the unit.
 
 Each host registers a key with a random number, and waits for that of the other. The host with the lower key reserves
 and fences. The other host tries its writes, and reports each result by the stage in the lowest bits of its key.
@@ -11,7 +11,7 @@ from enum import IntEnum
 from typing import Final
 
 from corral.base.reservations import Conflict, KeyList, Unsupported
-from corral.real.reservations import RealUnit, trial
+from corral.real.disk.reservations import RealUnit, trial
 
 POLL_S: Final = 0.2
 CLEAN_UP_S: Final = 30.0

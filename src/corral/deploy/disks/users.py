@@ -10,8 +10,8 @@ from corral.gfs.disk.superblock import MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.tools.claim import WATCH
 from corral.gfs.tools.inuse import Signs, read_signs, watch
-from corral.real.blockdevices import devices_above
-from corral.real.reservations import RealUnit
+from corral.real.disk.blockdevices import devices_above
+from corral.real.disk.reservations import RealUnit
 from corral.real.world import RealWorld
 
 

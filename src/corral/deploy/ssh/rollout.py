@@ -12,11 +12,12 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
-from corral.api.fence_config import RESERVATIONS
 from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles, lines_of
+from corral.config.fence import RESERVATIONS
+from corral.config.schema import ClusterConfig
 from corral.corrald.certificates import trust_of
 from corral.deploy import archives, certificates
 from corral.deploy import units as unit
@@ -31,7 +32,6 @@ from corral.deploy.ssh.site import InstalledSite, SshNewcomer, Ways
 from corral.deploy.ssh.steps import Plan, Step
 from corral.deploy.ssh.survey import Asked, Changed, Configure, Survey, refuse
 from corral.monitor.remedies import remedy_of
-from corral.node.config import ClusterConfig
 from corral.real.installation import DEFAULT_SOCKET
 
 CLUSTER_SECONDS: Final = 90.0  # until all nodes are members

@@ -18,6 +18,7 @@ from corral.asking import answer_to, is_served
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles, lines_of
+from corral.config.schema import ClusterConfig, NodeConfig
 from corral.deploy import certificates
 from corral.deploy import units as unit
 from corral.deploy.directory import Access, InitDirectory
@@ -30,7 +31,6 @@ from corral.deploy.ssh import checks, steps, wheels
 from corral.deploy.ssh.login import LoggedIn
 from corral.deploy.ssh.survey import refuse
 from corral.ipc.answers import MEMBERSHIP
-from corral.node.config import ClusterConfig, NodeConfig
 from corral.real.installation import DEFAULT_SOCKET
 
 INSTALL_SECONDS: Final = 900.0

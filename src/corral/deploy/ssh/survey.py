@@ -14,6 +14,8 @@ from corral.api.transport import uses_ip
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles
+from corral.config.schema import ClusterConfig, load, parse
+from corral.config.text import is_edited
 from corral.deploy import agents
 from corral.deploy.choice import Round
 from corral.deploy.host import SECONDS, Report
@@ -21,8 +23,6 @@ from corral.deploy.ssh import checks, disk, probe
 from corral.deploy.ssh.checks import Facts, Login, Met
 from corral.deploy.ssh.disk import DiskReport
 from corral.deploy.ssh.remote import Machines, Remote
-from corral.node.config import ClusterConfig, load, parse
-from corral.node.configtext import is_edited
 
 ANSWER_SECONDS: Final = 60.0
 MEET_SECONDS: Final = 12.0  # only when a node is not reached

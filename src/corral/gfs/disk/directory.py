@@ -128,7 +128,9 @@ class Directory:
         # The formal numbers of the files that were listed lately, by block (ops/prefetch.py).
         self.listed: dict[int, int] = {}
         self.searches = 0  # the number of lookups in this directory
-        self.names_compared = False  # the directory has all the names that the kernel keeps of it (kernel/keptnames.py)
+        self.names_compared = (
+            False  # the directory has all the names that the kernel keeps of it (cache/kernel/keptnames.py)
+        )
         self._listing: Dirents | None = None  # the leaf that was listed last
 
     # --- bytes -------------------------------------------------------------------------------------------------------

@@ -111,12 +111,12 @@ FEATURES_READ_ONLY: Final = 0
 FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of version 1
 UNDER_REPAIR: Final = 0x2  # INCOMPATIBLE: fsck changes the filesystem, so only fsck may use it
 GROWN: Final = 0x4  # INCOMPATIBLE: resource groups follow those of the rindex (grown.py)
-SLOT_DIRECTORIES: Final = 0x8  # INCOMPATIBLE: a chain of directories continues the master directory (system.py)
+SLOT_DIRECTORIES: Final = 0x8  # INCOMPATIBLE: a chain of directories continues the master directory (cache/system.py)
 UNWRITTEN_EXTENTS: Final = 0x10  # INCOMPATIBLE: extents may have the flag UNWRITTEN
 LARGE_GROUPS: Final = 0x20  # INCOMPATIBLE: resource groups may have several bitmaps (rgrp.py)
 EXTENDED_ATTRIBUTES: Final = 0x40  # INCOMPATIBLE: dinodes may have a chain of attributes (xattrs.py)
 PROTECTED_FILES: Final = 0x80  # INCOMPATIBLE: dinodes may be IMMUTABLE or APPEND_ONLY
-QUOTAS: Final = 0x200  # INCOMPATIBLE: quotas are on, or have been (quota.py)
+QUOTAS: Final = 0x200  # INCOMPATIBLE: quotas are on, or have been (cache/quota.py)
 CLONES: Final = 0x400  # INCOMPATIBLE: files may share blocks (family.py)
 FEATURES_KNOWN: Final = (
     FEATURES_INCOMPATIBLE

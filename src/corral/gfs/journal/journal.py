@@ -53,7 +53,7 @@ HANDOVER_ALL: Final = 1024  # with at most so many pending images, a hand-over w
 
 
 class DirtyData(Protocol):
-    """The file data that must be on the device before a commit (data.py)."""
+    """The file data that must be on the device before a commit (cache/data.py)."""
 
     def take(self) -> list[tuple[int, Buffer]] | None: ...
     def taken_ended(self, error: OSError | None = None) -> None: ...
@@ -191,7 +191,7 @@ class Journal:
         self.durable = 0  # number of the newest durable transaction
         self.report_commit: Callable[[int], None] = lambda _transaction: None
         self.running = Transaction(1)
-        self.is_changed = False  # Each change sets this, and commits.py resets it to find a pause.
+        self.is_changed = False  # Each change sets this, and space/commits.py resets it to find a pause.
         self.limit = min(RUNNING_MAX, max(8, ring.blocks // 4))
         # The most new blocks in one step. As many old blocks may change in the same step, and all of them must fit into
         # the journal together with a full transaction.

@@ -1,7 +1,8 @@
 """Metadata blocks whose newest committed content is in memory, for the glocks that pass between nodes.
 
 Such a block has come with its glock, or was read or committed since the glock came. A read takes it from here, and a
-hand-over passes it on (handovers.py). Any of them may be dropped at any time, because the device has the same content.
+hand-over passes it on (cache/handovers.py). Any of them may be dropped at any time, because the device has the same
+content.
 """
 
 from typing import Final, final

@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import Final
 
 from corral.base.time import SECOND
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import NOATIME, PROTECTED
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.volume import Volume
 

@@ -11,18 +11,18 @@ from errno import EBADF, EFBIG, EINVAL, EOPNOTSUPP
 from typing import Final, final
 
 from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
-from corral.gfs.creation import Creation
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK, BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.families import done
 from corral.gfs.locking.features import CLONES
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
+from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.sharing import STEPS, extents_of
-from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
-from corral.gfs.protection import refuse_protected
+from corral.gfs.space.creation import Creation
+from corral.gfs.space.families import done
+from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 
 @final

@@ -12,24 +12,24 @@ from typing import Final, final
 
 from corral.api.gfs import O_SYNC, RWF_APPEND, RWF_NOAPPEND, Notifier
 from corral.base.world import Buffer
-from corral.gfs.allocation import NO_ROOM, Allocation
-from corral.gfs.data import FileData
+from corral.gfs.cache.data import FileData
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.kernel.outdated import OutdatedBytes, Span
+from corral.gfs.cache.kernel.view import NO_SIZE
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
-from corral.gfs.kernel.lostpages import LostPages
-from corral.gfs.kernel.outdated import OutdatedBytes, Span
-from corral.gfs.kernel.view import NO_SIZE
 from corral.gfs.locking.glock import EX, INVALIDATING, IO, SH
 from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.kernel.lostpages import LostPages
+from corral.gfs.ops.protection import refuse_change, refuse_protected
 from corral.gfs.ops.reading import Reading
 from corral.gfs.ops.sharing import Sharing
-from corral.gfs.ops.superblocks import Superblocks
 from corral.gfs.ops.thin import Thin
-from corral.gfs.protection import refuse_change, refuse_protected
+from corral.gfs.space.allocation import NO_ROOM, Allocation
+from corral.gfs.space.superblocks import Superblocks
 from corral.gfs.volume import Volume
 
 SIZE_MAX: Final = 1 << 44  # bytes

@@ -6,7 +6,7 @@ from typing import Final, final
 from corral.api.gfs import FLAG_APPEND, FLAG_IMMUTABLE, FLAG_NOATIME, FLAG_NODUMP, Caller
 from corral.gfs.disk import format as fmt
 from corral.gfs.locking.glock import EX, IO, SH
-from corral.gfs.ops.superblocks import FeatureSwitch
+from corral.gfs.space.superblocks import FeatureSwitch
 from corral.gfs.volume import Volume
 
 STORED: Final = {

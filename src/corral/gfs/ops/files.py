@@ -24,19 +24,19 @@ from corral.api.gfs import (
     Opened,
 )
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
-from corral.gfs.changes import OPEN
-from corral.gfs.damage import Damaged, stand_in_attributes
+from corral.gfs.cache.damage import Damaged, stand_in_attributes
+from corral.gfs.cache.inode import S_IFREG, Inode
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.format import CAPABLE, LINKABLE
-from corral.gfs.disk.inode import S_IFREG, Inode
-from corral.gfs.executables import EXECUTABLE, Executables
+from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
 from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is_awaited
+from corral.gfs.ops.executables import EXECUTABLE, Executables
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
+from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
 from corral.gfs.ops.reserve import reserve
-from corral.gfs.protection import check_owner, refuse_change, refuse_protected
 from corral.gfs.volume import Volume
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after

@@ -2,12 +2,12 @@
 
 from typing import Final, final
 
-from corral.gfs.allocation import Allocation, HeldGroups
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
 from corral.gfs.ops.sharing import Sharing
+from corral.gfs.space.allocation import Allocation, HeldGroups
 from corral.gfs.volume import Volume
 
 STEP_EXTENTS: Final = 128  # extents freed in one transaction step

@@ -6,8 +6,8 @@ it has the glock in EX. The kernel may not keep the answer. Without an answer, t
 other file.
 
 A file that is open on this node is never glimpsed. Its reads need the kernel's size to be right, and only a node with
-the glock can correct that size (kernel/caches.py). For the same reason, OPEN makes the replies of earlier glimpses
-void.
+the glock can correct that size (cache/kernel/caches.py). For the same reason, OPEN makes the replies of earlier
+glimpses void.
 
 Invariants:
   GFS-46  A glimpse shows the file as it was at some moment of the call. So it never shows an older size than a write
@@ -24,13 +24,13 @@ from typing import Final, Protocol, final
 
 from corral.api.gfs import O_DIRECT, Attributes, Entry
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Nanoseconds
+from corral.gfs.cache.inode import S_IFMT, S_IFREG, Inode
+from corral.gfs.cache.kernel.view import Place
 from corral.gfs.disk.dirents import Found
-from corral.gfs.disk.inode import S_IFMT, S_IFREG, Inode
-from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, IOPEN, SH, UN, Glock
 from corral.gfs.ops.handles import OpenHandle
+from corral.gfs.space.xattrstore import load_xattrs
 from corral.gfs.volume import Volume
-from corral.gfs.xattrstore import load_xattrs
 
 # A file is busy after two writes that lie between BUSY_AFTER and IDLE_AFTER apart. So a file that is written in one go
 # causes no message.

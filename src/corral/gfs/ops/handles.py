@@ -4,8 +4,8 @@ from errno import EBADF
 from typing import Final, final
 
 from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_EXEC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
-from corral.gfs.disk.inode import Inode
-from corral.gfs.inodetable import InodeTable
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inodetable import InodeTable
 
 
 @final

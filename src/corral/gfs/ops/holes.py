@@ -13,15 +13,15 @@ Invariants:
 from errno import EINVAL
 from typing import Final, final
 
-from corral.gfs.allocation import NO_ROOM, HeldGroups
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK, RESERVED
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import Meta
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import Content
+from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.thin import UNIT
-from corral.gfs.protection import refuse_protected
+from corral.gfs.space.allocation import NO_ROOM, HeldGroups
 
 STEP_EXTENTS: Final = 128  # extents and holes that one hold of the glock passes
 

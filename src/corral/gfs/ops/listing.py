@@ -9,11 +9,11 @@ from errno import EIO, ESTALE
 from typing import Final, final
 
 from corral.api.gfs import INO_MASK, Dirent
-from corral.gfs.damage import Damaged
+from corral.gfs.cache.damage import Damaged
+from corral.gfs.cache.inode import S_IFDIR
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Listed
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import S_IFDIR
 from corral.gfs.locking.glock import SH
 from corral.gfs.ops.names import Names
 

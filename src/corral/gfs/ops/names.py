@@ -16,23 +16,23 @@ from typing import Any, Final, final
 
 from corral.api.gfs import ROOT, Caller, Entry
 from corral.base.time import MILLISECOND
-from corral.gfs.allocation import HeldGroups
-from corral.gfs.damage import Damaged, stand_in
+from corral.gfs.cache.damage import Damaged, stand_in
+from corral.gfs.cache.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
+from corral.gfs.cache.kernel.keptnames import LATE
+from corral.gfs.cache.kernel.view import Place
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
-from corral.gfs.disk.inode import KINDS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Inode
 from corral.gfs.disk.xattrs import LINK_REST
-from corral.gfs.kernel.keptnames import LATE
-from corral.gfs.kernel.retries import Retries
-from corral.gfs.kernel.view import Place
 from corral.gfs.locking.glock import EX, INODE, SH, can_read
-from corral.gfs.ops.making import Making, NewFile
+from corral.gfs.ops.kernel.retries import Retries
 from corral.gfs.ops.prefetch import Prefetch
+from corral.gfs.ops.protection import refuse_immutable, refuse_protected
 from corral.gfs.ops.references import References
-from corral.gfs.protection import refuse_immutable, refuse_protected
-from corral.gfs.xattrstore import load_xattrs
+from corral.gfs.space.allocation import HeldGroups
+from corral.gfs.space.making import Making, NewFile
+from corral.gfs.space.xattrstore import load_xattrs
 
 LINK_MAX: Final = (1 << 32) - 2
 FORGET_MAX: Final = 10 * MILLISECOND  # how long a lookup waits until the kernel has forgotten an old name
@@ -74,7 +74,7 @@ class Names:
         """The reply to LOOKUP and its relatives, which counts as one lookup. The inode's glock is held.
 
         If other nodes can mount the filesystem, the kernel may not keep the name, because nothing makes it forget a
-        name without side effects (fuse/notify.py). `_lease` makes the exception for directories."""
+        name without side effects (fuse/coherence/notify.py). `_lease` makes the exception for directories."""
         inode.view.entry_sent(inode.size)
         inode.recent = True
         ino = self._ino_of(inode.number)
@@ -193,7 +193,7 @@ class Names:
         return self._known(parent, name, caller.pid) or await self._look_up(parent, name, caller)
 
     async def _look_up_again(self, parent: int, name: bytes, caller: Caller) -> Entry:
-        """The thread may repeat an open() that has met a file of this name (kernel/retries.py)."""
+        """The thread may repeat an open() that has met a file of this name (ops/kernel/retries.py)."""
         met = self.retries.take(caller.pid, (parent, name))
         try:
             return self._known(parent, name, caller.pid) or await self._look_up(parent, name, caller)

@@ -10,12 +10,12 @@ du of GNU sort a large directory, the previous file lies a few blocks before the
 from contextlib import suppress
 from typing import Final, TypeAlias, final
 
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inodetable import INODES_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.dirents import Listed
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.inodetable import INODES_MAX
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.volume import Volume

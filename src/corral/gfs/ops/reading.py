@@ -3,12 +3,12 @@
 from errno import EISDIR
 from typing import Final, final
 
-from corral.gfs.data import FileData
+from corral.gfs.cache.data import FileData
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
-from corral.gfs.kernel.sizedreads import SizedReads
 from corral.gfs.locking.glock import EX, IDLE, SH
 from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.kernel.sizedreads import SizedReads
 from corral.gfs.volume import Volume
 
 READ_AHEAD: Final = 256  # blocks: 1 MiB

@@ -2,7 +2,7 @@
 
 The kernel does not report every use of a file: working directories, bind mounts, O_PATH, pipes and devices send no
 OPEN, and a system call uses each file of its path between two requests. So a file is in use from the reply that names
-it until the kernel has forgotten it, and kernel/lingering.py makes the kernel forget a removed file that no process
+it until the kernel has forgotten it, and ops/kernel/lingering.py makes the kernel forget a removed file that no process
 uses.
 
 To free an inode, a node holds its glock in EX and then requests its iopen glock in EX. A node that uses the file
@@ -19,17 +19,17 @@ from errno import EAGAIN, ESTALE
 from typing import Any, Final, final
 
 from corral.base.time import SECOND
-from corral.gfs.allocation import Allocation
-from corral.gfs.changes import OPEN
-from corral.gfs.damage import Damaged
+from corral.gfs.cache.damage import Damaged
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.kernel.lingering import PAUSE_MIN, Lingering
+from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IOPEN, SH, TRY, TRY_CALLBACK
 from corral.gfs.ops.freeing import Freeing
+from corral.gfs.ops.kernel.lingering import PAUSE_MIN, Lingering
+from corral.gfs.space.allocation import Allocation
+from corral.gfs.space.xattrstore import free_xattrs
 from corral.gfs.volume import Volume
-from corral.gfs.xattrstore import free_xattrs
 
 FREEING_MAX: Final = 256  # inodes freed in the background at a time
 PAUSE_MAX: Final = 32 * SECOND  # the longest time between two looks at a removed file that another node uses

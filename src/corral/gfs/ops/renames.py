@@ -11,16 +11,16 @@ from errno import EEXIST, EINVAL, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Final, final
 
 from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Caller
-from corral.gfs.allocation import HeldGroups
-from corral.gfs.damage import Damaged
+from corral.gfs.cache.damage import Damaged
+from corral.gfs.cache.inode import S_IFCHR, S_IFDIR, Inode
 from corral.gfs.disk.dirents import Found
 from corral.gfs.disk.format import BlockDamaged, name_hash
-from corral.gfs.disk.inode import S_IFCHR, S_IFDIR, Inode
 from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
-from corral.gfs.ops.making import NewFile
 from corral.gfs.ops.names import Names, check_entry, check_name, count_subdirectory, removed
-from corral.gfs.protection import refuse_change, refuse_protected
-from corral.gfs.quota.admission import quota_in
+from corral.gfs.ops.protection import refuse_change, refuse_protected
+from corral.gfs.space.allocation import HeldGroups
+from corral.gfs.space.making import NewFile
+from corral.gfs.space.quota.admission import quota_in
 
 
 @final

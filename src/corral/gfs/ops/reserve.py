@@ -13,14 +13,14 @@ from contextlib import nullcontext
 from errno import EINVAL, ENOSPC
 from typing import Final, NamedTuple
 
-from corral.gfs.allocation import NO_ROOM
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
-from corral.gfs.protection import refuse_immutable
+from corral.gfs.ops.protection import refuse_immutable
+from corral.gfs.space.allocation import NO_ROOM
 
 STEP_RUNS: Final = 64  # unwritten runs that one hold of the glock allocates
 FETCHED_MAX: Final = 1000  # bitmaps; so many cover 62 GiB

@@ -11,14 +11,14 @@ Invariants:
 from errno import ENOSPC
 from typing import Final, final
 
-from corral.gfs.allocation import Allocation, HeldGroups
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
-from corral.gfs.families import Families, done
-from corral.gfs.quota.admission import NO_INTENTS
-from corral.gfs.quota.tickets import Ticket
+from corral.gfs.space.allocation import Allocation, HeldGroups
+from corral.gfs.space.families import Families, done
+from corral.gfs.space.quota.admission import NO_INTENTS
+from corral.gfs.space.quota.tickets import Ticket
 from corral.gfs.volume import Volume
 
 UNIT: Final = 256  # Blocks are copied in aligned units of 1 MiB.

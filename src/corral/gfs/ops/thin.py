@@ -8,17 +8,17 @@ Invariant GFS-41: a block becomes written only when its content is on the device
 
 from typing import Final, final
 
-from corral.gfs.allocation import NO_ROOM, Allocation, HeldGroups
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.meta import BlockSource
 from corral.gfs.locking.features import UNWRITTEN
-from corral.gfs.noblocks import NoBlocks
 from corral.gfs.ops.freeing import Freeing
-from corral.gfs.ops.superblocks import FeatureSwitch, Superblocks
+from corral.gfs.space.allocation import NO_ROOM, Allocation, HeldGroups
+from corral.gfs.space.noblocks import NoBlocks
+from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 UNIT: Final = 256  # blocks: holes are filled in aligned units of 1 MiB
 WINDOW: Final = 16 * UNIT  # Other files avoid so many blocks behind a file that is filled in sequence.

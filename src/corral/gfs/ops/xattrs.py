@@ -7,18 +7,18 @@ from errno import E2BIG, EACCES, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERA
 from typing import Final, final
 
 from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller, Changes
-from corral.gfs.allocation import Allocation
-from corral.gfs.changes import OPEN
-from corral.gfs.creation import S_ISGID
+from corral.gfs.cache.inode import S_IFLNK, S_IFMT, Inode
 from corral.gfs.disk import acl
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.inode import S_IFLNK, S_IFMT, Inode
 from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
+from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.glimpses import Glimpses
-from corral.gfs.ops.superblocks import FeatureSwitch
-from corral.gfs.protection import check_owner, refuse_protected
-from corral.gfs.xattrstore import load_xattrs, store_xattrs
+from corral.gfs.ops.protection import check_owner, refuse_protected
+from corral.gfs.space.allocation import Allocation
+from corral.gfs.space.creation import S_ISGID
+from corral.gfs.space.superblocks import FeatureSwitch
+from corral.gfs.space.xattrstore import load_xattrs, store_xattrs
 
 VALUE_MAX: Final = 65536  # This is the limit of Linux.
 NAMESPACES: Final = (b"user.", b"trusted.", b"security.")

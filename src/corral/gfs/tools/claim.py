@@ -14,11 +14,11 @@ from typing import Final, TypeAlias, final
 
 from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.base.world import Disk, Timer, World
-from corral.gfs.commits import SIGN_INTERVAL
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import CLAIM_AT, BlockDamaged
 from corral.gfs.disk.superblock import Superblock
+from corral.gfs.space.commits import SIGN_INTERVAL
 
 WATCH: Final = 2 * SIGN_INTERVAL + 5 * SECOND  # a busy device may delay a header or a claim
 SETTLE: Final = 2 * SECOND

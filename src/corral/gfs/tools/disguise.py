@@ -8,10 +8,10 @@ from typing import Final, final
 
 import google_crc32c
 
+from corral.gfs.cache.inode import S_IFDIR, S_IFLNK, S_IFMT, S_IFREG
 from corral.gfs.disk import acl
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK, DIRENT, HEADER_SIZE, PAYLOAD_AT
-from corral.gfs.disk.inode import S_IFDIR, S_IFLNK, S_IFMT, S_IFREG
 from corral.gfs.disk.xattrs import FLAGGED, LINK_REST
 from corral.gfs.tools.fsck.lostfound import NAME as LOST_AND_FOUND
 from corral.gfs.tools.fsck.remains import crc_before

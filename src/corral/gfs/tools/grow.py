@@ -2,13 +2,13 @@
 
 from corral.api.gfs import Growth
 from corral.base.world import Disk, World
+from corral.gfs.admin.grow import plan
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.mount import mount
-from corral.gfs.ops.grow import plan
-from corral.gfs.ops.superblocks import Sight
+from corral.gfs.space.superblocks import Sight
 from corral.gfs.tools.claim import Claim
 
 

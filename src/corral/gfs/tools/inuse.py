@@ -6,8 +6,8 @@ itself in both. Such a name keeps the mounts of other clusters away until an ope
 quorum writes nothing and resumes later.
 
 Where there is no name, the disk is watched. A mount writes a header to its journal at least every SIGN_INTERVAL
-(commits.py), so a journal that does not change for WATCH belongs to a node that has failed or is paused. Commands watch
-in every case, and then revoke the record, which ends paused mounts. A read-only mount of a cluster is not seen.
+(space/commits.py), so a journal that does not change for WATCH belongs to a node that has failed or is paused. Commands
+watch in every case, and then revoke the record, which ends paused mounts. A read-only mount of a cluster is not seen.
 
 A frozen disk and its copy differ only in the proof block, which the mounts of the original renew. Those mounts have
 nothing to lose, so such a disk is watched too, and needs no operator.
@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, final
 
 from corral.base.time import SECOND
 from corral.base.world import Disk, World
+from corral.gfs.cache.system import read_master, ring_of
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import CLAIM_AT, FROZEN, PROOF_AT, UNMOUNT, BlockDamaged
@@ -37,7 +38,6 @@ from corral.gfs.disk.owner import (
 )
 from corral.gfs.disk.superblock import DeviceTooSmall, MountRefused, Superblock
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.journal.replay import JournalDamaged, LogHeader, read_headers
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.claim import WATCH

@@ -6,13 +6,13 @@ from errno import EINVAL, ENOSPC
 from typing import Final, NamedTuple, final
 
 from corral.base.world import Disk, World
+from corral.gfs.cache.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.grown import Entry, bitmaps_for
-from corral.gfs.disk.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import Superblock, lock_table

@@ -7,11 +7,11 @@ from typing import NamedTuple
 import msgspec
 
 from corral.base.world import Disk, World
+from corral.gfs.cache.system import read_master, ring_of
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.superblock import TABLE_SIZE, MountRefused, Superblock, lock_table
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.disk.system import read_master, ring_of
 from corral.gfs.journal.replay import scan, write_clean_header
 from corral.gfs.mount import mount
 from corral.gfs.tools.claim import Claim
@@ -78,7 +78,7 @@ async def new_identity(world: World, disk: Disk, table: str | None, claim: Claim
     device = Device(world, disk, None if claim is None else claim.guard)
     await _mark_journals(device, old, uuid)
     new = msgspec.structs.replace(old, uuid=uuid, lock_table=name)
-    # While the second copy differs from the superblock, the next mount writes all three again (ops/jadd.py).
+    # While the second copy differs from the superblock, the next mount writes all three again (admin/jadd.py).
     for number in (new.copy_2, new.copy_1, SUPERBLOCK_AT):
         if number:
             await device.write(number, [new.image(number)], flush=True)

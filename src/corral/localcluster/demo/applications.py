@@ -10,7 +10,7 @@ from typing import Any, Final, final
 
 from corral.base.world import ProcessId
 from corral.localcluster.demo.checks import Acknowledged, Failed
-from corral.real.process import boot_id, start_time
+from corral.real.proc.process import boot_id, start_time
 
 
 def start(reach: Sequence[str], job: str, *rest: str) -> "subprocess.Popen[bytes]":

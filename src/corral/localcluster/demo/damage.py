@@ -15,8 +15,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, final
 
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.inode import Inode
 from corral.gfs.locking.glock import INODE, Glock
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.demo.checks import Failed

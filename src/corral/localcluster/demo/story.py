@@ -25,6 +25,7 @@ from corral.asking import ask
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
+from corral.config.schema import TCP
 from corral.fuse.mounting import why_not_here
 from corral.ipc import log
 from corral.ipc.answers import MEMBERSHIP
@@ -40,7 +41,6 @@ from corral.localcluster.demo.vm.hosts import LocalHosts
 from corral.localcluster.demo.vm.steps import VmDemo
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
-from corral.node.config import TCP
 
 NODES: Final = 3
 VICTIM: Final = 3

@@ -10,7 +10,7 @@ from corral.ipc.condition import MountCondition
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.ownmounts import waiting_for
-from corral.real.procstates import states_of
+from corral.real.proc.procstates import states_of
 
 Entry = dict[str, Any]  # a step of --json
 

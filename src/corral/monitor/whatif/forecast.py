@@ -17,10 +17,10 @@ from corral.cman import quorum
 from corral.cman.events import Row
 from corral.cman.target import target_of
 from corral.cman.wire import WILLING
+from corral.config.names import NodeNames
 from corral.ipc.votes import VoteState, VotingRules
 from corral.monitor.whatif.story import Action, Link, StoryStep
-from corral.node.names import NodeNames
-from corral.node.votes import continues_alone, vote_state
+from corral.node.answers.votes import continues_alone, vote_state
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):

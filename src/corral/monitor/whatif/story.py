@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import quoted
-from corral.node.names import find
+from corral.config.names import find
 
 STEPS_MAX: Final = 100
 STORY_MAX: Final = 16 << 10

@@ -13,10 +13,10 @@ from corral.cman.recovery_events import RecoveryEvent
 from corral.comm.wire import FEATURE_PORTS
 from corral.ipc.page import PageWriter
 from corral.ipc.ports import Welcome
-from corral.node.agreement import Agreement
+from corral.node.membership.agreement import Agreement
 from corral.node.ports.members import ServiceHost, ServiceMembers
 from corral.node.ports.service import PortService
-from corral.node.supervisor import Supervisor
+from corral.node.supervision.supervisor import Supervisor
 from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_PORTS
 

@@ -45,12 +45,12 @@ def watch(owner, name):
 
 if "corral.mount.guardian" not in sys.orig_argv:
     from corral.fuse.session import Session
-    from corral.gfs.restart.pausing import Pausing
-    from corral.gfs.restart.resuming import Resuming
+    from corral.gfs.admin.pausing import Pausing
+    from corral.gfs.admin.resuming import Resuming
     from corral.mount import succession
     from corral.mount.guard import Guard
-    from corral.participant.gracekeeper import GraceKeeper
-    from corral.participant.restarting import Restarting
+    from corral.participant.filesystem.gracekeeper import GraceKeeper
+    from corral.participant.filesystem.restarting import Restarting
 
     for owner, names in {
         GraceKeeper: ["keep", "release"],

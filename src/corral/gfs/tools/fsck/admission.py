@@ -7,10 +7,10 @@ has one of its blocks, because that shows that it was removed or forged.
 
 from typing import Any, Final, final
 
+from corral.gfs.cache.inode import S_IFDIR, S_IFMT
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import NUMBER, SHARE, Extent
 from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
-from corral.gfs.disk.inode import S_IFDIR, S_IFMT
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.groups import Groups

@@ -7,10 +7,10 @@ lost+found. Directories come first, because they have the names of the others.
 from contextlib import suppress
 from typing import Final, NamedTuple, final
 
+from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
-from corral.gfs.disk.inode import S_IFREG
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission, taken_pieces
 from corral.gfs.tools.fsck.blocks import number_of, owner_of

@@ -15,11 +15,11 @@ import msgspec
 
 from corral.base.text import printable
 from corral.base.time import SECOND
+from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLUSTER, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.superblock import MountRefused, Superblock, is_left_over, lock_table, parse
-from corral.gfs.disk.system import JOURNALS_MAX
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.blocks import corrected
 from corral.gfs.tools.fsck.findings import Progress

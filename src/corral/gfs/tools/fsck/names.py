@@ -3,10 +3,10 @@
 from struct import Struct
 from typing import Final, NamedTuple
 
+from corral.gfs.cache.inode import S_IFDIR, S_IFREG
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.dirents import dirent_length
 from corral.gfs.disk.format import DIRENT
-from corral.gfs.disk.inode import S_IFDIR, S_IFREG
 
 DIRECTORY: Final = S_IFDIR >> 12
 REGULAR: Final = S_IFREG >> 12

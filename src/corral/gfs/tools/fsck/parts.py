@@ -3,12 +3,12 @@
 from bisect import bisect_right
 from typing import Final, NamedTuple, final
 
+from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory, Leaf
 from corral.gfs.disk.dirents import Dirents
 from corral.gfs.disk.extentnode import END, NUMBER, Extent, ExtentNode
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
 from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import ALONE, Blocks

@@ -5,10 +5,8 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final, final
 
-from corral.gfs.disk import format as fmt
-from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.inode import Inode
-from corral.gfs.disk.quota import (
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.quota import (
     BUCKETS,
     COUNT,
     DIRECTORY,
@@ -28,6 +26,8 @@ from corral.gfs.disk.quota import (
     keys_of,
     name_key,
 )
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.names import DIRECTORY as IS_DIRECTORY
 from corral.gfs.tools.fsck.names import by_block, name_at

@@ -10,13 +10,13 @@ from typing import Any, Final, final
 
 import msgspec
 
+from corral.gfs.cache.inode import S_IFDIR, S_IFMT
+from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import HEADER_SIZE, SUPERBLOCK_AT
 from corral.gfs.disk.grown import Entry
-from corral.gfs.disk.inode import S_IFDIR, S_IFMT
 from corral.gfs.disk.superblock import Superblock
-from corral.gfs.disk.system import JOURNALS_MAX
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.blocks import corrected
 

@@ -2,9 +2,9 @@
 
 from typing import Final, final
 
+from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, USED
-from corral.gfs.disk.inode import S_IFREG
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.build import Builder
 from corral.gfs.tools.fsck.groups import Groups, Totals

@@ -4,11 +4,11 @@ the geometry, or is derived from the claims, or is a journal."""
 from contextlib import suppress
 from typing import Final, final
 
+from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import SHARE
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.disk.superblock import Superblock
-from corral.gfs.disk.system import JOURNALS_MAX
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.blocks import corrected, kind_of

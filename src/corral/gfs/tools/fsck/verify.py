@@ -8,12 +8,12 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from corral.base.world import World
+from corral.gfs.cache.system import saved_master
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.superblock import Superblock
-from corral.gfs.disk.system import saved_master
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.fsck import formals
 from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
@@ -104,7 +104,7 @@ class Repair:
 
     async def _restore_master(self, survey: Survey) -> None:
         """Restores the master directory from its saved block. A power failure while a journal was added can leave it
-        torn, and its earlier content in the place of a copy of the superblock (ops/jadd.py)."""
+        torn, and its earlier content in the place of a copy of the superblock (admin/jadd.py)."""
         number = self.superblock.master
         saved = await saved_master(survey.blocks.device, self.superblock)
         if saved is None:

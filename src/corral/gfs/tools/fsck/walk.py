@@ -7,10 +7,10 @@ directory, for the directories that wait, and for the files whose names have not
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
+from corral.gfs.cache.inode import S_IFMT, S_IFREG, Inode, check_head
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import NUMBER, SHARE, ExtentNode
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, BlockDamaged
-from corral.gfs.disk.inode import S_IFMT, S_IFREG, Inode, check_head
 from corral.gfs.disk.xattrs import FLAGS
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.names import DIRECTORY, Name, by_block, name_at

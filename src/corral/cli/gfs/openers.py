@@ -1,0 +1,39 @@
+"""The command `corral gfs openers` shows the processes of all nodes that have a file open."""
+
+import asyncio
+import os
+from pathlib import Path
+
+import click
+
+from corral.cli.options import dir_option
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+
+
+@click.command()
+@click.argument("path")
+@dir_option
+@json_option
+@click.pass_context
+def openers(context: click.Context, path: str, directory: Path, as_json: bool) -> None:
+    """Show the processes of all nodes that have the file PATH open, such as the QEMU that runs an image.
+    Loop devices and the NFS server are shown too.
+
+    It needs root, and shows at most 16 processes for each mount. Exit status 1 if no process is known."""
+    from corral.cli.monitor.explain import best_socket, local_cluster
+    from corral.monitor.explain.openers import find_openers
+
+    local = local_cluster(context, directory)
+    socket = context.obj if local is None else asyncio.run(best_socket(local))
+    found, not_known = asyncio.run(find_openers(socket, os.path.abspath(path)))
+    if as_json:
+        print_json({"path": path, "openers": [each._asdict() for each in found], "not_known": not_known})
+    elif found:
+        rows = [(each.node, each.node_name, each.pid or "-", each.program) for each in found]
+        print_table("", ("node", "name", "pid", "program"), rows)
+    else:
+        print_lines(f"{path}: no process {'is known to have' if not_known else 'has'} it open")
+    for note in not_known:
+        tell(note)
+    if not found:
+        context.exit(1)

@@ -1,0 +1,31 @@
+"""The command `corral gfs trim` discards the free blocks of a mounted filesystem."""
+
+import os
+from pathlib import Path
+
+import click
+
+from corral.base.errors import ClusterError
+from corral.cli.gfs.signals import killed_by_ctrl_c
+from corral.cli.options import Size
+from corral.cli.output import json_option, print_json, print_lines
+from corral.fuse.ioctl import trimming
+from corral.fuse.mounttable import SUBTYPE, mounts
+
+
+@click.command()
+@click.argument("path", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--minimum", type=Size(), help="Leave out free ranges below this size, such as 1M. Default: none.")
+@json_option
+def trim(path: Path, minimum: int | None, as_json: bool) -> None:
+    """Discard the free blocks of the filesystem on PATH, so that a thin disk gets their space back.
+
+    PATH is the mountpoint or any directory below it. Run it on one node. All nodes go on working."""
+    with killed_by_ctrl_c():
+        if path.stat().st_dev not in {os.makedev(0, each.device) for each in mounts() if each.type == SUBTYPE}:
+            raise ClusterError(f"{path} is on no filesystem of corral; `findmnt -t {SUBTYPE}` lists them")
+        discarded = trimming.trim(path, minimum or 0)
+    if as_json:
+        print_json({"discarded_bytes": discarded})
+    else:
+        print_lines(f"{path}: {discarded >> 20:,} MiB of free space were discarded")

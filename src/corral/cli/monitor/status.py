@@ -1,0 +1,137 @@
+"""The command `corral status` on a node of a cluster of machines shows the members, mounts and waits of all nodes, and
+the verdict."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from corral.api.cman import FILESYSTEM_PREFIX
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.base.words import yes
+from corral.cli import nodenames
+from corral.cli.output import print_json, print_lines, print_table, tell
+from corral.fuse.mounting import is_dead
+from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.ipc.answers import NodeState, plain
+from corral.ipc.condition import MountCondition, MountState, SyncKind, lock_manager_in
+from corral.monitor.health import verdict_of, waiting_lines
+from corral.monitor.ownmounts import waiting_for
+from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
+from corral.monitor.status import describe_waits, mounts_in, remedy_for, wait_lines
+from corral.monitor.top.text import size
+from corral.mount import servers
+
+
+def show(socket: str, *, as_json: bool) -> None:
+    """Exits with status 1 when this node is not in an active view."""
+    try:
+        snapshot = asyncio.run(snapshot_at(socket))
+    except ClusterError:
+        for line in waiting_lines(socket):
+            tell(line)
+        raise
+    mounted = {node: mounts_in(state) for node, state in snapshot.nodes.items()}
+    own = mounted[snapshot.asked]
+    mounted[snapshot.asked] = own = _from_mount_table(snapshot.here, socket) if own is None else own
+    if as_json:
+        print_json(_document(snapshot, own))
+    else:
+        _print_nodes(snapshot)
+        print_details(snapshot, mounted)
+    if not snapshot.membership.active:
+        raise SystemExit(1)
+
+
+def _document(snapshot: Snapshot, own: Iterable[MountCondition]) -> dict[str, Any]:
+    """The keys at the top describe the asked node, and each entry of `nodes` has the same facts of its node."""
+    return {
+        **plain(snapshot.membership),
+        **describe_waits(snapshot.here),
+        "nodes": [{**plain(node), **_reported(snapshot.nodes[node.id])} for node in snapshot.membership.nodes],
+        "mounts": [
+            {"path": each.mountpoint, "device": each.device, "served": each.served}
+            for each in own
+            if each.waiting or each.state not in (MountState.STARTING, MountState.MISSING, MountState.DETACHED)
+        ],
+        "remedy": remedy_for(snapshot.membership),
+        "health": verdict_of(snapshot),
+    }
+
+
+def _reported(state: NodeState | NotKnown) -> dict[str, Any]:
+    if isinstance(state, NotKnown):
+        unknown = ("version", "waits_for", "mounts", "deadlocks", "disk_waits", "lock_waits")
+        return {"not_known": state, **dict.fromkeys(unknown)}
+    facts = {"version": state.version or None, "waits_for": state.membership.waits_for, "mounts": mounts_in(state)}
+    return {"not_known": None, **facts, **describe_waits(state)}
+
+
+def _print_nodes(snapshot: Snapshot) -> None:
+    here = snapshot.membership
+    rows = []
+    for node in here.nodes:
+        state = snapshot.nodes[node.id]
+        if isinstance(state, NotKnown):
+            remark = f"not known: {node.why}" if node.why else str(state)
+        elif node.id != here.node and state.membership.waits_for:
+            remark = f"waiting for {state.membership.waits_for}"
+        else:
+            remark = node.why
+        rows.append((node.id, node.name, yes(node.member), node.link, nodenames.remark_on(node, remark)))
+    print_table(nodenames.summary(here), ("node", "name", "member", "link", ""), rows)
+    print_lines(*nodenames.vote_lines(here))
+    if here.waits_for:
+        print_lines(f"waiting for {here.waits_for}")
+    if remedy := remedy_for(here):
+        print_lines(f"what to do: {remedy}")
+
+
+def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition, ...] | None]) -> None:
+    """Prints the mounts, the waits and the verdict. In `mounted`, None stands for mounts that are not known."""
+    names = snapshot.names
+    rows: list[tuple[str, ...]] = []
+    for node, found in mounted.items():
+        if found is None:
+            rows.append((names.label(node), "not known", "", "", "", ""))
+        for each in found or ():
+            state = f"{each.state} (ro)" if each.read_only and each.served else each.shown_state
+            state += " (discard)" if each.served and "discard" in each.options.split(",") else ""
+            state += f" ({name})" if (name := lock_manager_in(each.options)) else ""
+            state += f" ({each.freeze.state})" if each.freeze else ""
+            state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
+            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device, _durable_after(each)))
+    if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
+        print_lines("")
+        print_table("", ("node", "mount", "free", "mountpoint", "device", "durable after"), rows)
+    if waits := wait_lines(snapshot):
+        print_lines("", *waits)
+    print_lines("", *verdict_of(snapshot).lines())
+
+
+def _durable_after(mount: MountCondition) -> str:
+    """Returns the command that makes all changes of a mount durable, or "" if that is not known."""
+    commands: dict[str, str] = {
+        SyncKind.ALWAYS: "each change", SyncKind.SYNCFS: "sync", SyncKind.FSYNC: f"sync {mount.mountpoint}"
+    }  # fmt: skip
+    return commands.get(mount.sync, "")
+
+
+def _space(mount: MountCondition) -> str:
+    if mount.free_bytes is None or mount.size_bytes is None:
+        return "-"
+    return f"{size(mount.free_bytes)} of {size(mount.size_bytes)}"
+
+
+def _from_mount_table(state: NodeState, socket: str) -> tuple[MountCondition, ...]:
+    """An older corrald does not report its mounts. They are those of its participants, and those without a process."""
+    pids, serving, found = {each.pid for each in state.participants}, servers.servers(), []
+    for each in mounts():
+        server = serving.get(each.device)
+        if each.type == SUBTYPE and (server is None or server.pid in pids):
+            dead = server is None and is_dead(each.path, hidden=True)
+            condition = MountState.DEAD if dead else MountState.MOUNTED
+            found.append(
+                MountCondition(state=condition, mountpoint=each.path, device=each.source, read_only=each.read_only)
+            )
+    return (*found, *(mount for _, mount in waiting_for(socket)))

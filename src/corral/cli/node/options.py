@@ -1,0 +1,228 @@
+"""The options of `corral node add`, `remove`, `replace`, `standby` and `resume`, and how these find their cluster."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from pathlib import Path
+from typing import Any, Final, final
+
+import click
+from click.core import ParameterSource
+from msgspec.structs import replace
+
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.limits import VOTES_MAX
+from corral.base.text import shell_word
+from corral.cli.options import DIRECTORY
+from corral.cli.output import ask_secret, tell
+from corral.cli.setup.local import existing
+from corral.cli.target import init_directory_at, init_directory_here
+from corral.deploy.directory import InitDirectory
+from corral.deploy.member import Task, perform
+from corral.deploy.nodelist import Wanted
+from corral.deploy.nodes import WAIT_SECONDS, Newcomer, Nodes, Site
+from corral.localcluster.layout import Layout
+from corral.localcluster.site import LocalNewcomer, LocalSite
+from corral.real.installation import local_node_of
+
+Command = Callable[..., None]
+
+force_option: Final = click.option(
+    "--force", is_flag=True, help="Unmount even while programs use the filesystems there. They get errors."
+)
+ssh_option: Final = click.option(
+    "--ssh", metavar="[USER@]HOST", help="The way to the machine of NODE, if it is not the one with which it was added."
+)
+
+
+def _with(command: Command, *options: Callable[[Command], Command]) -> Command:
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def machine_options(command: Command) -> Command:
+    """Adds the options for the arguments of `Reached.newcomer`."""
+    return _with(
+        command,
+        click.option(
+            "--ssh",
+            metavar="[NAME=][USER@]HOST",
+            help="The new machine. Log in there as root, or as a user with sudo, install corral and start it.",
+        ),
+        click.option("--name", default="", help="The name of the node; default: that of its machine."),
+        click.option(
+            "--address",
+            default="",
+            metavar="HOST[:PORT]",
+            help="The address at which other nodes reach it; default: the one that ssh uses.",
+        ),
+        click.option("--no-mount", is_flag=True, help="Mount nothing there."),
+        click.option("--prefix", default="", help="The directory of corral there; default: as on the other nodes."),
+    )
+
+
+def new_node_options(command: Command) -> Command:
+    """Adds the options for the role of a new node, which the command gets as `wanted`."""
+
+    @wraps(command)
+    def call(*, votes: int | None, witness: bool, link: tuple[str, ...], fence: tuple[str, ...], **rest: Any) -> None:
+        if wrong := [text for text in fence if not text.partition("=")[0] or "=" not in text]:
+            raise click.BadParameter(f"{wrong[0]!r} is not NAME=VALUE, such as plug=4", param_hint="--fence")
+        if witness and votes == 0:
+            raise click.UsageError("a witness only votes, so --witness and --votes 0 exclude each other")
+        parameters = dict(text.split("=", 1) for text in fence)
+        command(wanted=Wanted(votes=votes, witness=witness or None, links=link, fence=parameters), **rest)
+
+    return _with(
+        call,
+        click.option(
+            "--votes", type=click.IntRange(0, VOTES_MAX), help="Its votes; a client has 0. The default is one."
+        ),
+        click.option("--witness", is_flag=True, help="It only votes, and needs neither the disk nor a fence method."),
+        click.option("--link", multiple=True, metavar="HOST", help="Its host on link 1; repeat it for links 2 and 3."),
+        click.option(
+            "--fence",
+            multiple=True,
+            metavar="[DEVICE.]NAME=VALUE",
+            help="A parameter that its fence device needs for this node, such as plug=4; may be repeated.",
+        ),
+    )
+
+
+def reach_options(command: Command) -> Command:
+    """Adds the options that find the cluster, which the command gets as `reached`."""
+
+    @wraps(command)
+    def call(*, directory: Path, via: str, ssh_config: Path | None, timeout: float, **rest: Any) -> None:
+        is_named = click.get_current_context().get_parameter_source("directory") is not ParameterSource.DEFAULT
+        command(reached=Reached(directory if is_named else None, via, ssh_config, timeout), **rest)
+
+    return _with(
+        call,
+        click.option(
+            "--dir",
+            "directory",
+            type=click.Path(file_okay=False, path_type=Path),
+            default=DIRECTORY,
+            help=f"The directory of `corral up` or `corral init`. Default: ./{DIRECTORY}, the node on this machine, or "
+            "the only directory of `corral init` here.",
+        ),
+        click.option("--via", default="", metavar="[USER@]HOST", help="Reach the cluster by ssh to this member."),
+        click.option(
+            "--ssh-config",
+            type=click.Path(exists=True, dir_okay=False, path_type=Path),
+            help="The configuration of ssh, if it is not that of `corral init`.",
+        ),
+        click.option(
+            "--timeout",
+            type=click.IntRange(1, 86400),
+            default=round(WAIT_SECONDS),
+            show_default=True,
+            help="Seconds for each wait: for a fence, or until a node has joined or left.",
+        ),
+    )
+
+
+@final
+class Reached:
+    """The cluster of a command. `local` is its directory if it is a cluster of `corral up`."""
+
+    def __init__(self, directory: Path | None, via: str, ssh_config: Path | None, seconds: float) -> None:
+        context = click.get_current_context()
+        self._socket: str = context.obj
+        self._directory = directory
+        self._via = via
+        self._ssh_config = ssh_config
+        self._seconds = seconds
+        self._site: Site | None = None
+        named_socket = context.find_root().get_parameter_source("socket") is ParameterSource.COMMANDLINE
+        self.local: Path | None = None
+        if directory is not None:
+            self.local = directory if init_directory_at(directory) is None else None
+        elif not via and not named_socket and _is_local(DIRECTORY):
+            self.local = DIRECTORY
+        elif not via and (node := local_node_of(self._socket)) is not None:
+            self.local = node.cluster
+
+    @contextmanager
+    def nodes(self, node: str = "", destination: str | None = None) -> Iterator[Nodes]:
+        """Opens the cluster. `destination` is the way to the machine of that node."""
+        from corral.cli.setup.init import destination_of  # Only these commands need its large libraries.
+        from corral.deploy.ssh.site import InstalledSite, Ways
+
+        with ExitStack() as stack:
+            if self.local is not None:
+                _refuse_lost(self.local)
+                _refuse_for_local(ssh=destination, via=self._via)
+                self._site = LocalSite(existing(self.local))
+            else:
+                given = {} if destination is None else {node: destination_of(0, destination)[1]}
+                via = self._via and destination_of(0, self._via)[1]
+                self._site = site = InstalledSite(
+                    Ways(self._socket, self._init_directory(), self._ssh_config, via, given), ask_secret
+                )
+                stack.callback(site.close)
+            try:
+                yield Nodes(self._site, tell, self._seconds)
+            except KeyboardInterrupt:
+                tell("", "interrupted; the same command continues")
+                raise SystemExit(130) from None
+
+    def here(self, task: Task) -> list[str]:
+        """Runs a task beside the corrald of `--socket`, for a command that names no node."""
+        if self._directory is not None or self._via or self.local == DIRECTORY:
+            raise click.UsageError("name the node, such as: corral node restart 2")
+        return perform(self._socket, replace(task, seconds=self._seconds))
+
+    def _init_directory(self) -> InitDirectory | None:
+        if self._directory is not None:
+            return InitDirectory(self._directory.absolute())
+        return init_directory_here(self._socket)
+
+    def newcomer(
+        self, wanted: Wanted, *, ssh: str | None, name: str, address: str, no_mount: bool, prefix: str
+    ) -> Newcomer:
+        """Returns the machine of a new node. Call it inside `nodes`."""
+        from corral.cli.setup.init import PATH, destination_of, is_name
+        from corral.deploy.ssh.site import InstalledSite, SshNewcomer
+
+        if name and (not is_name(name) or name.isdecimal() or name.startswith("-")):
+            raise ConfigurationError(f"--name {name}: a name has letters, digits, -, _ and ., and is no number")
+        wanted = wanted._replace(name=name, address=address)
+        if isinstance(self._site, LocalSite):
+            _refuse_for_local(ssh=ssh, prefix=prefix)
+            return LocalNewcomer(self._site.cluster, wanted, mount=not no_mount)
+        assert isinstance(self._site, InstalledSite), "the cluster is open"
+        if ssh is None:
+            raise click.UsageError("name the new machine with --ssh, or let it join by itself: corral node token")
+        if prefix and (not PATH.fullmatch(prefix) or os.path.normpath(prefix) != prefix):
+            raise ConfigurationError(f"--prefix is an absolute path without spaces, not {prefix!r}")
+        usual, destination = destination_of(0, ssh)
+        if not name and usual == "node0":
+            raise ConfigurationError(f"--ssh {ssh}: an address gives the node no name; write NAME={ssh}")
+        wanted = wanted._replace(name=name or usual)
+        return SshNewcomer(self._site, wanted, destination, tell, prefix, mount=not no_mount)
+
+
+def _is_local(directory: Path) -> bool:
+    layout = Layout(directory)
+    return os.path.exists(layout.config) and bool(layout.node_directories())
+
+
+def _refuse_lost(directory: Path) -> None:
+    """A directory without a configuration may have been one of `corral init` as well as one of `corral up`."""
+    if not os.path.exists(Layout(directory).config):
+        raise ClusterError(
+            f"there is no cluster in {directory}; name the directory of `corral init` or `corral up` with --dir. If "
+            f"that of `corral init` is lost, make a new one: corral cert rotate --dir {shell_word(str(directory))} "
+            "--via HOST"
+        )
+
+
+def _refuse_for_local(**options: object) -> None:
+    if given := [name for name, value in options.items() if value]:
+        raise click.UsageError(
+            f"--{given[0]} is not for a cluster of `corral up`; name the directory of `corral init` with --dir"
+        )

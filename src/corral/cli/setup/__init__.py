@@ -1,0 +1,1 @@
+"""The commands that create and upgrade clusters, on real machines or on this one."""

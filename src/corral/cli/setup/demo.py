@@ -1,0 +1,93 @@
+"""The command `corral demo` shows a local cluster that survives the failure of a node."""
+
+from pathlib import Path
+
+import click
+
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
+from corral.config.schema import TCP
+
+
+@click.command()
+@json_option
+@click.option("--no-fuse", is_flag=True, help="Use files through corral's library, as on a machine without FUSE.")
+@click.option("--quick", is_flag=True, help="Use a small tree and write less, with the same steps and checks.")
+@click.option("--change", is_flag=True, help="Change nodes and settings while programs work.")
+@click.option("--damage", is_flag=True, help="Destroy blocks under running nodes, format the disk, and repair it.")
+@click.option("--vm", is_flag=True, help="Run a virtual machine in QEMU, migrate it, and kill the nodes below it.")
+@click.option(
+    "--kernel",
+    type=click.Path(path_type=Path),
+    help="The guest's ROOT/boot/vmlinuz-VERSION, with modules in ROOT/lib/modules. The default is the newest in /boot.",
+)
+@over_option
+@transport_option
+@lockproto_option
+@set_option
+@click.option("--keep-logs", type=click.Path(path_type=Path), help="The directory for the logs if a check fails.")
+def demo(
+    as_json: bool,
+    no_fuse: bool,
+    quick: bool,
+    change: bool,
+    damage: bool,
+    vm: bool,
+    kernel: Path | None,
+    over: str,
+    transport: str,
+    lockproto: str | None,
+    assignments: list[tuple[str, str]],
+    keep_logs: Path | None,
+) -> None:
+    """Run a demo with three nodes. It uses one filesystem on this machine, kills one node with -9, and checks every
+    promise.
+
+    The exit status is 0 only if every check passed. Without FUSE the demo uses corral's library and reports that.
+
+    With --change one node becomes four. Nodes, addresses, fencing, links and certificates change, while programs on
+    every node write to the filesystem and increment counters under locks.
+
+    With --damage a scrub finds destroyed inodes while all nodes work. Then mkfs.ext4 overwrites the disk, a repair
+    brings the files back, and its undo file restores the damaged disk. This needs FUSE and the package e2fsprogs.
+
+    With --vm a small guest writes numbered blocks to a thin image. It migrates live, survives the failure of its first
+    node, and starts on a third one when the second fails. This needs FUSE, a kernel for the guest, and the packages
+    qemu-system-x86, qemu-utils and busybox-static. Without a working KVM the guest is emulated."""
+    from corral.localcluster.demo.damage import find_mkfs
+    from corral.localcluster.demo.supervisor import INTERRUPTED, run
+    from corral.localcluster.demo.vm import parts
+
+    if vm and no_fuse:
+        raise click.UsageError("--vm needs a mount, so it cannot be combined with --no-fuse")
+    if kernel is not None and not vm:
+        raise click.UsageError("--kernel names the kernel of a guest, so it needs --vm")
+    if change and (vm or over != "native"):
+        raise click.UsageError("--change is a demo of its own, so it cannot be combined with --vm or --over")
+    if lockproto is not None and no_fuse:
+        raise click.UsageError("--lockproto is an option of mounts, so it cannot be combined with --no-fuse")
+    if (change or vm) and (transport != TCP or lockproto is not None or assignments):
+        raise click.UsageError("--transport, --lockproto and --set cannot be combined with --change or --vm")
+    if damage and (change or vm or no_fuse or over != "native" or transport != TCP or lockproto or assignments):
+        raise click.UsageError("--damage is a demo of its own, and takes only --quick, --json and --keep-logs")
+    if damage and find_mkfs() is None:
+        raise click.UsageError("--damage needs mkfs.ext4; install the package e2fsprogs")
+    flags = {"--no-fuse": no_fuse, "--quick": quick, "--change": change, "--damage": damage}
+    options = [option for option, given in flags.items() if given]
+    options += [f"--over={over}", f"--transport={transport}", f"--lockproto={lockproto or ''}"]
+    options += [f"--set={key}={value}" for key, value in assignments]
+    if vm:
+        options.append(f"--vm={parts.find(kernel).kernel}")
+    outcome = run(options, tell, keep_logs)
+    if as_json:
+        results = [{"what": what, "result": result} for what, result in outcome.rows]
+        print_json({"results": results, "failed": outcome.failed})
+    else:
+        print_table("", ("what", "result"), outcome.rows)
+    if outcome.failed:
+        tell(f"corral: the demo failed: {outcome.failed}")
+        if keep_logs is None and outcome.failed != INTERRUPTED:
+            tell("corral: its logs were removed; to keep them, run it again with --keep-logs DIRECTORY")
+        raise SystemExit(1)
+    if not as_json:
+        print_lines("every check passed")

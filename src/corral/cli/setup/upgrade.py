@@ -1,0 +1,69 @@
+"""The command `corral upgrade` installs a version of corral on the machines of a running cluster."""
+
+from contextlib import closing
+from pathlib import Path
+
+import click
+
+from corral.cli.output import ask_secret, print_lines, tell
+from corral.cli.setup.init import destination_of
+from corral.cli.target import init_directory_at, init_directory_here
+from corral.deploy.nodes import WAIT_SECONDS
+from corral.deploy.ssh.site import InstalledSite, Ways
+from corral.deploy.ssh.upgrade import Upgrade, check_package
+
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+@click.command()
+@click.argument("package", required=False, type=FILE)
+@click.option(
+    "--ssh",
+    multiple=True,
+    metavar="[NAME=][USER@]HOST",
+    help="A machine; repeat it for each one, in the wanted order. Default: all nodes of --dir.",
+)
+@click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The directory of `corral init`. Default: the only one here.",
+)
+@click.option("--ssh-config", type=FILE, help="The configuration of ssh, if it is not that of `corral init`.")
+@click.option("--unmount", is_flag=True, help="Unmount on nodes whose version cannot keep its mounts, and mount again.")
+@click.option(
+    "--timeout",
+    type=click.IntRange(1, 600),
+    default=round(WAIT_SECONDS),
+    show_default=True,
+    help="Seconds in which each node must become healthy.",
+)
+@click.pass_obj
+def upgrade(
+    socket: str,
+    package: Path | None,
+    ssh: tuple[str, ...],
+    directory: Path | None,
+    ssh_config: Path | None,
+    unmount: bool,
+    timeout: int,
+) -> None:
+    """Upgrade one node after the other. The mounts stay, and their programs only pause.
+
+    PACKAGE is a wheel or a Debian package of corral. Without it, the machines get the version of this command. The
+    cluster must be healthy, and the upgrade stops at the first node that does not become healthy again."""
+    if package is not None:
+        check_package(package)
+    named = [destination_of(number, text) for number, text in enumerate(ssh, 1)]
+    found = init_directory_here(socket) if directory is None else init_directory_at(directory)
+    if found is None and directory is not None:
+        raise click.BadParameter(f"{directory} is no directory of `corral init`", param_hint="--dir")
+    if found is None and not named:
+        raise click.UsageError("name the machines with --ssh, or the directory of `corral init` with --dir")
+    with closing(InstalledSite(Ways(socket, found, ssh_config), ask_secret)) as site:
+        try:
+            shells = [site.log_in(*each) for each in named] or site.log_in_everywhere()
+            print_lines(*Upgrade(package, tell, prefix=site.prefix, unmount=unmount, seconds=timeout).run(shells))
+        except KeyboardInterrupt:
+            tell("", "interrupted; the same command upgrades all machines again")
+            raise SystemExit(130) from None

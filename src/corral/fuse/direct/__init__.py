@@ -1,0 +1,1 @@
+"""Serves O_DIRECT requests between /dev/fuse and the disk, without the filesystem (docs/design/direct.md)."""

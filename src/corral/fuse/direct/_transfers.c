@@ -1,0 +1,338 @@
+/* The C form of `Transfers` (transfers.py), which is its reference and has the description of each method.
+ *
+ * This file has the system calls of the direct loop, and none of its rules. It calls no Python code. It takes results
+ * from the kernel's ring without a system call, and releases the interpreter's lock around every other call.
+ */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <linux/aio_abi.h>
+#include <linux/fs.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+#define SLOTS_MAX 1024
+#define STAMP 16 /* This is the same as in ledger.py. */
+
+/* These are the opcodes and flags of FUSE, as in protocol.py. */
+enum { READ = 15, WRITE = 16, FSYNC = 20 };
+enum { WRITE_CACHE = 1 << 0, READ_LOCK_OWNER = 1 << 1, FSYNC_DATA_ONLY = 1 << 0 };
+
+/* A request is a fuse_in_header with a fuse_read_in or a fuse_write_in. The data follows it. */
+struct request {
+    uint32_t length, opcode;
+    uint64_t unique, node;
+    uint32_t user, group, pid;
+    uint16_t extensions, padding;
+    uint64_t handle;
+    union {
+        uint64_t offset;
+        uint32_t sync_flags;
+    };
+    uint32_t size, kind;
+    uint64_t lock_owner;
+    uint32_t flags, reserved;
+};
+#define FSYNC_LENGTH offsetof(struct request, size)
+
+/* A reply is a fuse_out_header. That of a write has a fuse_write_out too. */
+struct reply {
+    uint32_t length;
+    int32_t error;
+    uint64_t unique;
+    uint32_t written, padding;
+};
+#define REPLY_HEADER offsetof(struct reply, written)
+
+/* The number of a context is the address of this ring (fs/aio.c). */
+struct ring {
+    unsigned id, count, head, tail, magic, compatible_features, incompatible_features, header_length;
+    struct io_event events[];
+};
+#define RING_MAGIC 0xa10a10a1
+
+struct slot {
+    struct iocb control;
+    uint64_t unique;
+    uint32_t opcode, size;
+};
+
+typedef struct {
+    PyObject_HEAD
+    Py_buffer memory, stamps;
+    struct slot *slots;
+    struct ring *ring; /* This is NULL after `close`. */
+    Py_ssize_t count, room, page;
+    int fuse, disk, wake;
+} Transfers;
+
+static char *data_of(Transfers *self, struct slot *slot)
+{
+    return (char *)self->memory.buf + (slot - self->slots) * self->room + self->page;
+}
+
+/* Returns the slot with this index, or NULL with an exception. */
+static struct slot *slot_at(Transfers *self, PyObject *number)
+{
+    Py_ssize_t index = PyLong_AsSsize_t(number);
+
+    if (self->ring && index >= 0 && index < self->count)
+        return &self->slots[index];
+    if (!PyErr_Occurred())
+        PyErr_Format(PyExc_IndexError, "there is no slot %zd", index);
+    return NULL;
+}
+
+static int has_two(Py_ssize_t count)
+{
+    if (count != 2)
+        PyErr_SetString(PyExc_TypeError, "this method takes two arguments");
+    return count == 2;
+}
+
+static int append_result(PyObject *results, long long index, long long result)
+{
+    PyObject *pair = Py_BuildValue("LL", index, result);
+    int status = pair ? PyList_Append(results, pair) : -1;
+
+    Py_XDECREF(pair);
+    return status;
+}
+
+static int is_transfer(const struct request *request, size_t length, size_t room)
+{
+    if (length < FSYNC_LENGTH || request->length != length || request->extensions)
+        return 0;
+    if (request->opcode == READ)
+        return length == sizeof *request && request->kind & READ_LOCK_OWNER && request->size <= room;
+    if (request->opcode == WRITE)
+        return length == sizeof *request + request->size && !(request->kind & WRITE_CACHE) &&
+               !(request->flags & (O_APPEND | O_SYNC));
+    return request->opcode == FSYNC && length == FSYNC_LENGTH && request->sync_flags & FSYNC_DATA_ONLY;
+}
+
+static PyObject *receive(Transfers *self, PyObject *index)
+{
+    struct slot *slot = slot_at(self, index);
+    if (!slot)
+        return NULL;
+    struct request *request = (struct request *)data_of(self, slot) - 1;
+    size_t room = self->room - self->page;
+    struct iovec buffers[] = {
+        {(char *)self->stamps.buf + (slot - self->slots) * STAMP, STAMP},
+        {(char *)request + STAMP, sizeof *request - STAMP + room},
+    };
+    ssize_t length;
+
+    Py_BEGIN_ALLOW_THREADS
+    length = readv(self->fuse, buffers, 2);
+    Py_END_ALLOW_THREADS
+    if (length < 0 && errno != EAGAIN && errno != ENOENT && errno != EINTR)
+        return PyErr_SetFromErrno(PyExc_OSError);
+    if (length <= 0)
+        Py_RETURN_NONE;
+    memcpy(request, buffers[0].iov_base, STAMP);
+    if (!is_transfer(request, length, room))
+        return Py_BuildValue("niiii", length, 0, 0, 0, 0);
+    slot->unique = request->unique;
+    slot->opcode = request->opcode;
+    slot->size = slot->opcode == FSYNC ? 0 : request->size;
+    unsigned long long handle = request->handle, offset = slot->opcode == FSYNC ? 0 : request->offset;
+    return Py_BuildValue("nIKKI", length, slot->opcode, handle, offset, slot->size);
+}
+
+static PyObject *prepare(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
+{
+    struct slot *slot = has_two(count) ? slot_at(self, arguments[0]) : NULL;
+    long long place = slot ? PyLong_AsLongLong(arguments[1]) : 0;
+    if (PyErr_Occurred())
+        return NULL;
+
+    slot->control = (struct iocb){
+        .aio_data = slot - self->slots,
+        .aio_lio_opcode = IOCB_CMD_FDSYNC,
+        .aio_fildes = self->disk,
+        .aio_flags = IOCB_FLAG_RESFD,
+        .aio_resfd = self->wake,
+    };
+    if (slot->opcode != FSYNC) {
+        slot->control.aio_lio_opcode = slot->opcode == WRITE ? IOCB_CMD_PWRITE : IOCB_CMD_PREAD;
+        slot->control.aio_buf = (uintptr_t)data_of(self, slot);
+        slot->control.aio_nbytes = slot->size;
+        slot->control.aio_offset = place;
+    }
+    Py_RETURN_NONE;
+}
+
+static PyObject *submit(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
+{
+    struct iocb *batch[SLOTS_MAX];
+
+    if (!has_two(count))
+        return NULL;
+    if (!PyList_Check(arguments[0]) || PyList_GET_SIZE(arguments[0]) > self->count)
+        return PyErr_Format(PyExc_TypeError, "the first argument must be a list of at most %zd slots", self->count);
+    long size = PyList_GET_SIZE(arguments[0]);
+    for (long at = 0; at < size; at++) {
+        struct slot *slot = slot_at(self, PyList_GET_ITEM(arguments[0], at));
+        if (!slot)
+            return NULL;
+        slot->control.aio_rw_flags = arguments[1] == Py_True || slot->opcode == FSYNC ? 0 : RWF_NOWAIT;
+        batch[at] = &slot->control;
+    }
+
+    struct ring *ring = self->ring;
+    PyObject *refused = PyList_New(0);
+    for (long at = 0, taken; refused && at < size; at += taken > 0 ? taken : 1) {
+        Py_BEGIN_ALLOW_THREADS
+        taken = syscall(SYS_io_submit, ring, size - at, batch + at);
+        Py_END_ALLOW_THREADS
+        if (taken <= 0 && append_result(refused, batch[at]->aio_data, taken ? -errno : -EAGAIN) != 0)
+            Py_CLEAR(refused);
+    }
+    return refused;
+}
+
+static PyObject *collect(Transfers *self, PyObject *Py_UNUSED(nothing))
+{
+    struct ring *ring = self->ring;
+    PyObject *results = PyList_New(0);
+    if (!results || !ring)
+        return results;
+
+    unsigned head = ring->head, tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
+    for (; head != tail; head = (head + 1) % ring->count)
+        if (append_result(results, ring->events[head].data, ring->events[head].res) != 0) {
+            Py_DECREF(results);
+            return NULL;
+        }
+    __atomic_store_n(&ring->head, head, __ATOMIC_RELEASE);
+    return results;
+}
+
+static PyObject *reply(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
+{
+    struct slot *slot = has_two(count) ? slot_at(self, arguments[0]) : NULL;
+    long error = slot ? PyLong_AsLong(arguments[1]) : 0;
+    if (PyErr_Occurred())
+        return NULL;
+
+    struct reply head = {.length = REPLY_HEADER, .error = -error, .unique = slot->unique, .written = slot->size};
+    void *message = &head;
+    if (!error && slot->opcode == WRITE)
+        head.length = sizeof head;
+    if (!error && slot->opcode == READ) {
+        head.length += slot->size;
+        message = memcpy(data_of(self, slot) - REPLY_HEADER, &head, REPLY_HEADER);
+    }
+    ssize_t sent;
+    Py_BEGIN_ALLOW_THREADS
+    sent = write(self->fuse, message, head.length);
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(sent >= 0);
+}
+
+static void destroy_context(Transfers *self)
+{
+    struct ring *ring = self->ring;
+
+    self->ring = NULL;
+    if (ring) {
+        Py_BEGIN_ALLOW_THREADS
+        syscall(SYS_io_destroy, ring); /* This waits for the transfers under way. */
+        Py_END_ALLOW_THREADS
+    }
+}
+
+static PyObject *close_transfers(Transfers *self, PyObject *Py_UNUSED(nothing))
+{
+    destroy_context(self);
+    Py_RETURN_NONE;
+}
+
+static void free_transfers(Transfers *self)
+{
+    destroy_context(self);
+    PyBuffer_Release(&self->memory);
+    PyBuffer_Release(&self->stamps);
+    PyMem_Free(self->slots);
+    Py_TYPE(self)->tp_free(self);
+}
+
+static int open_context(Transfers *self)
+{
+    aio_context_t context = 0;
+
+    self->page = sysconf(_SC_PAGESIZE);
+    self->room = self->count > 0 && self->count <= SLOTS_MAX ? self->memory.len / self->count : 0;
+    if (self->room <= self->page || (self->room | (uintptr_t)self->memory.buf) % self->page) {
+        PyErr_SetString(PyExc_ValueError, "the memory does not have two or more whole pages for each slot");
+        return -1;
+    }
+    if (self->stamps.len < self->count * STAMP) {
+        PyErr_SetString(PyExc_ValueError, "there is not a stamp for each slot");
+        return -1;
+    }
+    if (!(self->slots = PyMem_Calloc(self->count, sizeof *self->slots))) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    if (syscall(SYS_io_setup, self->count, &context) == 0) {
+        struct ring *ring = self->ring = (struct ring *)context;
+        if (ring->magic == RING_MAGIC && !ring->incompatible_features && ring->header_length == sizeof *ring)
+            return 0;
+        errno = ENOSYS;
+    }
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
+static PyObject *new_transfers(PyTypeObject *type, PyObject *arguments, PyObject *keywords)
+{
+    static char *names[] = {"memory", "slots", "fuse", "disk", "wake", "stamps", NULL};
+    Transfers *self = (Transfers *)type->tp_alloc(type, 0);
+
+    if (self && (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*niiiw*", names, &self->memory, &self->count,
+                                              &self->fuse, &self->disk, &self->wake, &self->stamps) ||
+                 open_context(self) != 0))
+        Py_CLEAR(self);
+    return (PyObject *)self;
+}
+
+#define METHOD(name, function, flags) {name, (PyCFunction)(void (*)(void))function, flags, NULL}
+
+static PyMethodDef methods[] = {
+    METHOD("receive", receive, METH_O),
+    METHOD("prepare", prepare, METH_FASTCALL),
+    METHOD("submit", submit, METH_FASTCALL),
+    METHOD("collect", collect, METH_NOARGS),
+    METHOD("reply", reply, METH_FASTCALL),
+    METHOD("close", close_transfers, METH_NOARGS),
+    {0},
+};
+
+static PyTypeObject transfers_type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "corral.fuse.direct._transfers.Transfers",
+    .tp_basicsize = sizeof(Transfers),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = new_transfers,
+    .tp_dealloc = (destructor)free_transfers,
+    .tp_methods = methods,
+};
+
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "corral.fuse.direct._transfers", .m_size = -1};
+
+PyMODINIT_FUNC PyInit__transfers(void)
+{
+    PyObject *module = PyModule_Create(&definition);
+
+    if (module && PyModule_AddType(module, &transfers_type) != 0)
+        Py_CLEAR(module);
+    return module;
+}

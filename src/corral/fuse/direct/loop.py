@@ -1,0 +1,466 @@
+"""The direct loop: serves the reads, writes and flushes that a grant covers, from /dev/fuse to the disk and back.
+
+`receive` reads requests until one is not covered, and submits the covered ones with one system call. `completed`
+answers them. The data of a request stays in the slot into which the kernel has put it. Only a write into unwritten
+blocks calls the filesystem, before its reply (docs/design/direct.md).
+
+The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
+the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
+
+This module has the rules, and makes no system call, so the simulator runs it too. A real mount has pump.py below it.
+
+  FUSE-12  The loop submits a write only while the mount may write and corrald holds no writes. It replies only while
+           the session may reply. A write that has failed keeps its grant until the disk's watch has let it go.
+"""
+
+import errno
+import logging
+import os
+from collections.abc import Callable
+from typing import Final, Protocol, TypeAlias, final
+
+from corral.base.hitters import HeavyHitters
+from corral.base.time import MICROSECOND, Nanoseconds
+from corral.base.world import World
+from corral.fuse import protocol as p
+from corral.gfs.cache.grants import Grant, Grants
+from corral.gfs.disk.device import Device
+
+SLOTS: Final = 192  # One slot is for the next request, and the others are for transfers.
+BYTES_MAX: Final = 16 << 20  # While so many bytes are under way, no transfer above SMALL begins.
+LARGE_SLOTS: Final = 20  # These slots keep all their memory. The others keep only SMALL bytes after a request.
+SMALL: Final = 64 << 10
+BATCH_MAX: Final = 64  # After so many requests, their transfers begin.
+LINGER_NS: Final = 300 * MICROSECOND  # The loop polls for so long before other work of the event loop gets its turn.
+
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
+_NOT_BEGUN: Final = (errno.EAGAIN, *_UNSUPPORTED)
+
+Request: TypeAlias = tuple[int, int, int, int, int]  # These are its length, opcode, handle, offset and size.
+Results: TypeAlias = list[tuple[int, int]]  # Each has the index of a slot, and a length or -errno.
+
+log = logging.getLogger("corral.fuse")
+
+
+class Calls(Protocol):
+    """The system calls for each request (transfers.py). A request has one slot from its arrival to its reply."""
+
+    def receive(self, index: int) -> Request | None:
+        """Reads the next request into a slot. Its opcode is 0 unless it is a plain read, write or fdatasync. Raises
+        OSError when the connection has ended."""
+
+    def prepare(self, index: int, place: int) -> None:
+        """Sets the offset on the disk for the request in a slot."""
+
+    def submit(self, indexes: list[int], waits: bool) -> Results:
+        """Begins prepared transfers, and returns those that the kernel has refused. With `waits`, this may sleep. Any
+        thread may call it."""
+
+    def collect(self) -> Results:
+        """Returns the transfers that have ended, without waiting."""
+
+    def reply(self, index: int, error: int) -> bool:
+        """Answers the request in a slot. Returns False if its caller or the connection has ended."""
+
+    def close(self) -> None: ...
+
+
+class Pump(Protocol):
+    """Everything else that the loop needs of its process (pump.py)."""
+
+    def open(self, completed: Callable[[Results], None]) -> Calls | str:
+        """Returns the system calls, or the cause of their absence. `completed` gets the results that the loop does not
+        collect itself."""
+
+    def submit_in_thread(self, indexes: list[int]) -> None:
+        """Begins prepared transfers whose submission may sleep. A refusal arrives as a result."""
+
+    def take(self, index: int, length: int) -> None:
+        """Copies the request in a slot to the session."""
+
+    def shrink(self, index: int) -> None:
+        """Frees the memory of a slot beyond SMALL bytes of data."""
+
+    def linger(self, is_idle: bool) -> bool:
+        """Returns whether the process polls for events now. With `is_idle`, it first offers its processor to others."""
+
+    def rest(self) -> None:
+        """Ends the polling, because another thread needs the processor."""
+
+    def close(self) -> None:
+        """Gives the disk back. No transfer may be under way."""
+
+
+class DirectDisk(Protocol):
+    """The disk below all layers of the mount (real/disk/device.py)."""
+
+    @property
+    def is_device(self) -> bool: ...
+
+    @property
+    def can_flush(self) -> bool: ...
+
+    def flush_failed(self, error: OSError) -> OSError: ...
+
+
+class Replier(Protocol):
+    """The session, which gets all requests that the loop does not answer."""
+
+    @property
+    def hitters(self) -> HeavyHitters[int]: ...
+
+    def sample_use(self, file: int) -> None:
+        """Lets `hitters` take a use of a file."""
+
+    def may_reply(self) -> bool: ...
+
+    def serve(self, length: int) -> None:
+        """Serves the request that the pump has copied."""
+
+
+class Granter(Protocol):
+    """The filesystem, as the maker of grants (gfs/ops/direct.py)."""
+
+    def needs_only_a_flush(self, grant: Grant) -> bool: ...
+
+    def mark_written(self, grant: Grant, offset: int, size: int) -> bool: ...
+
+
+class DiskWatch(Protocol):
+    """The part of a mount that handles the errors of its disk, and the holds of corrald."""
+
+    def clearance(self, *, writes: bool) -> int:
+        """Returns 0 if no such transfer may pass it by now. A transfer counts only if the result at its end equals the
+        result at its beginning."""
+
+    def note_failure(self, error: OSError) -> None:
+        """Changes the clearance at once, if the error means that the disk may have lost its cache."""
+
+    async def wait_after(self, error: OSError, *, writes: bool) -> bool:
+        """Returns when a transfer that has failed can have no further effect. Returns False if the error is final."""
+
+
+@final
+class _Slot:
+    """The fields of the request in one slot. `grant` is set while the loop serves it."""
+
+    def __init__(self, index: int) -> None:
+        self.index: Final = index
+        self.grant: Grant | None = None
+        self.file = 0
+        self.opcode = 0
+        self.length = 0  # This is the length of the request, and `size` that of its transfer.
+        self.offset = 0
+        self.size = 0
+        self.waits = False  # The transfer was submitted without RWF_NOWAIT.
+        self.converts = False  # The request writes to unwritten blocks.
+        self.covers = 0  # A flush covers so many writes of the loop.
+        self.clearance = 0
+        self.sent = 0  # This is 0 unless the disk has the transfer.
+
+
+@final
+class DirectLoop:
+    """The direct loop of one mount. `watch` is None for a mount without a cluster."""
+
+    def __init__(
+        self,
+        world: World,
+        grants: Grants,
+        granter: Granter,
+        device: Device,
+        disk: DirectDisk,
+        watch: DiskWatch | None,
+        pump: Pump,
+        session: Replier,
+    ) -> None:
+        self.reads = 0  # These five count the requests that the loop has answered.
+        self.writes = 0
+        self.flushes = 0
+        self.read_bytes = 0
+        self.write_bytes = 0
+        self.written = 0  # This counts the writes that the disk has completed.
+        self.durable = 0  # A flush of the loop has covered so many of them.
+        self.flushing = 0  # So many flushes are under way. Each needs a thread of the kernel, on this processor.
+        self.lost: dict[int, int] = {}  # The session serves the flushes of these files, to report a loss (FUSE-17).
+        self.off_because = ""  # This is empty while the loop works.
+        self._world: Final = world
+        self._now: Final = world.now
+        self._granter: Final = granter
+        self._granted: Final = grants.by_handle
+        self._device: Final = device
+        self._disk: Final = disk
+        self._watch: Final = watch
+        self._pump: Final = pump
+        self._session: Final = session
+        self._hitters: Final = session.hitters
+        self._is_open = False
+        self._is_closed = False
+        self._in_thread = False  # The device does not support RWF_NOWAIT.
+        # The filesystem under an image refuses RWF_NOWAIT for each write that changes the image's times.
+        self._always_waits: Final = not disk.is_device
+        self._calls: Calls
+        self._slots: Final = [_Slot(index) for index in range(SLOTS)]
+        self._large: Final = self._slots[:LARGE_SLOTS]  # These two lists have the free slots.
+        self._small: Final = self._slots[LARGE_SLOTS:]
+        self._under_way = 0
+        self._bytes = 0
+        self._admitted = 0
+        self._passed_on = 0
+
+    @property
+    def is_wanted(self) -> bool:
+        """Returns whether requests should be read by `receive`."""
+        if not self._granted or self._is_closed or self.off_because:
+            return False
+        return self._is_open or self._open()
+
+    def ages(self) -> list[tuple[Nanoseconds, bool]]:
+        """Returns the age of each transfer that the disk has not answered, and whether it writes."""
+        now = self._now()
+        slots = self._slots if self._under_way else []
+        return [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
+
+    def _open(self) -> bool:
+        calls = self._pump.open(self.completed)
+        if isinstance(calls, str):
+            self._give_up(calls)
+        else:
+            self._calls, self._is_open = calls, True
+        return self._is_open
+
+    def _give_up(self, cause: str) -> None:
+        if not self.off_because:
+            self.off_because = cause
+            log.warning("reads and writes with O_DIRECT are slower on this mount, because %s", cause)
+
+    def close(self) -> None:
+        """Takes no further request, sends no further reply, and closes the pump when the last transfer has ended."""
+        self._is_closed = True
+        if self._is_open and not self._under_way:
+            self._is_open = False
+            self._pump.close()
+
+    # --- requests ----------------------------------------------------------------------------------------------------
+
+    def receive(self, may_linger: bool) -> int:
+        """Serves the requests that grants cover. It returns and raises as `FuseDevice.receive` does, with the first
+        other request.
+
+        With `may_linger`, it then polls for results and further requests, because a turn of the event loop costs more
+        than a request. It ends this as soon as the session has got a request, which may need such a turn."""
+        admitted, passed_on = self._admitted, self._passed_on
+        length = self._receive_batch()
+        if not may_linger or admitted == self._admitted:
+            return length
+        until = self._now() + LINGER_NS
+        is_idle = False
+        while not length and passed_on == self._passed_on and not self.flushing:
+            if self._now() >= until or not self._pump.linger(is_idle):
+                break
+            admitted = self._admitted
+            results = self._calls.collect()
+            if results:
+                self.completed(results)
+            if passed_on == self._passed_on:
+                length = self._receive_batch()
+            is_idle = not results and admitted == self._admitted
+        return length
+
+    def _receive_batch(self) -> int:
+        batch: list[_Slot] = []
+        other: _Slot | None = None
+        try:
+            while len(batch) < BATCH_MAX:
+                free = self._large or self._small
+                slot = free[-1]
+                request = self._calls.receive(slot.index)
+                if request is None:
+                    break
+                slot.length, slot.opcode, handle, slot.offset, slot.size = request
+                if not self._has_room(slot.size) or not self._admit(slot, handle):
+                    other = slot
+                    break
+                batch.append(free.pop())
+                self._admitted += 1
+                self._under_way += 1
+                self._bytes += slot.size
+        finally:
+            if batch:
+                self._submit(batch, in_thread=self._in_thread)
+        if other is None:
+            return 0
+        self._pump.take(other.index, other.length)  # This comes last, because `_submit` may use the session's buffers.
+        self._shrink(other, other.length)
+        return other.length
+
+    def _has_room(self, size: int) -> bool:
+        return self._under_way < SLOTS - 1 and (size <= SMALL or self._bytes < BYTES_MAX)
+
+    def _admit(self, slot: _Slot, handle: int) -> bool:
+        """Begins the transfer for the request in a slot, if a grant covers it."""
+        grant = self._granted.get(handle) if slot.opcode else None
+        if grant is None:
+            return False
+        slot.converts = False
+        if slot.opcode == p.FSYNC:
+            if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
+                return False
+            if not self._granter.needs_only_a_flush(grant):
+                return False
+            place = 0
+            grant.begin(slot.size)
+            slot.covers = self.written
+            self.flushing += 1
+            self._pump.rest()
+        else:
+            place = grant.admit(slot.offset, slot.size, slot.opcode == p.WRITE)
+            if not place and slot.opcode == p.WRITE:
+                slot.converts = True
+                place = grant.admit(slot.offset, slot.size, True, False)
+            if not place:
+                return False
+        slot.grant, slot.file = grant, grant.number
+        self._calls.prepare(slot.index, place)
+        return True
+
+    def _clearance(self, *, writes: bool) -> int:
+        return 1 if self._watch is None else self._watch.clearance(writes=writes)
+
+    def _submit(self, batch: list[_Slot], *, in_thread: bool) -> None:
+        waits = in_thread or self._always_waits
+        for_reads = for_writes = -1
+        now = self._now()
+        indexes: list[int] = []
+        uncleared: list[_Slot] = []
+        for slot in batch:
+            if slot.opcode == p.READ:
+                if for_reads < 0:
+                    for_reads = self._clearance(writes=False)
+                slot.clearance = for_reads
+            else:
+                if for_writes < 0:
+                    for_writes = self._clearance(writes=True) if self._device.may_write() else 0
+                slot.clearance = for_writes
+            if slot.clearance:
+                slot.sent, slot.waits = now, waits
+                indexes.append(slot.index)
+            else:
+                uncleared.append(slot)
+        if in_thread and indexes:
+            self._pump.submit_in_thread(indexes)
+        elif refused := self._calls.submit(indexes, waits):
+            self.completed(refused)
+        for slot in uncleared:
+            self._pass_on(slot)
+
+    # --- replies -----------------------------------------------------------------------------------------------------
+
+    def completed(self, results: Results) -> None:
+        """Answers the transfers that have ended."""
+        for index, result in results:  # Errors come first, because they can void a flush of the same batch.
+            if result < 0 and -result not in _NOT_BEGUN:
+                self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
+        clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
+        again: list[_Slot] = []
+        others: list[_Slot] = []
+        for index, result in results:
+            slot = self._slots[index]
+            slot.sent = 0
+            if result < 0:
+                if -result in _NOT_BEGUN:
+                    (again if self._may_try_waiting(slot, -result) else others).append(slot)
+            elif result == slot.size and slot.clearance == clearance and self._finish(slot):
+                self._calls.reply(index, 0)  # The session learns of the end of the connection when it reads.
+                self._free(slot)
+            else:
+                others.append(slot)
+        if again:
+            self._submit(again, in_thread=True)
+        for slot in others:  # These come last, because the session can take long.
+            self._pass_on(slot)
+
+    def _finish(self, slot: _Slot) -> bool:
+        """Counts a transfer that has succeeded. Returns False if it must not be answered."""
+        size, device, grant = slot.size, self._device, slot.grant
+        assert grant is not None
+        if slot.opcode == p.READ:
+            self.reads += 1
+            self.read_bytes += size
+            device.reads += 1
+            device.read_bytes += size
+            self._count_use(slot.file, size, 0)
+        elif slot.opcode == p.WRITE:
+            self.written += 1
+            if slot.converts and not self._granter.mark_written(grant, slot.offset, size):
+                return False
+            self.writes += 1
+            self.write_bytes += size
+            device.writes += 1
+            device.write_bytes += size
+            self._count_use(slot.file, 0, size)
+        else:
+            if not self._disk.can_flush:  # Another flush may have taken the error of this one.
+                return False
+            self.flushes += 1
+            self.durable = max(self.durable, slot.covers)
+            self._count_use(slot.file, 0, 0)
+        return True
+
+    def _count_use(self, file: int, read: int, written: int) -> None:
+        hitters = self._hitters
+        hitters.left -= 1
+        if not hitters.left:
+            self._session.sample_use(file)
+        hitter = hitters.get(file)
+        if hitter is not None:
+            hitter.read_bytes += read
+            hitter.write_bytes += written
+
+    # --- everything but success --------------------------------------------------------------------------------------
+
+    def _may_try_waiting(self, slot: _Slot, number: int) -> bool:
+        """Returns whether a transfer that the kernel has refused is to be submitted again, by a thread."""
+        if number in _UNSUPPORTED:
+            self._in_thread = True
+            if slot.waits:
+                self._give_up(f"the disk refuses asynchronous I/O ({os.strerror(number)})")
+        return not slot.waits and not self._is_closed
+
+    def _fail(self, slot: _Slot, error: OSError) -> None:
+        if slot.opcode == p.FSYNC:
+            self._disk.flush_failed(error)
+        if self._watch is not None:
+            self._watch.note_failure(error)
+        self._world.spawn(self._wait_after(slot, error), "fuse: wait after a failed transfer")
+
+    async def _wait_after(self, slot: _Slot, error: OSError) -> None:
+        may_repeat = self._watch is not None and await self._watch.wait_after(error, writes=slot.opcode != p.READ)
+        if may_repeat or slot.opcode != p.FSYNC or self._is_closed:
+            self._pass_on(slot)
+        else:  # A second flush could succeed without the data that this one has lost.
+            self._calls.reply(slot.index, errno.EIO)
+            self._free(slot)
+
+    def _pass_on(self, slot: _Slot) -> None:
+        """Hands a request to the session. Its caller has no reply yet, so a write may be carried out again."""
+        self._passed_on += 1
+        self._pump.take(slot.index, slot.length)
+        self._free(slot)
+        self._session.serve(slot.length)
+
+    def _free(self, slot: _Slot) -> None:
+        grant, slot.grant = slot.grant, None
+        self._under_way -= 1
+        self._bytes -= slot.size
+        self.flushing -= slot.opcode == p.FSYNC
+        self._shrink(slot, slot.size)
+        (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
+        assert grant is not None
+        grant.end(slot.size)
+        if self._is_closed:
+            self.close()
+
+    def _shrink(self, slot: _Slot, used: int) -> None:
+        if used > SMALL + p.HEADER_BUFFER and slot.index >= LARGE_SLOTS:
+            self._pump.shrink(slot.index)

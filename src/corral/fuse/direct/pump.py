@@ -1,0 +1,121 @@
+"""The pump gives the direct loop its memory, its system calls, a thread and the event loop of a real process."""
+
+import asyncio
+import errno
+import mmap
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Final, TypeAlias, final
+
+from corral.fuse import protocol as p
+from corral.fuse.device import FuseDevice
+from corral.fuse.direct import transfers
+from corral.fuse.direct.loop import LARGE_SLOTS, SLOTS, SMALL, Calls, Results
+from corral.fuse.direct.transfers import PAGE
+from corral.fuse.restart.ledger import STAMP
+from corral.real.disk.aio import address_of
+from corral.real.disk.device import RealDisk
+from corral.real.polling import Polling
+from corral.real.proc.resident import release_pages
+from corral.real.workers import Workers
+
+HUGE_PAGE: Final = 2 << 20
+
+MakeCalls: TypeAlias = Callable[[memoryview, int, int, int, int, memoryview], Calls]
+
+
+def fastest_calls() -> MakeCalls:
+    """Returns the C form of the system calls, or their Python form if this installation has no compiled modules."""
+    make: MakeCalls = transfers.Transfers
+    with suppress(ModuleNotFoundError):
+        make = import_module("corral.fuse.direct._transfers").Transfers
+    return make
+
+
+@final
+class RealPump:
+    """Implements `direct.Pump` between a connection and a disk."""
+
+    def __init__(self, fuse: FuseDevice, disk: RealDisk, polling: Polling, make_calls: MakeCalls) -> None:
+        self._fuse: Final = fuse
+        self._disk: Final = disk
+        self._polling: Final = polling
+        self._make_calls: Final = make_calls
+        self._loop: Final = asyncio.get_running_loop()
+        self._thread: Final = Workers(self._loop, "aio", 1)
+        self._room: Final = PAGE + len(fuse.data)
+        self._mapping: mmap.mmap
+        self._start = 0  # The slots begin at this offset of the mapping, on a huge page.
+        self._memory: memoryview
+        self._calls: Calls
+        self._completed: Callable[[Results], None]
+        self._wake = -1
+
+    def open(self, completed: Callable[[Results], None]) -> Calls | str:
+        if not self._disk.direct:
+            return "its disk cannot be opened with O_DIRECT"
+        try:
+            self._map()
+            self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        except OSError as error:
+            return f"it has no memory or no descriptor for them ({error.strerror})"
+        disk, stamps = self._disk.lend(), self._fuse.stamps[STAMP:]
+        try:
+            self._calls = self._make_calls(self._memory, SLOTS, self._fuse.fd, disk, self._wake, stamps)
+        except OSError as error:
+            os.close(self._wake)
+            self._disk.take_back()
+            return f"the kernel gives no asynchronous I/O ({error.strerror}); see the limit fs.aio-max-nr"
+        self._completed = completed
+        self._loop.add_reader(self._wake, self._woken)
+        return self._calls
+
+    def _map(self) -> None:
+        self._mapping = mapping = mmap.mmap(-1, HUGE_PAGE + SLOTS * self._room, flags=mmap.MAP_PRIVATE)
+        self._start = -address_of(memoryview(mapping)) % HUGE_PAGE
+        self._memory = memoryview(mapping)[self._start : self._start + SLOTS * self._room]
+        large = LARGE_SLOTS * self._room
+        with suppress(OSError):  # A kernel without huge pages refuses the advice.
+            mapping.madvise(mmap.MADV_NOHUGEPAGE)
+            # In a huge page, a long transfer is one segment for the device, and its pages are pinned at once.
+            mapping.madvise(mmap.MADV_HUGEPAGE, self._start, large + -large % HUGE_PAGE)
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._wake)
+        self._thread.close()
+        self._calls.close()
+        os.close(self._wake)
+        self._disk.take_back()
+
+    def _woken(self) -> None:
+        with suppress(BlockingIOError):
+            os.eventfd_read(self._wake)
+        if results := self._calls.collect():
+            self._completed(results)
+            self._polling.sent()
+
+    def submit_in_thread(self, indexes: list[int]) -> None:
+        try:
+            self._thread.submit(self._calls.submit, indexes, True).add_done_callback(self._submitted)
+        except OSError:
+            self._loop.call_soon(self._completed, [(index, -errno.EAGAIN) for index in indexes])
+
+    def _submitted(self, job: "asyncio.Future[Results]") -> None:
+        if job.result():
+            self._completed(job.result())
+
+    def take(self, index: int, length: int) -> None:
+        start = index * self._room + PAGE - p.HEADER_BUFFER
+        self._fuse.take(self._memory[start : start + length])
+
+    def shrink(self, index: int) -> None:
+        kept = PAGE + SMALL
+        release_pages(self._mapping, self._start + index * self._room + kept, self._room - kept)
+
+    def linger(self, is_idle: bool) -> bool:
+        return self._polling.give_way() if is_idle else self._polling.is_polling
+
+    def rest(self) -> None:
+        self._polling.close_window()

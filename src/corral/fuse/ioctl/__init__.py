@@ -1,0 +1,1 @@
+"""The ioctls by which commands reach the process that serves a mount (docs/format/mounts.md)."""

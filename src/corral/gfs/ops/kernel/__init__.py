@@ -1,0 +1,1 @@
+"""The steps of operations that correct the kernel's caches of names, sizes and pages (docs/design/fuse.md)."""

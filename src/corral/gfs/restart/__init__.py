@@ -1,1 +1,0 @@
-"""The part of a mount's restart that happens in the filesystem (docs/design/restart.md)."""

@@ -1,0 +1,1 @@
+"""Allocates and counts blocks and inodes, and commits these changes."""

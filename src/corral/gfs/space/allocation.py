@@ -1,0 +1,449 @@
+"""Allocates blocks for files: chooses the resource group, and holds it while one step takes and frees blocks.
+
+Each slot fills the resource groups in an order of its own (`placement.py`), so that nodes seldom need the same group.
+
+Blocks taken or freed are journaled and counted in the same step. A freed block is given out again only after the commit
+that freed it is durable (GFS-5). With quotas, a step gets a ticket before its groups, and `HeldGroups.done` charges it.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from errno import EDQUOT, EIO, ENOSPC
+from typing import Final, final
+
+from corral.gfs.cache.inode import Inode
+from corral.gfs.disk.format import CLUSTER, BlockDamaged
+from corral.gfs.disk.meta import Meta
+from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.locking.glock import EX, SH
+from corral.gfs.space.placement import GroupOrder
+from corral.gfs.space.quota.admission import NO_INTENTS, Admission
+from corral.gfs.space.quota.table import Table
+from corral.gfs.space.quota.tickets import Intent, Ticket
+from corral.gfs.space.totals import Totals
+from corral.gfs.volume import Volume
+
+NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
+RUN_TRIES: Final = 8  # groups that one search for a long run examines
+BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
+AHEAD_MAX: Final = BITMAPS_MAX // 4  # bitmaps that are loaded together before they are needed
+
+
+@final
+class Allocation:
+    """Holds resource groups for the operations of a mount."""
+
+    def __init__(self, volume: Volume, totals: Totals) -> None:
+        self.volume: Final = volume
+        self.totals: Final = totals
+        self.quotas: Final = Admission(volume, Table(volume, self._space))
+        self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
+        self._order = GroupOrder(0, 1, 0)
+        self._full = 0  # number of groups at the start of this order that were full in the last search
+        self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
+        self._bitmaps = 0  # This is the sum over these groups.
+
+    async def hold_rgrp(self, rgrp: Rgrp, state: int = EX) -> None:
+        """Holds and loads one group. Raises EIO if its bitmap is damaged, and leaves the group as it is until a repair:
+        blocks taken from it could be in use."""
+        volume = self.volume
+        if rgrp.damaged:
+            raise OSError(EIO, rgrp.damaged)
+        locks = volume.locks
+        if not locks.try_hold(rgrp.glock, state):
+            await locks.hold(rgrp.glock, state)
+        if not rgrp.loaded:
+            try:
+                if rgrp.damaged:  # another operation has found this during the wait
+                    raise OSError(EIO, rgrp.damaged)
+                await self._load(rgrp, await volume.read_block(rgrp.number))
+            except BlockDamaged as error:
+                locks.drop(rgrp.glock, state)
+                damage = volume.damage(error, f"resource group {rgrp.index}")
+                rgrp.damaged = f"{damage.strerror}; unmount everywhere and run `corral gfs fsck --repair`"
+                raise OSError(EIO, rgrp.damaged) from None
+            except BaseException:
+                locks.drop(rgrp.glock, state)
+                raise
+        if state == EX and volume.journal.full:
+            # Any number of operations may have passed `throttle` and then waited for the same lock.
+            try:
+                await volume.journal.wait_for_room()
+            except BaseException:
+                locks.drop(rgrp.glock, state)
+                raise
+
+    async def _load(self, rgrp: Rgrp, header: bytearray) -> None:
+        if rgrp.loaded:
+            return
+        await rgrp.read(header, self.volume.read_blocks)
+        if rgrp.index not in self._loaded:
+            self._loaded[rgrp.index] = rgrp
+            self._bitmaps += rgrp.bitmaps
+        self._shed()
+
+    async def load_for_taking(self, blocks: int) -> None:
+        """Loads the next groups together, for a caller that will take so many blocks. It holds no group."""
+        rgrps, order = self.volume.rgrps, self._current_order()
+        wanted: list[Rgrp] = []
+        bitmaps = 0
+        for place in range(self._full + 1, order.count):
+            rgrp = rgrps[order.group_at(place)]
+            is_full = rgrp.counted and rgrp.available < CLUSTER
+            blocks -= 0 if is_full else rgrp.blocks
+            bitmaps += rgrp.bitmaps
+            if blocks < 0 or bitmaps > AHEAD_MAX:
+                break
+            if not is_full and not _is_ready(rgrp):
+                wanted.append(rgrp)
+            elif not wanted:
+                break  # The last call has loaded this group, or the search passes it quickly.
+        await self._load_together(wanted)
+
+    async def load_for_freeing(self, numbers: Sequence[int]) -> None:
+        """Loads groups together, for a caller that will free these blocks in this order. It holds no group."""
+        wanted: dict[int, Rgrp] = {}
+        bitmaps = 0
+        for number in numbers:
+            rgrp = self.volume.rgrps.containing(number)
+            if rgrp is not None and not _is_ready(rgrp) and rgrp.index not in wanted:
+                bitmaps += rgrp.bitmaps
+                if bitmaps > AHEAD_MAX:
+                    break
+                wanted[rgrp.index] = rgrp
+        await self._load_together(list(wanted.values()))
+
+    def is_ready(self, number: int) -> bool:
+        """Returns whether the group of this block needs neither a request for its lock nor a read."""
+        rgrp = self.volume.rgrps.containing(number)
+        return rgrp is None or _is_ready(rgrp)
+
+    async def _load_together(self, rgrps: list[Rgrp]) -> None:
+        """Fetches the glocks and the bitmaps of several groups. It waits for glocks while it holds none of them."""
+        if len(rgrps) < 2:
+            return
+        volume, locks = self.volume, self.volume.locks
+        requested = [locks.fetch(rgrp.glock, EX) for rgrp in rgrps]
+        locks.pump()
+        for granted in requested:
+            if granted is not None:
+                await granted
+        held = [rgrp for rgrp in rgrps if not rgrp.loaded and locks.try_hold(rgrp.glock, EX)]
+        try:
+            headers = await volume.read_blocks([rgrp.number for rgrp in held])
+            for rgrp, header in zip(held, headers, strict=True):
+                if not rgrp.damaged:
+                    await self._load(rgrp, header)
+        except BlockDamaged:
+            pass  # `hold_rgrp` reports the damage when the group is needed.
+        finally:
+            self._drop(held)
+
+    def _shed(self) -> None:
+        """Drops bitmaps while there are too many, a few at each call. Glocks and counts stay, so a search on a full
+        filesystem reads nothing again."""
+        for _ in range(min(2, len(self._loaded), self._bitmaps - BITMAPS_MAX)):
+            index, rgrp = self._loaded.popitem(last=False)
+            # Only the bitmap in memory shows which freed blocks may not be given out yet (GFS-5).
+            if rgrp.glock.holders or rgrp.dirty or rgrp.pending:
+                self._loaded[index] = rgrp
+            else:
+                self._bitmaps -= rgrp.bitmaps
+                rgrp.drop_bitmap()
+
+    def give_back(self, rgrp: Rgrp) -> None:
+        """Ends the visit of a borrowed group. Its bitmap and its lock stay only if others have needed them."""
+        if self.volume.rgrps.end_loan(rgrp):
+            if self._loaded.pop(rgrp.index, None) is not None:
+                self._bitmaps -= rgrp.bitmaps
+                rgrp.drop_bitmap()
+            self.volume.locks.discard(rgrp.glock)
+
+    async def count(self, rgrp: Rgrp) -> bool:
+        """Makes `free` and `unlinked` of a group right, until the caller waits. Returns False if it is damaged."""
+        if rgrp.damaged or not rgrp.counted:
+            if not await self.hold_sound(rgrp, SH):
+                return False
+            self.volume.locks.drop(rgrp.glock, SH)
+        return True
+
+    async def hold_sound(self, rgrp: Rgrp, state: int = EX) -> bool:
+        """Holds and loads one group. Returns False if its bitmap is damaged."""
+        try:
+            await self.hold_rgrp(rgrp, state)
+        except OSError:
+            if not rgrp.damaged:
+                raise
+            return False
+        return True
+
+    async def space(
+        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS
+    ) -> "HeldGroups":
+        """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
+        blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
+        `Admission.admit`."""
+        ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space(need, goal, inode)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
+        volume = self.volume
+        journal = volume.journal
+        if need > journal.step_max:
+            raise OSError(ENOSPC, "the directory cannot grow: its table is too large for journals of this size")
+        for attempt in range(2):
+            durable = journal.durable  # A later commit may free blocks in a group that the search has passed.
+            if not volume.knows_size:
+                await volume.learn_size()
+            for rgrp in self._candidates(goal):
+                if rgrp.counted and rgrp.glock.state == EX and rgrp.available < need:
+                    await volume.pace.step()
+                    continue
+                if not await self.hold_sound(rgrp):
+                    continue
+                if rgrp.available >= need:
+                    return HeldGroups(volume, self, [rgrp], inode)
+                volume.locks.drop(rgrp.glock, EX)
+            if attempt == 0:
+                if await volume.wait_for_space():
+                    await journal.commit()
+                    continue
+                if not journal.running.when_durable and durable == journal.running.number - 1:
+                    break
+                volume.counts["commits_forced"] += 1
+                await journal.commit()  # makes the blocks available that were freed a moment ago
+        damaged = next((rgrp.damaged for rgrp in volume.rgrps.used.values() if rgrp.damaged), "")
+        if damaged:
+            raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")
+        raise OSError(ENOSPC, "no space left in the filesystem")
+
+    async def space_for_shared(self, nodes: int, shared: int, goal: int, inode: Inode) -> "HeldGroups":
+        """Does what `space` does, for a step that also gives the file `shared` blocks of another one. They count for
+        its quotas, but need no group."""
+        ticket = await self.quotas.admit(inode, nodes + shared, NO_INTENTS) if self.volume.has_quotas else None
+        try:
+            return (await (self._space(nodes, goal, inode) if nodes else self._space_of([], inode))).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def space_for_run(self, count: int, spare: int, goal: int, inode: Inode | None) -> "HeldGroups | None":
+        """Holds a group with a free run of `count` blocks and `spare` more blocks. Returns None if the next few groups
+        have no such run, or if a quota has no room for it."""
+        try:
+            ticket = await self.quotas.admit(inode, count + spare, NO_INTENTS) if self.volume.has_quotas else None
+        except OSError as error:
+            if error.errno != EDQUOT:
+                raise
+            return None
+        rgrp = None
+        try:
+            rgrp = await self._hold_run(count, count + spare, goal)
+        finally:
+            if rgrp is None:
+                _cancel(ticket)
+        if ticket is not None:
+            ticket.run = count
+        return None if rgrp is None else HeldGroups(self.volume, self, [rgrp], inode).under(ticket)
+
+    async def _hold_run(self, count: int, need: int, goal: int) -> Rgrp | None:
+        volume, tries = self.volume, RUN_TRIES
+        if not volume.knows_size:
+            await volume.learn_size()
+        for rgrp in self._candidates(goal):
+            if rgrp.counted and rgrp.glock.state == EX and rgrp.available < need:
+                await volume.pace.step()
+                continue
+            if await self.hold_sound(rgrp):
+                if rgrp.available >= need and rgrp.has_run(count):
+                    return rgrp
+                volume.locks.drop(rgrp.glock, EX)
+            tries -= 1
+            if not tries:
+                break
+        return None
+
+    async def space_of(
+        self, numbers: Sequence[int], inode: Inode | None, intents: list[Intent] = NO_INTENTS
+    ) -> "HeldGroups":
+        """Holds the groups of these blocks, to free them or to change their state. Only `intents` can meet a limit."""
+        ticket = await self.quotas.admit(inode, 0, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space_of(numbers, inode)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space_of(self, numbers: Sequence[int], inode: Inode | None) -> "HeldGroups":
+        volume = self.volume
+        rgrps: list[Rgrp] = []
+        try:
+            for index in sorted({volume.rgrp_of(number).index for number in numbers}):
+                await self.hold_rgrp(volume.rgrps[index])
+                rgrps.append(volume.rgrps[index])
+        except BlockDamaged as error:
+            self._drop(rgrps)
+            raise volume.damage(error, "reference") from None
+        except BaseException:
+            self._drop(rgrps)
+            raise
+        return HeldGroups(volume, self, rgrps, inode)
+
+    async def space_with(self, need: int, goal: int, inode: Inode, number: int, intents: list[Intent]) -> "HeldGroups":
+        """Holds a group as `space` does, and also the group of block `number`, unless that is 0."""
+        ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
+        try:
+            return (await self._space_with(need, goal, inode, number)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
+    async def _space_with(self, need: int, goal: int, inode: Inode, number: int) -> "HeldGroups":
+        while True:
+            space = await self._space(need, goal, inode)
+            rgrp = space.rgrp
+            if not number or rgrp.contains(number):
+                return space
+            space.done()  # Two groups are held in the order of their indexes.
+            space = await self._space_of([rgrp.data0, number], inode)
+            if rgrp.available >= need:
+                space.rgrp = rgrp
+                return space
+            space.done()
+
+    def _drop(self, rgrps: list[Rgrp]) -> None:
+        for rgrp in rgrps:
+            self.volume.locks.drop(rgrp.glock, EX)
+
+    def _candidates(self, goal: int) -> Iterator[Rgrp]:
+        """Yields all groups in this slot's order; the groups that were full when they were last examined come last.
+        Before them comes the group of `goal`, if it belongs to this slot's own share or this node has its lock anyway:
+        taking its lock from another node for each block would cost more than blocks that lie apart."""
+        rgrps = self.volume.rgrps
+        count = len(rgrps)
+        order = self._current_order()
+        near = rgrps.containing(goal)
+        if near is not None and (order.first <= near.index < order.end or near.glock.state == EX):
+            yield near
+        start = self._full
+        for step in range(start, start + count):
+            self._full = step % count
+            yield rgrps[order.group_at(self._full)]
+        self._full = start
+
+    def _current_order(self) -> GroupOrder:
+        """Returns this slot's order of the groups. The shares change when journals or groups are added."""
+        volume, order = self.volume, self._order
+        count, slots = len(volume.rgrps), max(1, volume.superblock.journals)
+        if order.count != count or order.slots != slots:
+            order = self._order = GroupOrder(volume.slot, slots, count)
+            self._full = 0
+        return order
+
+    def make_available(self, rgrp: Rgrp, number: int, count: int) -> None:
+        """The commit that freed these blocks is durable, so they can be given out again."""
+        rgrp.make_available(number, count)
+        self._full = min(self._full, self._current_order().place_of(rgrp.index))
+        if self.freed is not None:
+            self.freed(rgrp, number, count)
+
+
+def _cancel(ticket: Ticket | None) -> None:
+    if ticket is not None:
+        ticket.cancel()
+
+
+def _is_ready(rgrp: Rgrp) -> bool:
+    return bool(rgrp.damaged) or (rgrp.loaded and rgrp.glock.state == EX)
+
+
+@final
+class HeldGroups:
+    """Resource groups held in EX for one step of an operation, which takes blocks from the first group and can free
+    blocks of all of them. Ends with `done`."""
+
+    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "rgrp", "rgrps")
+
+    def __init__(self, volume: Volume, allocation: Allocation, rgrps: list[Rgrp], inode: Inode | None) -> None:
+        self._volume = volume
+        self._ticket: Ticket | None = None
+        self._allocation = allocation
+        self._inode = inode  # its `blocks` counts the blocks taken and freed
+        self.rgrps = rgrps
+        if rgrps:
+            self.rgrp = rgrps[0]
+
+    def under(self, ticket: Ticket | None) -> "HeldGroups":
+        """Makes `done` end this ticket too."""
+        self._ticket = ticket
+        return self
+
+    def for_inode(self, inode: Inode | None) -> "HeldGroups":
+        """Returns the same held groups for the blocks of another inode, or of none. The result needs no `done`."""
+        other = HeldGroups(self._volume, self._allocation, self.rgrps, inode)
+        other.rgrp = self.rgrp
+        return other
+
+    def add(self, meta: Meta) -> None:
+        self._volume.journal.add(meta)
+
+    def allocate(self, want: int, goal: int) -> tuple[int, int]:
+        """One run of data blocks, as long as possible up to `want`: its first block and its length. Raises ENOSPC if
+        the group is full. A quota may shorten the run."""
+        if self._ticket is not None:
+            want = self._ticket.shorten(want)
+        return self._record(*self.rgrp.allocate(want, goal))
+
+    def allocate_unit(self, want: int, goal: int, window: int) -> tuple[int, int]:
+        """Does the same with the placement of `Rgrp.allocate_unit`."""
+        if self._ticket is not None:
+            want = self._ticket.shorten(want)
+        return self._record(*self.rgrp.allocate_unit(want, goal, window))
+
+    def _record(self, number: int, count: int) -> tuple[int, int]:
+        if not count:
+            raise OSError(ENOSPC, "no space left")
+        self._volume.touch_group(self.rgrp)
+        self._allocation.totals.count(-count, 0)
+        if self._inode is not None:
+            self._inode.blocks += count
+        return number, count
+
+    def allocate_block(self) -> int:
+        number = self.allocate(1, 0)[0]
+        self._volume.journal.running.taken.add(number)
+        return number
+
+    def free_block(self, meta: Meta) -> None:
+        """Frees a metadata block that lies in one of the held groups."""
+        self._volume.journal.free(meta.number, meta)
+        self.free_run(meta.number, 1)
+
+    def free_run(self, number: int, count: int) -> None:
+        """Frees blocks. If the bitmap does not show all of them as used, they are left to a repair."""
+        rgrp = next(rgrp for rgrp in self.rgrps if rgrp.contains(number))
+        journal = self._volume.journal
+        if self._inode is not None:
+            self._inode.blocks = self._inode.blocks - count if self._inode.blocks > count else 1
+        if not rgrp.is_used(number, count):
+            self._volume.damage(BlockDamaged(number, "begins blocks of a file that its bitmap does not show"), "extent")
+            return
+        rgrp.release(number, count)
+        self._volume.touch_group(rgrp)
+        journal.when_durable(lambda: self._allocation.make_available(rgrp, number, count))
+        self._allocation.totals.count(count, 0)
+
+    def created(self, inode: Inode) -> None:
+        """Names the new inode of a step that was admitted with the intent `creating`."""
+        if self._ticket is not None:
+            self._ticket.add_new(inode)
+
+    def done(self) -> None:
+        if self._ticket is not None:
+            self._ticket.end()
+        for rgrp in self.rgrps:
+            self._volume.locks.drop(rgrp.glock, EX)

@@ -1,0 +1,1 @@
+"""Answers the questions of operators and programs about a node. It begins with `status.py`."""

@@ -1,0 +1,263 @@
+"""The admission of a mount to the group of its filesystem, and the proof that all its mounts see one disk
+(docs/design/disk.md).
+
+All of it uses locks alone, and the admission ends before the mount joins `gfs:NAME`. So a refused mount has never had a
+slot, has never counted as a survivor, and leaves nothing to recover. Mounts of earlier versions do not know these
+locks, and are not disturbed by them.
+
+    ENTRY     EX  held by the one mount that is being admitted
+    MEMBERS   PR  held by every admitted mount to its end; a request that it blocks asks the holder for a proof
+    WRITERS   PR  the same, for mounts that are not read-only; the last of them closes the owner record
+    PROOF     EX  held to read or write the proof block; its value is a random number, and whether it has been written
+
+  GFS-21  A mount joins a group with admitted mounts only after it has read from its own device a fresh random number
+          that one of them has written.
+  GFS-22  Mounts whose devices have come apart do not all go on: a mount ends when it has missed two such numbers.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from struct import Struct
+from typing import Final, final
+
+from corral.api.dlm import EX, NL, NOQUEUE, NOQUEUEBAST, PR, VALBLK, Request
+from corral.base.errors import ClusterError
+from corral.base.ids import MemberId
+from corral.base.time import MILLISECOND, SECOND
+from corral.base.world import World
+from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, new_ticket
+from corral.gfs.disk.superblock import MountRefused, Superblock
+from corral.gfs.locking.glock import JOURNAL, lock_name
+from corral.gfs.tools.claim import WATCH
+from corral.gfs.tools.inuse import read_signs, refuse_foreign, refuse_others, watch
+from corral.participant.filesystem import identitylock as identity_lock
+from corral.participant.filesystem.locks import MountLocks
+
+ENTRY: Final = b"disk entry"
+MEMBERS: Final = b"disk members"
+WRITERS: Final = b"disk writers"
+PROOF: Final = b"disk proof"
+
+VALUE: Final = Struct("<QB")  # the number, and its state
+UNKNOWN: Final = 0
+ASKED: Final = 1
+WRITTEN: Final = 2
+
+MISSES_MAX: Final = 2  # one miss may be caused by the late write of a mount that has given up
+POLL_FIRST: Final = 2 * MILLISECOND
+POLL_MAX: Final = 200 * MILLISECOND
+
+log = logging.getLogger("corral.files")
+
+
+def log_watching() -> None:
+    log.warning("the disk was not unmounted: watching for up to %d s whether a node writes to it", WATCH // SECOND)
+
+
+def _a_copy(superblock: Superblock, evidence: str) -> MountRefused:
+    return MountRefused(
+        f"this device is not the disk that the other mounts of {superblock.table} use ({evidence}): one of the two is "
+        "a snapshot or copy of the other. Mount the copy with `-o ro,norecovery` to read it, or make it a filesystem "
+        "of its own with `corral gfs tune --new-identity DEVICE`. If this device is the original, unmount the copy "
+        "first"
+    )
+
+
+@final
+class DiskProof:
+    """The admission of one mount. Call `admit` once, then `keep` until `leave`. After an error of `admit`, `leave` is
+    needed too. `waits_for` describes the step of the admission that is under way."""
+
+    def __init__(
+        self, world: World, locks: MountLocks, superblock: Superblock, ownership: Ownership, *, writes: bool
+    ) -> None:
+        self.waits_for = "the lock manager"
+        self._world: Final = world
+        self._locks: Final = locks
+        self._superblock: Final = superblock
+        self._ownership: Final = ownership
+        self._writes: Final = writes
+        self._proof = self._member = self._writer = 0  # handles of locks; 0: not held
+        self._admitted = False
+        self._asked: Final = asyncio.Event()  # also set to end a pause of `_keep`
+        self._must_answer = False
+        self._missed: list[int] = []  # numbers of other mounts, since the last one that was found
+        self._keeping: asyncio.Task[None] | None = None
+        self._leaving = False
+
+    # --- the admission -----------------------------------------------------------------------------------------------
+
+    async def admit(self) -> None:
+        """Raises MountRefused, OSError, or ClusterError if the lockspace is lost."""
+        submit = self._locks.backend.submit
+        await identity_lock.hold_identity(self._world, submit, self._superblock, self._ownership.lockproto)
+        self.waits_for = "another mount that is starting"
+        entry = await self._locks.lock(ENTRY, EX)
+        self._proof = await self._locks.lock(PROOF, NL)
+        self.waits_for = "another mount to write to the disk"
+        vouched = await self._prove()
+        self.waits_for = "the disk"
+        beside = vouched and bool(await self._locks.holders(WRITERS, PR))
+        if not beside:
+            await self._survey(vouched=vouched)
+        self._ownership.accept(await self._ownership.read())
+        if self._writes:
+            self._writer = await self._locks.lock(WRITERS, PR, self._ask)  # waits for a mount that closes the record
+            await self._ownership.open(beside=beside)
+        self._admitted = True
+        await self._locks.unlock(entry)
+
+    async def _prove(self) -> bool:
+        """GFS-21. Returns with the lock MEMBERS; False if no admitted mount is there, or none any more.
+
+        The members may have ended a moment after their proof. That does no harm, because no mount of another disk can
+        be admitted while this mount holds ENTRY."""
+        number, misses, pause = 0, 0, POLL_FIRST
+        vouched = False
+        while not vouched and await self._locks.holders(MEMBERS):
+            found, state = await self._take_proof()
+            if number and state == WRITTEN:  # the number of this mount, or one that was written after it
+                vouched = await self._ownership.read_proof() == found
+                misses += not vouched
+            if vouched or misses == MISSES_MAX or (state == ASKED and found == number):
+                await self._give_proof(found, state)
+            else:
+                number = new_ticket(self._world)
+                await self._give_proof(number, ASKED)
+            if misses == MISSES_MAX:
+                raise _a_copy(self._superblock, "a number that one of them has just written is not on it")
+            if not vouched:
+                await self._ring()
+                await self._world.sleep_until(self._world.now() + pause)
+                pause = min(2 * pause, POLL_MAX)
+        if not vouched:
+            await self._take_proof()
+            await self._give_proof(0, UNKNOWN)  # the value may be left from the mounts of another disk
+        self._member = await self._locks.lock(MEMBERS, PR, self._ask)
+        return vouched
+
+    async def _ring(self) -> None:
+        """Asks for the proof. Read-only mounts are asked only if there is no other, so they seldom have to write."""
+        name = WRITERS if await self._locks.holders(WRITERS, PR) else MEMBERS
+        handle, answer = await self._locks.complete(Request("lock", name, EX, NOQUEUE | NOQUEUEBAST))
+        if not answer.status:
+            await self._locks.unlock(handle)
+
+    async def _survey(self, *, vouched: bool) -> None:
+        """Checks that no other mount uses the disk. No admitted mount writes to the disk, so what is open on it must be
+        explained in another way."""
+        ownership, superblock = self._ownership, self._superblock
+        signs = await read_signs(ownership.device, superblock)
+        refuse_foreign(ownership, signs)
+        older = await self._older()
+        if not older:
+            try:
+                await refuse_others(ownership, superblock, signs, log_watching)
+            except MountRefused:
+                if not await self._older():  # otherwise it has begun in the meantime, and has written
+                    raise
+        elif not vouched and signs.journals and older <= await self._locks.holders(identity_lock.NAME):
+            # Every version that holds that lock writes to its journal while it is idle, and replays the journals of
+            # others.
+            log_watching()
+            if not await watch(ownership.device, superblock, signs) and older <= await self._older():
+                raise _a_copy(superblock, f"no mount has written to its open journal {min(signs.journals)}")
+
+    async def _older(self) -> set[MemberId]:
+        """The mounts of versions without an admission. Every mount holds the lock of its journal."""
+        mounts: set[MemberId] = set()
+        admitted = await self._locks.holders(MEMBERS)
+        for slot in range(self._superblock.journals):
+            mounts |= await self._locks.holders(lock_name(JOURNAL, slot))
+        return mounts - admitted
+
+    # --- while it is mounted -----------------------------------------------------------------------------------------
+
+    def keep(self, is_over: Callable[[], bool]) -> None:
+        """Repeats the proof and answers new mounts, until `leave` or until `is_over()`."""
+        self._keeping = self._world.spawn(self._keep(is_over), "gfs: prove the disk")
+
+    def _ask(self, _handle: int, _mode: int) -> None:
+        self._must_answer = True
+        self._asked.set()
+
+    async def _keep(self, is_over: Callable[[], bool]) -> None:
+        world = self._world
+        with suppress(ClusterError):  # the lockspace is lost, and this mount with it
+            while not self._leaving:
+                timer = world.call_at(world.now() + LOOK_INTERVAL, self._asked.set)
+                await self._asked.wait()
+                self._asked.clear()
+                timer.cancel()
+                if self._leaving or self._ownership.lost or is_over():
+                    return
+                with suppress(OSError):  # the disk may answer the next time; no write passes until then
+                    await self._ownership.verify()
+                    await self._repeat()
+
+    async def _repeat(self) -> None:
+        """GFS-22. Looks for the last number of any mount, and writes the next one."""
+        asked, self._must_answer = self._must_answer, False
+        for handle in filter(None, (self._member, self._writer) if asked else ()):
+            # A holder is notified only once for each grant.
+            await self._locks.complete(Request("convert", mode=PR, lock=handle), self._ask)
+        number, state = await self._take_proof()
+        with suppress(OSError):
+            if (state != WRITTEN or await self._finds(number)) and (self._writes or (asked and state == ASKED)):
+                number, state = number if state == ASKED else new_ticket(self._world), UNKNOWN
+                await self._ownership.write_proof(number)
+                state = WRITTEN
+        await self._give_proof(number, state)
+
+    async def _finds(self, number: int) -> bool:
+        """A missed number that no mount has replaced since counts as found, so that a new one is written."""
+        if await self._ownership.read_proof() == number:
+            self._missed.clear()
+            return True
+        if number in self._missed:
+            return True
+        self._missed.append(number)
+        if len(self._missed) >= MISSES_MAX:
+            await self._ownership.verify()  # another owner is the better explanation
+            self._ownership.lose(
+                "what other mounts write does not arrive on its device. The halves of a replicated disk have come "
+                "apart, or a cache lies in between: unmount it on every node, choose the half to keep, and run "
+                "`corral gfs fsck --repair` on it"
+            )
+        return False
+
+    async def leave(self) -> None:
+        """Leaves after the last write of the mount. The last mount that may write closes the owner record."""
+        self._leaving = True
+        self._asked.set()
+        if self._keeping is not None:
+            await asyncio.wait([self._keeping])
+        with suppress(ClusterError, OSError):  # the record stays open, as after a crash
+            if self._writer:
+                await self._locks.unlock(self._writer)
+            if self._writer or self._admitted:
+                self._writer, self._admitted = 0, False
+                await self._close_record()
+
+    async def _close_record(self) -> None:
+        """Another mount may hold WRITERS in EX for a moment, so only a holder in PR counts."""
+        while not await self._locks.holders(WRITERS, PR):
+            _, answer = await self._locks.complete(Request("lock", WRITERS, EX, NOQUEUE))
+            if not answer.status:
+                await self._ownership.close()
+                return
+            await self._world.sleep_until(self._world.now() + POLL_MAX)
+
+    # --- locks -------------------------------------------------------------------------------------------------------
+
+    async def _take_proof(self) -> tuple[int, int]:
+        """Takes PROOF in EX, and returns the number and its state."""
+        _, answer = await self._locks.complete(Request("convert", mode=EX, flags=VALBLK, lock=self._proof))
+        number, state = VALUE.unpack_from(answer.value) if answer.value_valid else (0, UNKNOWN)
+        return number, state
+
+    async def _give_proof(self, number: int, state: int) -> None:
+        value = VALUE.pack(number, state)
+        await self._locks.complete(Request("convert", mode=NL, flags=VALBLK, lock=self._proof, value=value))

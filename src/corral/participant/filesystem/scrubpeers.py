@@ -1,0 +1,134 @@
+"""Asks the other mounts of a filesystem to check the parts whose glocks they have, for a scrub, and answers their
+questions (docs/format/mounts.md)."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Annotated, Final, final
+
+import msgspec
+
+from corral.api.scrubs import Progress
+from corral.base.ids import MemberId
+from corral.base.time import SECOND
+from corral.base.view import Round
+from corral.gfs.admin.scrub.holder import Holder
+from corral.gfs.admin.scrub.parts import Outcome, Part
+from corral.gfs.admin.scrub.scrubs import Scrubs
+from corral.gfs.admin.scrub.survey import BATCH
+from corral.gfs.locking.features import SCRUB, name_nodes
+from corral.wire.codec import Codec
+
+NOTICE_AFTER: Final = SECOND  # After this time, the progress names what the scrub waits for.
+
+
+class CheckHeld(msgspec.Struct, frozen=True, array_like=True, tag=15):
+    """Asks a mount to check those of these parts whose glocks it has."""
+
+    number: int
+    parts: Annotated[list[Part], msgspec.Meta(max_length=BATCH)]
+    rewrite: bool
+
+
+class HeldChecked(msgspec.Struct, frozen=True, array_like=True, tag=16):
+    """The answer to CheckHeld, with an outcome or None for each part."""
+
+    number: int
+    outcomes: Annotated[list[Outcome | None], msgspec.Meta(max_length=BATCH)]
+
+
+CODEC: Final[Codec[CheckHeld | HeldChecked]] = Codec((CheckHeld, HeldChecked))
+
+
+@final
+class ScrubPeers:
+    """Implements `Peers` of a scrub. `send(peer, payload)` sends in the current round."""
+
+    def __init__(self, me: MemberId, send: Callable[[MemberId, bytes], None]) -> None:
+        self._me: Final = me
+        self._send: Final = send
+        self._holder: Holder
+        self._round: Round | None = None  # This round has finished. It is None during a recovery.
+        self._supporting: set[MemberId] = set()
+        self._closed = False
+        self._number = 0
+        self._answers: dict[MemberId, list[Outcome | None]] = {}
+        self._news: asyncio.Future[None] | None = None
+        self._questions: Final[dict[MemberId, CheckHeld]] = {}  # This has the newest question of each mount.
+
+    def attach(self, scrubs: Scrubs) -> None:
+        self._holder = scrubs.holder
+        scrubs.peers = self
+
+    def stop(self) -> None:
+        self._round = None
+        self._wake()
+
+    def close(self) -> None:
+        """Sends no further answer. It is called before the mount leaves its group."""
+        self._closed = True
+
+    def finish(self, round: Round) -> None:
+        self._round = round
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._news is not None and not self._news.done():
+            self._news.set_result(None)
+
+    async def _wait(self, progress: Progress, cause: Callable[[], str]) -> None:
+        world = self._holder.volume.world
+        self._news = world.future()
+        timer = world.call_at(world.now() + NOTICE_AFTER, lambda: setattr(progress, "waits_for", cause()))
+        try:
+            await self._news
+        finally:
+            timer.cancel()
+            progress.waits_for = ""
+
+    async def check_held(
+        self, parts: Sequence[Part], progress: Progress, /, *, rewrite: bool
+    ) -> list[list[Outcome | None]]:
+        """Only one call may run at a time. A mount that does not answer is evicted like any that hangs. A new round
+        drops the messages under way, so the question is then sent again."""
+        while True:
+            if (round := self._round) is None:
+                await self._wait(progress, lambda: "the end of a recovery")
+                continue
+            others = {member for member in round.member_ids if member != self._me}
+            if not others <= self._supporting:
+                self._supporting = await self._holder.volume.features.supporting(SCRUB)
+            if self._round is not round:
+                continue
+            progress.older = sorted({member.node for member in others - self._supporting})
+            asked = sorted(others & self._supporting)
+            self._number, self._answers = self._number + 1, {}
+            for member in asked:
+                self._send(member, CODEC.encode(CheckHeld(self._number, list(parts), rewrite)))
+            while self._round is round and (silent := [one.node for one in asked if one not in self._answers]):
+                await self._wait(progress, lambda: f"the answer of {name_nodes(silent)}")
+            if self._round is round:
+                return [self._answers[member] for member in asked if len(self._answers[member]) == len(parts)]
+
+    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
+        """Handles the messages of scrubs, and returns all other payloads."""
+        messages, others = CODEC.split(payloads)
+        for message in messages:
+            if isinstance(message, HeldChecked):
+                if message.number == self._number:
+                    self._answers[peer] = message.outcomes
+                    self._wake()
+            elif hasattr(self, "_holder"):  # Otherwise this mount has not ended a start, so the round is abandoned.
+                if peer not in self._questions:
+                    self._holder.volume.world.spawn(self._answer(peer), "gfs: check files for a scrub")
+                self._questions[peer] = message
+        return others
+
+    async def _answer(self, peer: MemberId) -> None:
+        while True:
+            question = self._questions[peer]
+            outcomes = await self._holder.check_held(question.parts, rewrite=question.rewrite)
+            if self._questions[peer] is question:
+                break
+        del self._questions[peer]
+        if not self._closed and (self._round is None or peer in self._round.member_ids):
+            self._send(peer, CODEC.encode(HeldChecked(question.number, outcomes)))

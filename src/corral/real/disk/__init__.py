@@ -1,0 +1,1 @@
+"""The block devices and images of the real World."""

@@ -1,0 +1,1 @@
+"""The networks of the real World: TLS connections, datagrams and Unix sockets."""

@@ -1,0 +1,1 @@
+"""Reads the certificates, the keys and the trusted CAs of a node."""
