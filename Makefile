@@ -94,7 +94,7 @@ test-tools:  ## install every package that a test or the site needs (root; for a
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
-	$(BIN)/pytest tests/integration/test_stories.py tests/integration/test_partitions.py
+	$(BIN)/pytest tests/integration/cluster/test_stories.py tests/integration/cluster/test_partitions.py
 
 packages: $(STAMP)  ## build the wheels and the Debian package that tests install, unless dist/tested has them for these sources
 	$(BIN)/python -m tests.support.builds
@@ -137,10 +137,10 @@ dlm-model: $(STAMP)  ## the lock engine against a dumb second one, random storie
 RUNS ?= 200
 NODES ?= 1
 providers: $(STAMP)  ## the suites of every contract, the examples, and the demo over each cluster, transport and lock manager that is installed here (root)
-	$(BIN)/pytest -n 2 -rs tests/conformance tests/sim/test_presence.py tests/sim/test_lock_managers.py tests/unit/corrald tests/unit/libdlm \
+	$(BIN)/pytest -n 2 -rs tests/conformance tests/sim/engines/test_presence.py tests/sim/mounts/test_lock_managers.py tests/unit/corrald tests/unit/libdlm \
 		tests/unit/mount/test_lockproto.py tests/unit/node/test_providertables.py tests/unit/cli/test_providers.py tests/unit/recipes/test_without_queries.py
-	$(BIN)/pytest -rs tests/integration/test_over.py
-	if command -v corosync; then $(BIN)/corral demo --quick --over corosync && OVER=corosync $(BIN)/pytest tests/integration/test_stories.py tests/integration/test_coherence.py; fi
+	$(BIN)/pytest -rs tests/integration/cluster/test_over.py
+	if command -v corosync; then $(BIN)/corral demo --quick --over corosync && OVER=corosync $(BIN)/pytest tests/integration/cluster/test_stories.py tests/integration/files/test_coherence.py; fi
 	if test -x /usr/libexec/heartbeat/heartbeat; then $(BIN)/corral demo --quick --over heartbeat; fi
 	$(BIN)/python -m tests.tipc
 	$(BIN)/pytest -rs tests/oracle/test_libdlm.py

@@ -25,13 +25,17 @@ COMPILED = ("client", "comm", "dlm", "files", "fuse", "ipc", "locks", "participa
 SHORT = ("--dist", "worksteal", "-m", "not slow and not interpreted")
 SHORT_NODES = (
     *("-n", "3", *SHORT),
-    *(f"tests/integration/test_{name}.py" for name in ("explain", "top", "images")),
+    "tests/integration/monitor/test_explain.py",
+    "tests/integration/monitor/test_top.py",
+    "tests/integration/files/test_images.py",
     *(f"tests/unit/{name}" for name in COMPILED),
     *("tests/oracle/test_oracle.py", "tests/conformance", "tests/year"),
 )
 SHORT_ENGINES = (
     *("-n", "2", *SHORT),
-    *(f"tests/sim/test_{name}.py" for name in ("gfs", "mounts", "files")),
+    "tests/sim/engines/test_gfs.py",
+    "tests/sim/mounts/test_mounts.py",
+    "tests/sim/mounts/test_files.py",
     *("tests/unit/gfs", "tests/scenario/dlm"),
 )
 RUNS = {(): (SIDE_BY_SIDE, BY_FILE), ("--short-nodes",): (SHORT_NODES,), ("--short-engines",): (SHORT_ENGINES,)}

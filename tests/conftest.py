@@ -27,11 +27,19 @@ SKIPS = Path(__file__).parent / "ci-skips.txt"
 LONGEST = [
     "tests/year/test_year.py",
     *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored")),
-    *(f"tests/integration/test_{name}.py" for name in ("upgrades", "killed_restarts", "certificates", "node_ssh")),
-    *(
-        f"tests/integration/test_{name}.py"
-        for name in ("ssh", "partitions", "over", "cluster", "programs", "messages", "docs", "stories", "fuse_posix")
-    ),
+    "tests/integration/install/test_upgrades.py",
+    "tests/integration/mounts/test_killed_restarts.py",
+    "tests/integration/cluster/test_certificates.py",
+    "tests/integration/install/test_node_ssh.py",
+    "tests/integration/install/test_ssh.py",
+    "tests/integration/cluster/test_partitions.py",
+    "tests/integration/cluster/test_over.py",
+    "tests/integration/cluster/test_cluster.py",
+    "tests/integration/programs/test_programs.py",
+    "tests/integration/programs/test_messages.py",
+    "tests/integration/cluster/test_docs.py",
+    "tests/integration/cluster/test_stories.py",
+    "tests/integration/mounts/test_fuse_posix.py",
 ]
 
 

@@ -24,24 +24,19 @@ from corral.fence.engine import FenceEngine
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
-from corral.sim.harness import Body, Failed
-from corral.sim.harness import run as run_body
+from tests.simulator.harness import Body, Failed
+from tests.simulator.harness import run as run_body
 from tests.support.engines import (
     cman_changes,
     cman_cluster,
     fence_cluster,
-    gfs_busy,
-    gfs_crash,
-    gfs_deadlocks,
-    gfs_nodes,
-    gfs_power,
-    gfs_records,
-    gfs_thin,
     group_cluster,
     keys_pair,
     presence_cluster,
     recovery_cluster,
 )
+from tests.support.engines.gfs import busy, crash, deadlocks, nodes, records, thin
+from tests.support.engines.gfs import power as gfs_power
 from tests.support.gfs.world import StuckError
 from tests.support.plants import (
     change_plants,
@@ -175,28 +170,28 @@ def of_gfs() -> Iterator[Planted]:
             f"gfs: {name}",
             ("",),
             bug,
-            lambda seed: words_of(gfs_crash.run, seed, errors=GFS_ERRORS, operations=160, cuts=8),
+            lambda seed: words_of(crash.run, seed, errors=GFS_ERRORS, operations=160, cuts=8),
         )
     for name, bug in gfs_plants.NODE_PLANTS.items():
         yield Planted(
             f"gfs nodes: {name}",
             ("",),
             bug,
-            lambda seed: words_of(gfs_nodes.run, seed, errors=GFS_ERRORS, kind=("kill", "sequential")[seed % 2]),
+            lambda seed: words_of(nodes.run, seed, errors=GFS_ERRORS, kind=("kill", "sequential")[seed % 2]),
         )
     for name, bug in gfs_plants.POWER_PLANTS.items():
         seeds = first(gfs_plants.POWER_FIRST.get(name, 0))
         power = partial(words_of, gfs_power.run, errors=GFS_ERRORS)
         yield Planted(f"gfs power: {name}", ("",), bug, power, seeds)
     for name, bug in gfs_plants.BUSY_PLANTS.items():
-        yield Planted(f"gfs busy: {name}", ("",), bug, lambda seed: words_of(gfs_busy.run, seed, errors=GFS_ERRORS))
+        yield Planted(f"gfs busy: {name}", ("",), bug, lambda seed: words_of(busy.run, seed, errors=GFS_ERRORS))
     for name, (bug, invariant) in gfs_plants.THIN_PLANTS.items():
         seeds = first(gfs_plants.THIN_FIRST)
-        yield Planted(f"gfs thin: {name}", (invariant,), bug, partial(words_of, gfs_thin.run), seeds)
+        yield Planted(f"gfs thin: {name}", (invariant,), bug, partial(words_of, thin.run), seeds)
     for name, (bug, invariant) in gfs_plants.RECORD_PLANTS.items():
-        yield Planted(f"gfs records: {name}", (invariant,), bug, partial(words_of, gfs_records.run))
+        yield Planted(f"gfs records: {name}", (invariant,), bug, partial(words_of, records.run))
     for name, (bug, invariant) in gfs_plants.DEADLOCK_PLANTS.items():
-        yield Planted(f"gfs deadlocks: {name}", (invariant,), bug, partial(words_of, gfs_deadlocks.run))
+        yield Planted(f"gfs deadlocks: {name}", (invariant,), bug, partial(words_of, deadlocks.run))
 
 
 def of_nodes() -> Iterator[Planted]:

@@ -11,7 +11,7 @@ import uvloop
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId, World
 from corral.real.world import RealWorld
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 from tests.support.real.worlds import node_certificate
 
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import Completed, World
 from corral.participant.participant import Participant
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import Cluster
 
 

@@ -13,9 +13,9 @@ from corral.base.time import SECOND
 from corral.base.world import World
 from corral.comm.actions import Limits
 from corral.participant.comm import NativeComm
-from corral.sim.simulation import Simulation
 from corral.testing import Check, comm
 from corral.testing.suite import Maker
+from tests.simulator.simulation import Simulation
 from tests.support.real.worlds import Bench
 
 SERIALS = count(1)

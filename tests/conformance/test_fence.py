@@ -16,11 +16,11 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import ProcessId, World
 from corral.node.fencing.agents.process import ProcessAgent
 from corral.real.world import RealWorld
-from corral.sim.simulation import Simulation
 from corral.testing import Check, fence
 from corral.testing.suite import Maker, eventually
 from tests.conformance.rigs import each
 from tests.conformance.simulated import Nodes
+from tests.simulator.simulation import Simulation
 
 # --- agent process ---------------------------------------------------------------------------------------------------
 

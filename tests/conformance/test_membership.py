@@ -12,13 +12,13 @@ from corral.base.ids import MemberId
 from corral.base.view import Round
 from corral.participant.endpoint import native_endpoint
 from corral.participant.participant import Participant
-from corral.sim.simulation import Simulation
 from corral.testing import Check, cman
 from corral.testing.suite import Maker, eventually
 from tests.conformance.participant import participant
 from tests.conformance.rigs import Corralds, each
 from tests.conformance.simulated import Nodes
 from tests.conformance.small_membership import Group, SmallMembership
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import PATHS
 
 

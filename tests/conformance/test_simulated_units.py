@@ -5,10 +5,10 @@ import errno
 import pytest
 
 from corral.base.reservations import Reservation
-from corral.sim.registrations import Registrations
-from corral.sim.simulation import Simulation
-from corral.sim.units import SimLun, SimUnits
 from tests.conformance.unit_suite import CASES, Side
+from tests.simulator.registrations import Registrations
+from tests.simulator.simulation import Simulation
+from tests.simulator.units import SimLun, SimUnits
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)

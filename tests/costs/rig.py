@@ -15,16 +15,16 @@ from unittest import mock
 
 import corral
 from corral.base.time import MICROSECOND, MILLISECOND
-from corral.sim import harness
-from corral.sim.disk import DiskFlush, DiskOperation, DiskRead, DiskWrite
-from corral.sim.kernel import SimKernel
-from corral.sim.knobs import Knobs
-from corral.sim.simulation import Simulation
-from tests.support.nodes import mountpoints
-from tests.support.nodes.files import DEVICE, SIZE, prepare
-from tests.support.nodes.handover_rows import count_messages
-from tests.support.nodes.lasting import Calls
-from tests.support.nodes.restarts import RestartCluster
+from tests.simulator import harness
+from tests.simulator.disk import DiskFlush, DiskOperation, DiskRead, DiskWrite
+from tests.simulator.kernel import SimKernel
+from tests.simulator.knobs import Knobs
+from tests.simulator.simulation import Simulation
+from tests.support.mounts import mountpoints
+from tests.support.mounts.files import DEVICE, SIZE, prepare
+from tests.support.mounts.handover_rows import count_messages
+from tests.support.mounts.lasting import Calls
+from tests.support.mounts.restarts import RestartCluster
 
 SOURCES = str(Path(corral.__file__).parent)
 # Python 3.12 and later make no call for these.

@@ -6,11 +6,11 @@ from typing import Any
 
 from corral.fuse import protocol as p
 from corral.gfs.disk.format import BLOCK
-from corral.sim.openfiles import OpenFile
 from tests.costs.rig import Rig, Row, Work
+from tests.simulator.openfiles import OpenFile
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
-from tests.support.nodes.files import F_UNLCK, F_WRLCK
-from tests.support.nodes.lasting import LIMITS, Calls
+from tests.support.mounts.files import F_UNLCK, F_WRLCK
+from tests.support.mounts.lasting import LIMITS, Calls
 
 TIMES = 100
 PAGE = b"x" * BLOCK

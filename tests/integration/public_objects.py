@@ -1,6 +1,7 @@
 """The table of the objects that corral hands to programs, and a way to make every call of each of them.
 
-`test_edges.py` compares the table with the public modules, and tries the calls at the edges of a program's life.
+`programs/test_edges.py` compares the table with the public modules, and tries the calls at the edges of a program's
+life.
 """
 
 import asyncio

@@ -13,7 +13,10 @@ from tests.support.san.rig import ROOT, Rig
 from tests.support.san.shape import Shape
 
 FILES: Final = [
-    f"tests/integration/test_{name}.py" for name in ("fuse_notify", "coherence", "kept_names", "removed_files")
+    "tests/integration/mounts/test_fuse_notify.py",
+    "tests/integration/files/test_coherence.py",
+    "tests/integration/files/test_kept_names.py",
+    "tests/integration/files/test_removed_files.py",
 ]
 SECONDS: Final = 3600
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from corral.base.time import MILLISECOND, SECOND
-from corral.sim import harness
+from tests.simulator import harness
 from tests.support.engines.notation import Story
 
 SEEDS: Final = Path(__file__).parent / "seeds.txt"  # that failed once
@@ -31,17 +31,16 @@ class Run(NamedTuple):
 
 
 class Body(NamedTuple):
-    """`target`: `module:function`. Engines under a model of their surroundings (tests.support.engines), or whole
-    nodes in virtual time (tests.support.nodes), which run with the knobs that belong to the seed."""
+    """`target` is `module:function` below tests.support: engines under a model of their surroundings, or whole nodes in
+    virtual time, which run with the knobs that belong to the seed."""
 
     target: str
     seeds: int  # to have been run, for a campaign to be whole
     batch: int
-    whole: bool
 
     @property
-    def package(self) -> str:
-        return "tests.support.nodes" if self.whole else "tests.support.engines"
+    def whole(self) -> bool:
+        return not self.target.startswith("engines.")
 
     @property
     def module(self) -> str:
@@ -50,13 +49,13 @@ class Body(NamedTuple):
     def run(self, seed: int, trace: Path | None = None) -> Run:
         """Raises the error of the body. `trace`: the story goes to this file, also when the seed fails."""
         if self.whole:
-            body = harness.find_body(f"{self.package}.{self.target}")
+            body = harness.find_body(f"tests.support.{self.target}")
             outcome = harness.run(seed, body, knobs=harness.nasty(seed), trace_to=trace)
             result = outcome.result
             return Run(outcome.virtual_ns, result["faults"], result["operations"], result.get("counts", {}))
         story = None if trace is None else Story()
         try:
-            return ENGINES[self.module](importlib.import_module(f"{self.package}.{self.module}"), seed, story)
+            return ENGINES[self.module](importlib.import_module(f"tests.support.{self.module}"), seed, story)
         finally:
             if trace is not None:
                 trace.write_text("".join(f"{line}\n" for line in story or ()), encoding="utf-8")
@@ -123,100 +122,100 @@ def present_name(body: str) -> str:
 
 
 ENGINES: Final = {
-    "cman_cluster": _cman,
-    "cman_changes": _cman,
-    "presence_cluster": _cman,
-    "recovery_cluster": _recovery,
-    "dlm_cluster": _dlm,
-    "dlm_values": _dlm,
-    "dlm_departures": _dlm,
-    "dlm_deadlocks": _dlm,
-    "fence_cluster": _fence,
-    "keys_pair": _keys,
-    "comm_sessions": _comm,
-    "group_cluster": _group,
-    "gfs_attributes": _gfs,
-    "gfs_busy": _gfs,
-    "gfs_clones": _gfs,
-    "gfs_crash": _gfs,
-    "gfs_deadlocks": _gfs_records,
-    "gfs_direct": _gfs_nodes,
-    "gfs_nodes": _gfs_nodes,
-    "gfs_power": _gfs,
-    "gfs_quotas": _gfs_nodes,
-    "gfs_ranges": _gfs_records,
-    "gfs_records": _gfs_records,
-    "gfs_scrubs": _gfs_nodes,
-    "gfs_thin": _gfs,
+    "engines.cman_cluster": _cman,
+    "engines.cman_changes": _cman,
+    "engines.presence_cluster": _cman,
+    "engines.recovery_cluster": _recovery,
+    "engines.dlm_cluster": _dlm,
+    "engines.dlm_values": _dlm,
+    "engines.dlm_departures": _dlm,
+    "engines.dlm_deadlocks": _dlm,
+    "engines.fence_cluster": _fence,
+    "engines.keys_pair": _keys,
+    "engines.comm_sessions": _comm,
+    "engines.group_cluster": _group,
+    "engines.gfs.attributes": _gfs,
+    "engines.gfs.busy": _gfs,
+    "engines.gfs.clones": _gfs,
+    "engines.gfs.crash": _gfs,
+    "engines.gfs.deadlocks": _gfs_records,
+    "engines.gfs.direct": _gfs_nodes,
+    "engines.gfs.nodes": _gfs_nodes,
+    "engines.gfs.power": _gfs,
+    "engines.gfs.quotas": _gfs_nodes,
+    "engines.gfs.ranges": _gfs_records,
+    "engines.gfs.records": _gfs_records,
+    "engines.gfs.scrubs": _gfs_nodes,
+    "engines.gfs.thin": _gfs,
 }
 FORMER_NAMES: Final = {"lift": "recovery"}  # of bodies, in commands and in the record of the campaign
 BODIES: Final[Mapping[str, Body]] = {
-    "cman": Body("cman_cluster:run", 5000, 50, False),
-    "cman.changes": Body("cman_changes:run", 20000, 50, False),
-    "presence": Body("presence_cluster:run", 5000, 50, False),
-    "recovery": Body("recovery_cluster:run", 4000, 50, False),
-    "dlm": Body("dlm_cluster:run", 5000, 50, False),
-    "dlm.values": Body("dlm_values:run", 1000, 25, False),
-    "dlm.departures": Body("dlm_departures:run", 1000, 25, False),
-    "dlm.deadlocks": Body("dlm_deadlocks:run", 1000, 25, False),
-    "fence": Body("fence_cluster:run", 6000, 100, False),
-    "keys": Body("keys_pair:run", 20_000, 200, False),
-    "comm": Body("comm_sessions:run", 3500, 50, False),
-    "group": Body("group_cluster:run", 20_000, 100, False),
-    "gfs.crash": Body("gfs_crash:run", 500, 10, False),
-    "gfs.power": Body("gfs_power:run", 300, 10, False),
-    "gfs.busy": Body("gfs_busy:run", 300, 10, False),
-    "gfs.direct": Body("gfs_direct:run", 300, 10, False),
-    "gfs.thin": Body("gfs_thin:run", 100, 2, False),
-    "gfs.attributes": Body("gfs_attributes:run", 200, 5, False),
-    "gfs.clones": Body("gfs_clones:run", 300, 5, False),
-    "gfs.nodes": Body("gfs_nodes:run", 300, 10, False),
-    "gfs.quotas": Body("gfs_quotas:run", 300, 10, False),
-    "gfs.scrubs": Body("gfs_scrubs:run", 100, 2, False),
-    "gfs.records": Body("gfs_records:run", 300, 10, False),
-    "gfs.ranges": Body("gfs_ranges:run", 300, 10, False),
-    "gfs.deadlocks": Body("gfs_deadlocks:run", 300, 10, False),
-    "nodes.changes": Body("changes:changes", 300, 3, True),
-    "nodes.clients": Body("clients:restarts", 300, 3, True),
-    "nodes.steps": Body("every_step:every_step", 228, 3, True),
-    "nodes.groups": Body("node_groups:talk", 300, 3, True),
-    "nodes.ports": Body("node_ports:talk", 300, 3, True),
-    "nodes.locks": Body("nodes:locks", 300, 5, True),
-    "nodes.firewalls": Body("firewalls:closed", 100, 5, True),
-    "nodes.pair": Body("pair:locks", 300, 5, True),
-    "nodes.confirmed": Body("pair:confirmed", 300, 5, True),
-    "keys.locks": Body("keyed:locks", 300, 5, True),
-    "keys.files": Body("keyed:shared", 300, 2, True),
-    "keys.changes": Body("keyed_changes:grow_and_shrink", 300, 2, True),
-    "nodes.provided": Body("provided:locks", 100, 5, True),
-    "nodes.visits": Body("nodes:visits", 300, 10, True),
-    "nodes.watchdogs": Body("watchdogs:faults", 300, 5, True),
-    "files.watchdogs": Body("watchdogs:filesystems", 60, 2, True),
-    "files.shared": Body("files:shared", 60, 2, True),
-    "files.attributes": Body("attributes:shared", 30, 1, True),
-    "files.grown": Body("growing:grown", 30, 1, True),
-    "files.quotas": Body("quotas:limited", 30, 1, True),
-    "files.replayed": Body("files:replayed", 60, 2, True),
-    "recipes.shared": Body("recipes:shared", 60, 2, True),
-    "recipes.restarts": Body("replicas:restarts", 100, 2, True),
-    "recipes.replicas": Body("replicas:faults", 100, 2, True),
-    "links": Body("links:links", 100, 2, True),
-    "mounts.clones": Body("mount_clones:clones", 60, 2, True),
-    "mounts.freezes": Body("freezes:shared", 60, 2, True),
-    "mounts.images": Body("mount_glimpses:images", 60, 2, True),
-    "mounts.lines": Body("mounts:lines", 60, 2, True),
-    "mounts.libdlm": Body("linux_dlm:shared", 60, 2, True),
-    "mounts.logs": Body("mount_handovers:logs", 60, 2, True),
-    "mounts.names": Body("mount_names:names", 60, 2, True),
-    "mounts.polls": Body("mounts:polls", 60, 2, True),
-    "mounts.records": Body("mounts:records", 60, 2, True),
-    "mounts.restarts": Body("restarts:faults", 300, 2, True),
-    "mounts.restarts_called_off": Body("restarts:called_off", 60, 2, True),
-    "mounts.restarts_together": Body("restarts:together", 20, 1, True),
-    "mounts.shared": Body("mounts:shared", 500, 2, True),
-    "mounts.stripes": Body("mount_views:stripes", 60, 2, True),
-    "mounts.holes": Body("mount_views:holes", 60, 2, True),
-    "mounts.crowds": Body("mount_crowds:crowds", 60, 2, True),
-    "mounts.trees": Body("mount_views:trees", 60, 2, True),
-    "mounts.turns": Body("mount_handovers:turns", 60, 2, True),
+    "cman": Body("engines.cman_cluster:run", 5000, 50),
+    "cman.changes": Body("engines.cman_changes:run", 20000, 50),
+    "presence": Body("engines.presence_cluster:run", 5000, 50),
+    "recovery": Body("engines.recovery_cluster:run", 4000, 50),
+    "dlm": Body("engines.dlm_cluster:run", 5000, 50),
+    "dlm.values": Body("engines.dlm_values:run", 1000, 25),
+    "dlm.departures": Body("engines.dlm_departures:run", 1000, 25),
+    "dlm.deadlocks": Body("engines.dlm_deadlocks:run", 1000, 25),
+    "fence": Body("engines.fence_cluster:run", 6000, 100),
+    "keys": Body("engines.keys_pair:run", 20_000, 200),
+    "comm": Body("engines.comm_sessions:run", 3500, 50),
+    "group": Body("engines.group_cluster:run", 20_000, 100),
+    "gfs.crash": Body("engines.gfs.crash:run", 500, 10),
+    "gfs.power": Body("engines.gfs.power:run", 300, 10),
+    "gfs.busy": Body("engines.gfs.busy:run", 300, 10),
+    "gfs.direct": Body("engines.gfs.direct:run", 300, 10),
+    "gfs.thin": Body("engines.gfs.thin:run", 100, 2),
+    "gfs.attributes": Body("engines.gfs.attributes:run", 200, 5),
+    "gfs.clones": Body("engines.gfs.clones:run", 300, 5),
+    "gfs.nodes": Body("engines.gfs.nodes:run", 300, 10),
+    "gfs.quotas": Body("engines.gfs.quotas:run", 300, 10),
+    "gfs.scrubs": Body("engines.gfs.scrubs:run", 100, 2),
+    "gfs.records": Body("engines.gfs.records:run", 300, 10),
+    "gfs.ranges": Body("engines.gfs.ranges:run", 300, 10),
+    "gfs.deadlocks": Body("engines.gfs.deadlocks:run", 300, 10),
+    "nodes.changes": Body("nodes.changes:changes", 300, 3),
+    "nodes.clients": Body("nodes.clients:restarts", 300, 3),
+    "nodes.steps": Body("nodes.every_step:every_step", 228, 3),
+    "nodes.groups": Body("nodes.node_groups:talk", 300, 3),
+    "nodes.ports": Body("nodes.node_ports:talk", 300, 3),
+    "nodes.locks": Body("nodes.nodes:locks", 300, 5),
+    "nodes.firewalls": Body("nodes.firewalls:closed", 100, 5),
+    "nodes.pair": Body("nodes.pair:locks", 300, 5),
+    "nodes.confirmed": Body("nodes.pair:confirmed", 300, 5),
+    "keys.locks": Body("nodes.keyed:locks", 300, 5),
+    "keys.files": Body("nodes.keyed:shared", 300, 2),
+    "keys.changes": Body("nodes.keyed_changes:grow_and_shrink", 300, 2),
+    "nodes.provided": Body("nodes.provided:locks", 100, 5),
+    "nodes.visits": Body("nodes.nodes:visits", 300, 10),
+    "nodes.watchdogs": Body("nodes.watchdogs:faults", 300, 5),
+    "files.watchdogs": Body("nodes.watchdogs:filesystems", 60, 2),
+    "files.shared": Body("mounts.files:shared", 60, 2),
+    "files.attributes": Body("mounts.attributes:shared", 30, 1),
+    "files.grown": Body("mounts.growing:grown", 30, 1),
+    "files.quotas": Body("mounts.quotas:limited", 30, 1),
+    "files.replayed": Body("mounts.files:replayed", 60, 2),
+    "recipes.shared": Body("nodes.recipes:shared", 60, 2),
+    "recipes.restarts": Body("nodes.replicas:restarts", 100, 2),
+    "recipes.replicas": Body("nodes.replicas:faults", 100, 2),
+    "links": Body("nodes.links:links", 100, 2),
+    "mounts.clones": Body("mounts.clones:clones", 60, 2),
+    "mounts.freezes": Body("mounts.freezes:shared", 60, 2),
+    "mounts.images": Body("mounts.glimpses:images", 60, 2),
+    "mounts.lines": Body("mounts.mounts:lines", 60, 2),
+    "mounts.libdlm": Body("mounts.linux_dlm:shared", 60, 2),
+    "mounts.logs": Body("mounts.handovers:logs", 60, 2),
+    "mounts.names": Body("mounts.names:names", 60, 2),
+    "mounts.polls": Body("mounts.mounts:polls", 60, 2),
+    "mounts.records": Body("mounts.mounts:records", 60, 2),
+    "mounts.restarts": Body("mounts.restarts:faults", 300, 2),
+    "mounts.restarts_called_off": Body("mounts.restarts:called_off", 60, 2),
+    "mounts.restarts_together": Body("mounts.restarts:together", 20, 1),
+    "mounts.shared": Body("mounts.mounts:shared", 500, 2),
+    "mounts.stripes": Body("mounts.views:stripes", 60, 2),
+    "mounts.holes": Body("mounts.views:holes", 60, 2),
+    "mounts.crowds": Body("mounts.crowds:crowds", 60, 2),
+    "mounts.trees": Body("mounts.views:trees", 60, 2),
+    "mounts.turns": Body("mounts.handovers:turns", 60, 2),
 }

@@ -24,9 +24,9 @@ from types import FrameType
 from typing import Any, Final
 
 from corral.base.time import SECOND
-from corral.sim import harness
 from tests.sim.bodies import BODIES, SEEDS, Body, present_name
 from tests.sim.replay import cause, replay
+from tests.simulator import harness
 
 ROOT: Final = Path(__file__).parent.parent.parent
 RESULTS: Final = ROOT / "campaign" / "results.jsonl"

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from corral.base.time import SECOND
-from corral.sim import harness
 from tests.sim.bodies import BODIES, SEEDS, Body, Run, present_name
+from tests.simulator import harness
 
 INVARIANTS: Final = Path(__file__).parent.parent.parent / "docs" / "invariants.md"
 LINES_SHOWN: Final = 25  # of the end of a story
@@ -64,7 +64,7 @@ def invariant(text: str, body: Body) -> str:
     for number in re.findall(r"[A-Z]+-\d+", text):
         if number in sentences:
             return f"{number} of docs/invariants.md: {sentences[number]}"
-    file = f"{body.package.replace('.', '/')}/{body.module}.py"
+    file = f"tests/support/{body.module.replace('.', '/')}.py"
     numbers = [row[0] for row in rows if len(row) == 5 and file in row[3]]
     return f"the error names no invariant; this body checks {', '.join(numbers) or 'none'} of docs/invariants.md"
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from corral.base.time import SECOND
-from corral.sim import harness
 from tests.sim.bodies import BODIES, SEEDS, Body, Run
 from tests.sim.campaign import Campaign, next_seed, read_results, report, seeds_run
 from tests.sim.replay import replay
+from tests.simulator import harness
 
 
 class Counted(Body):

@@ -143,7 +143,7 @@ PLAIN: dict[str, tuple[float, ...] | None] = {
     "src/corral/localcluster": None,
     "src/corral/real": None,
     "src/corral/recipes": None,
-    "src/corral/sim": None,
+    "tests/simulator": None,
     "src/corral/sync": None,
     "src/corral/testing": None,
     "src/corral/wire": None,
@@ -171,7 +171,7 @@ PLAIN: dict[str, tuple[float, ...] | None] = {
     "tests/unit/node": None,
     "tests/unit/real": None,
     "tests/unit/recipes": None,
-    "tests/unit/sim": None,
+    "tests/unit/simulator": None,
     "tests/unit/test_sync.py": None,
     "tests/conformance": None,
     "tests/fuzz": None,
@@ -256,7 +256,7 @@ def test_tests_import_their_own_directory_or_support_and_no_test_file() -> None:
         if path.suffix == ".py"
         for parts in imported(path)
         if any(part.startswith("test_") for part in parts)
-        or (parts[0] == "tests" and parts[1:2] not in (["support"], [path.relative_to(ROOT).parts[1]]))
+        or (parts[0] == "tests" and parts[1:2] not in (["support"], ["simulator"], [path.relative_to(ROOT).parts[1]]))
     ]
     assert not wrong, "move what is shared to tests/support (see tests/README.md):\n" + "\n".join(wrong)
 

@@ -1,4 +1,5 @@
-"""Persistent reservations of shared disks, as SCSI and NVMe have them. `corral.real` and `corral.sim` implement this.
+"""Persistent reservations of shared disks, as SCSI and NVMe have them. `corral.real` and `tests.simulator` implement
+this.
 
 A host reaches a *unit* (a LUN or a namespace) through one or more *paths*. It registers a *key* on each path. While the
 unit has a *reservation*, it refuses every write that arrives through a path without a key, whichever key that is. Reads

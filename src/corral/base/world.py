@@ -1,4 +1,5 @@
-"""The World: everything outside a process. Two implementations: `corral.real` (asyncio) and `corral.sim` (one seed).
+"""The World: everything outside a process. Two implementations: `corral.real` (asyncio) and `tests.simulator` (one
+seed).
 
 All code below the entry points gets time, random numbers, network, disks and processes from a World only, so a
 simulation can run it unchanged (docs/design/engines.md). Both worlds run on an asyncio event loop (the simulated one in

@@ -5,12 +5,11 @@ and the tables of the manual follow from that declaration. `ClusterConfig` has a
 of `ClusterTable`; an option in seconds is an integer `NAME_ns` there. config/text.py writes the file.
 """
 
-import importlib
 import ipaddress
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, final
+from typing import Annotated, Any, Final, final
 
 import msgspec
 
@@ -658,12 +657,3 @@ def _in_memory(cluster: ClusterTable) -> dict[str, Any]:
         for key, value in options.items()
         if value is not None
     }
-
-
-if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelt name.
-
-    def __getattr__(name: str) -> object:
-        """Returns `checked`, `dumps` or `write` from text.py, because released programs import them here."""
-        if name not in ("checked", "dumps", "write"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module("corral.config.text"), name)

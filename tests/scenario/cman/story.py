@@ -26,8 +26,8 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.cman import wire
 from corral.cman.events import Excluded, Expel, FencingNow, Leave, Outdated
-from corral.sim.messages import nodes_of
 from tests.scenario import command
+from tests.simulator.messages import nodes_of
 from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Node, Session
 from tests.support.engines.notation import membership
 

@@ -26,8 +26,8 @@ from corral.base.view import Round, Slotted
 from corral.fence.engine import FenceEngine
 from corral.fence.events import AttemptDone, FenceRequest, ManualAck, RunAttempt, Start, Stop
 from corral.fence.wire import CODEC
-from corral.sim.messages import brief
 from tests.scenario import command
+from tests.simulator.messages import brief
 from tests.support.engines.notation import fencing
 
 

@@ -21,7 +21,7 @@ from corral.base.view import View
 from corral.fence import race
 from corral.fence.keeper import Keeper, KeyChange, Standing
 from corral.fence.key import Key
-from corral.sim.registrations import Login, Registrations
+from tests.simulator.registrations import Login, Registrations
 from tests.support.engines.notation import line
 
 TAG = 7

@@ -20,7 +20,7 @@ from corral.cman import recovery_events
 from corral.comm.actions import Deliver, Rejected, Stuck
 from corral.dlm.events import Blocked, Done, RoundDone
 from corral.fence import events as fence
-from corral.sim.messages import brief, nodes_of, written
+from tests.simulator.messages import brief, nodes_of, written
 
 STORY_MAX = 100_000  # lines; a long seed of the engines has 10,000
 

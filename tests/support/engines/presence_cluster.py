@@ -23,7 +23,7 @@ from corral.cman.events import Installed, Leave
 from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.state import State
 from corral.cman.wire import ANSWERS, NODE_STATES, NodeState
-from corral.sim.messages import brief
+from tests.simulator.messages import brief
 from tests.support.engines import cman_cluster
 from tests.support.engines.cman_checks import Violation
 from tests.support.engines.cman_cluster import LIVENESS_BOUND, Cluster, Node

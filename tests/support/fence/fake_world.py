@@ -6,7 +6,7 @@ from typing import Any
 
 from corral.base.time import SECOND
 from corral.base.world import Completed, ProcessId
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 
 BOOT = "boot-of-this-machine"
 Program = Callable[[dict[str, str]], Coroutine[Any, Any, Completed]]

@@ -8,8 +8,8 @@ from corral.base.ids import MemberId
 from corral.base.view import Round
 from corral.gfs.filelocks.marks import FEW, PERIOD
 from corral.gfs.locking.features import RANGES, Features, lock_of
-from tests.support.engines.gfs_crash import ViolationError
-from tests.support.engines.gfs_nodes import Cluster, Node
+from tests.support.engines.gfs.crash import ViolationError
+from tests.support.engines.gfs.nodes import Cluster, Node
 from tests.support.gfs.world import World
 
 # These times are in steps.

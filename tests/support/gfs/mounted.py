@@ -11,7 +11,7 @@ from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.volume import Volume, VolumeOptions
-from tests.support.engines.gfs_crash import forget_removed
+from tests.support.engines.gfs.crash import forget_removed
 from tests.support.gfs.world import BLOCK, MemoryDisk, SparseDisk, World
 
 ME = Caller(1000, 100, 1)

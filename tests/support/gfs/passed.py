@@ -9,7 +9,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import Glock
 from corral.gfs.volume import Volume
 from corral.participant.filesystem.mount import NativeMount
-from corral.sim.disk import SimDevice
+from tests.simulator.disk import SimDevice
 
 
 def check_passed_blocks(member: NativeMount, device: SimDevice) -> None:

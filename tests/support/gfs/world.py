@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from corral.base.world import Write
-from corral.sim.disk import each_in_order
+from tests.simulator.disk import each_in_order
 
 BLOCK = 4096
 

@@ -1,10 +1,11 @@
 """Whole nodes whose programs take locks and write files, while operators change the cluster among faults.
 
-    python -m corral.sim tests.support.nodes.changes:changes SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.changes:changes SEED [--nasty] [--trace FILE]
 
 Nodes are added, removed and replaced, and votes, times, addresses, links and fence devices change. The faults are
 aimed at the steps of the changes (mishaps.py). Removed nodes start again with their old state and file. One seed in
-five has no faults. The checkers are those of nodes.py (SIM-1 to SIM-4), files.py (SIM-5 to SIM-8), changing.py (SIM-17,
+five has no faults. The checkers are those of nodes.py (SIM-1 to SIM-4), tests/support/mounts/files.py (SIM-5 to SIM-8),
+changing.py (SIM-17,
 SIM-18) and fence_kinds.py (SIM-20), and:
 
   SIM-19 without faults, every change succeeds, and no program gets an error or waits more than two seconds
@@ -31,9 +32,9 @@ from corral.participant.endpoint import native_endpoint
 from corral.participant.filesystem.mount import NativeMount
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
-from corral.sim.machine import Machine
-from corral.sim.simulation import Simulation
-from tests.support.nodes import files
+from tests.simulator.machine import Machine
+from tests.simulator.simulation import Simulation
+from tests.support.mounts import files
 from tests.support.nodes.changing import ChangingCluster, Edit, with_node, with_two_node, without_node
 from tests.support.nodes.fence_kinds import CHOICES, NAMES, FencedFiles, with_a_decision, with_device, without_others
 from tests.support.nodes.mishaps import Mishaps

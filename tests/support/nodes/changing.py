@@ -31,8 +31,8 @@ from corral.config.text import checked
 from corral.deploy.changing import change_in
 from corral.node.membership.record import record_of
 from corral.node.node import Node
-from corral.sim.machine import Machine
-from corral.sim.simulation import Simulation
+from tests.simulator.machine import Machine
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.configfile import SimConfigFile
 from tests.support.nodes.nodes import PATHS, Cluster, Violation
 

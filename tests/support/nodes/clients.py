@@ -1,6 +1,6 @@
 """Programs of `corral.connect()` on simulated nodes, while corrald and its lock service are killed and restarted.
 
-    python -m corral.sim tests.support.nodes.clients:restarts SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.clients:restarts SEED [--nasty] [--trace FILE]
 
 Each node has one program, which connects once and is never started again. One node at a time has a fault.
 
@@ -31,8 +31,8 @@ from corral.client.events import Channel
 from corral.client.space import ConnectedSpace
 from corral.corrald import lockservice
 from corral.locks.space import HeldLock
-from corral.sim.machine import Machine
-from corral.sim.simulation import Simulation
+from tests.simulator.machine import Machine
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import PATHS, Cluster, Violation
 
 ACTIVITIES = ("lock", "kept lock", "handle", "publish", "message", "question")

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from corral.base.time import SECOND, Nanoseconds
-from corral.sim import faults
-from corral.sim.simulation import Simulation
+from tests.simulator import faults
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.changes import Busy, Operator, make_filesystem, operate
 from tests.support.nodes.fence_kinds import NAMES, POWER, WATCHDOG
 from tests.support.nodes.mishaps import STEPS, Mishaps

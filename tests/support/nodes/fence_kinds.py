@@ -18,10 +18,10 @@ from corral.base.world import World
 from corral.config.fence import RESERVATIONS, WATCHDOG, Device, Method, NodeFencing
 from corral.config.schema import ClusterConfig
 from corral.node.node import Node
-from corral.sim.simulation import Simulation
-from corral.sim.units import SimUnits
+from tests.simulator.simulation import Simulation
+from tests.simulator.units import SimUnits
+from tests.support.mounts.files import DEVICE, FileCluster
 from tests.support.nodes.changing import ChangingCluster, Edit
-from tests.support.nodes.files import DEVICE, FileCluster
 from tests.support.nodes.keyed import NUMBER, make_lun
 from tests.support.nodes.nodes import FENCE_PROGRAM, Violation
 

@@ -13,8 +13,8 @@ from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.participant.participant import Participant
-from corral.sim.network import DROP, REJECT
-from corral.sim.simulation import Simulation
+from tests.simulator.network import DROP, REJECT
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, Violation, lock_worker
 
 PORT = 7400

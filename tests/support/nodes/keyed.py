@@ -14,13 +14,14 @@ from corral.base.reservations import Reservation
 from corral.base.time import MILLISECOND, SECOND
 from corral.config.fence import reservation_fencing
 from corral.config.schema import CmanTable
-from corral.sim import faults
-from corral.sim.disk import Outage
-from corral.sim.faults import DiskOutage, Halt, Partition, Scope, Timed, draw_plan, inject
-from corral.sim.registrations import Registrations
-from corral.sim.units import HeldWrites, LostKeys, PathFault, SimLun, SimUnits
-from tests.support.nodes import files, nodes
-from tests.support.nodes.files import DEVICE, SIZE, FileCluster
+from tests.simulator import faults
+from tests.simulator.disk import Outage
+from tests.simulator.faults import DiskOutage, Halt, Partition, Scope, Timed, draw_plan, inject
+from tests.simulator.registrations import Registrations
+from tests.simulator.units import HeldWrites, LostKeys, PathFault, SimLun, SimUnits
+from tests.support.mounts import files
+from tests.support.mounts.files import DEVICE, SIZE, FileCluster
+from tests.support.nodes import nodes
 from tests.support.nodes.nodes import Violation
 
 NUMBER = 8

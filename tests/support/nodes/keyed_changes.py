@@ -14,9 +14,9 @@ from corral.config.fenceedits import with_node, without_node
 from corral.config.schema import NodeConfig
 from corral.config.text import checked
 from corral.node.membership.record import record_of
-from corral.sim.faults import Kill, Partition, Timed, inject
-from tests.support.nodes import files
-from tests.support.nodes.files import DEVICE, SIZE
+from tests.simulator.faults import Kill, Partition, Timed, inject
+from tests.support.mounts import files
+from tests.support.mounts.files import DEVICE, SIZE
 from tests.support.nodes.keyed import NUMBER, KeyedFiles, make_lun
 from tests.support.nodes.nodes import Violation
 

@@ -8,11 +8,12 @@ from corral.base.reservations import Conflict
 from corral.base.time import SECOND
 from corral.fence.key import Key
 from corral.node.fencing.keys.watch import DOUBT_NS
-from corral.sim.disk import DiskWrite, Outage
-from corral.sim.registrations import Login
-from corral.sim.units import HeldWrites, LostKeys, PathFault
-from tests.support.nodes import files, nodes
-from tests.support.nodes.files import DEVICE, SIZE
+from tests.simulator.disk import DiskWrite, Outage
+from tests.simulator.registrations import Login
+from tests.simulator.units import HeldWrites, LostKeys, PathFault
+from tests.support.mounts import files
+from tests.support.mounts.files import DEVICE, SIZE
+from tests.support.nodes import nodes
 from tests.support.nodes.keyed import KeyedFiles, KeyedLocks, make_lun, started
 
 ALL = ["n1", "n2", "n3"]

@@ -23,9 +23,9 @@ from corral.config.schema import ClusterConfig
 from corral.config.text import checked
 from corral.node.node import Node
 from corral.participant.participant import Participant
-from corral.sim.links import Cut, LaidRule, Loss, Narrow, Rule
-from corral.sim.machine import Machine
-from corral.sim.simulation import Simulation
+from tests.simulator.links import Cut, LaidRule, Loss, Narrow, Rule
+from tests.simulator.machine import Machine
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import DETECT, Cluster, Violation, lock_worker
 
 NETWORKS = "abc"

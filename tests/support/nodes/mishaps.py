@@ -22,8 +22,8 @@ from corral.config.schema import ClusterConfig
 from corral.config.text import dumps
 from corral.node.membership.record import record_of
 from corral.node.node import Node
-from corral.sim import faults
-from corral.sim.simulation import Simulation
+from tests.simulator import faults
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.fence_kinds import FencedFiles
 from tests.support.nodes.watchdogs import StuckWrite
 

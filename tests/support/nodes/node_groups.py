@@ -1,6 +1,6 @@
 """Process groups on whole nodes: programs on every machine talk through their corralds, under faults from the seed.
 
-    python -m corral.sim tests.support.nodes.node_groups:talk SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.node_groups:talk SEED [--nasty] [--trace FILE]
 
 Each program is in two groups. In `chat` it records what it gets; in `count` the members share a state, a running
 digest of all messages, which a newcomer takes over. Checked through the public interface: GROUP-1 and GROUP-4 over all
@@ -21,8 +21,8 @@ from corral.base.time import SECOND
 from corral.base.world import World
 from corral.client.groups.group import Group, Groups
 from corral.participant.participant import Participant
-from corral.sim.faults import Scope, draw_plan, inject
-from corral.sim.simulation import Simulation
+from tests.simulator.faults import Scope, draw_plan, inject
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import FAULT_SECONDS, PATHS, QUIET_SECONDS, Cluster, Violation, survivable
 
 

@@ -1,6 +1,6 @@
 """Ports and services on whole nodes, under faults from the seed.
 
-    python -m corral.sim tests.support.nodes.node_ports:talk SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.node_ports:talk SEED [--nasty] [--trace FILE]
 
 Each node has a worker with locks, and a program of `corral.connect()` that outlives its corrald. The program is a
 member of a port, and of a service above the workers' lockspace. Its handler sometimes raises or is slow, and it
@@ -18,9 +18,9 @@ from corral.base.errors import ClusterError, RoundEnded
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
-from corral.sim.faults import Scope, draw_plan, inject
-from corral.sim.machine import Machine
-from corral.sim.simulation import Simulation
+from tests.simulator.faults import Scope, draw_plan, inject
+from tests.simulator.machine import Machine
+from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import FAULT_SECONDS, PATHS, QUIET_SECONDS, Cluster, Violation, lock_worker, survivable
 
 

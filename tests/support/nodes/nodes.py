@@ -1,6 +1,6 @@
 """Whole nodes in the simulator: corrald and a worker participant on every machine, faults from the seed, one oracle.
 
-    python -m corral.sim tests.support.nodes.nodes:locks SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.nodes:locks SEED [--nasty] [--trace FILE]
 
 The worker runs a lockspace inside itself and takes EX locks on a few resources; while it holds one it *acts*, checking
 the shared page just before, as every door of corral does. The oracle sees all acts in true time and judges:
@@ -36,10 +36,10 @@ from corral.participant.backend import NativeBackend
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
-from corral.sim.faults import LoseState, Scope, Timed, draw_plan, inject
-from corral.sim.machine import USER, Machine
-from corral.sim.simulation import Simulation
-from corral.sim.watchdog import SimWatchdog
+from tests.simulator.faults import LoseState, Scope, Timed, draw_plan, inject
+from tests.simulator.machine import USER, Machine
+from tests.simulator.simulation import Simulation
+from tests.simulator.watchdog import SimWatchdog
 
 DETECT = SECOND
 RECOVER = 5 * SECOND

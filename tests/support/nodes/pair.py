@@ -1,6 +1,6 @@
 """Two whole nodes of which one may continue alone (`two_node`), with the workers, faults and checks of `nodes:locks`.
 
-python -m corral.sim tests.support.nodes.pair:locks SEED [--trace FILE]
+python -m tests.simulator tests.support.nodes.pair:locks SEED [--trace FILE]
 
 `pair:confirmed` is for what an operator may do: the machines stay off for longer, and `corral fence ack` lets the other
 one continue, in any order.
@@ -13,7 +13,7 @@ import msgspec
 from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.config.schema import CmanTable
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 from tests.support.nodes import nodes
 
 

@@ -1,6 +1,6 @@
 """Whole nodes over another cluster's membership: `nodes:locks` with a simulated provider below each corrald.
 
-    python -m corral.sim tests.support.nodes.provided:locks SEED [--trace FILE]
+    python -m tests.simulator tests.support.nodes.provided:locks SEED [--trace FILE]
 
 The provider of a node sees the machines that its own machine can reach in both directions and whose corrald runs. It
 notices a change up to 3 s late, each node at another time, and while it is late it reports nothing at all. It
@@ -16,8 +16,8 @@ from corral.base.ids import NodeId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.corrald.memberships.tipc import is_quorate
-from corral.sim.links import Cut
-from corral.sim.simulation import Simulation
+from tests.simulator.links import Cut
+from tests.simulator.simulation import Simulation
 from tests.support.nodes import nodes
 
 LOOK = 200 * MILLISECOND

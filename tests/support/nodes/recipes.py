@@ -1,6 +1,6 @@
 """Recipes on whole simulated nodes: members on every machine, one fault after the other, every history linearizable.
 
-    python -m corral.sim tests.support.nodes.recipes:shared SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.recipes:shared SEED [--nasty] [--trace FILE]
 
 On each machine a worker adds to and reads counters, holds permits of a semaphore, puts into and takes from a queue, and
 waits for a rate limit, side by side. Between two faults the cluster and all members become whole again, so that no
@@ -21,8 +21,8 @@ from corral.locks.space import LockSpace
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
-from corral.sim.faults import Fault, Kill, Partition, Pause, PowerCut
-from corral.sim.simulation import Simulation
+from tests.simulator.faults import Fault, Kill, Partition, Pause, PowerCut
+from tests.simulator.simulation import Simulation
 from tests.support.models.checker import NotLinearizable, Operation, check
 from tests.support.models.history import telling
 from tests.support.models.objects import Counter, Queue, Semaphore

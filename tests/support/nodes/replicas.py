@@ -1,6 +1,6 @@
 """The replicated dictionary and the job queue on whole simulated nodes, in programs that outlive their corrald.
 
-    python -m corral.sim tests.support.nodes.replicas:faults SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.replicas:faults SEED [--nasty] [--trace FILE]
 
 `restarts` only stops and starts corralds: one, one after the other, or all at once. No program dies there, so no change
 may be lost. `faults` also kills, pauses and separates. A history is then judged for each *line* of the ledger, and each
@@ -25,7 +25,7 @@ from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.cluster import Cluster as Connection
 from corral.recipes import ChangesLost, Jobs, SharedDict
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 from tests.support.models.checker import NotLinearizable, Operation, check
 from tests.support.nodes.nodes import DETECT, PATHS, Cluster, Violation
 from tests.support.nodes.recipes import one_fault

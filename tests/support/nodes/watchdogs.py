@@ -1,6 +1,6 @@
 """Whole nodes that are fenced by their watchdogs alone, with writers whose writes get stuck in their hosts.
 
-    python -m corral.sim tests.support.nodes.watchdogs:faults SEED [--nasty] [--trace FILE]
+    python -m tests.simulator tests.support.nodes.watchdogs:faults SEED [--nasty] [--trace FILE]
 
 A writer here is a member of a filesystem's group that writes one block again and again while it may act, which is all
 that fencing sees of a mount. `files` runs real filesystems instead.
@@ -24,12 +24,12 @@ from corral.config.fence import Device, FenceConfig, watchdog_fencing
 from corral.config.schema import ClusterConfig
 from corral.node.node import Node
 from corral.participant.participant import Participant
-from corral.sim import faults as kinds
-from corral.sim.disk import BLOCK, Flushed, Landed, Outage
-from corral.sim.faults import Scope, Timed, draw_plan, inject
-from corral.sim.simulation import Simulation
-from tests.support.nodes import files
-from tests.support.nodes.files import DEVICE, FileCluster
+from tests.simulator import faults as kinds
+from tests.simulator.disk import BLOCK, Flushed, Landed, Outage
+from tests.simulator.faults import Scope, Timed, draw_plan, inject
+from tests.simulator.simulation import Simulation
+from tests.support.mounts import files
+from tests.support.mounts.files import DEVICE, FileCluster
 from tests.support.nodes.nodes import Cluster, Violation, survivable
 
 SECONDS = 12  # more than twice `recover`, as by default
@@ -212,7 +212,8 @@ class WatchedFiles(FileCluster):
 
 
 async def filesystems(sim: Simulation) -> dict[str, int]:
-    """Real filesystems, with the checks of files.py, and one node that fails with a stuck write."""
+    """Real filesystems, with the checks of tests/support/mounts/files.py, and one node that fails with a stuck
+    write."""
     sim.disk(DEVICE, files.SIZE)
     await files.prepare(sim, sim.machine(99, hosts=("outside",)).attach("administrator").world)
     cluster = WatchedFiles(sim, 3)

@@ -9,8 +9,8 @@ from typing import Final
 import pytest
 
 from corral.gfs.disk.superblock import MountRefused
-from corral.sim.harness import Failed
-from corral.sim.loop import Escaped
+from tests.simulator.harness import Failed
+from tests.simulator.loop import Escaped
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 Test = Callable[..., None]

@@ -11,8 +11,8 @@ from corral.participant.filesystem.mount import NativeMount
 from corral.participant.filesystem.unflushed import Unflushed
 from corral.participant.filesystem.watcheddisk import WatchedDisk
 from corral.participant.writehold import WriteHold
-from tests.support.nodes import outages
-from tests.support.nodes.outages import scenario
+from tests.support.mounts import outages
+from tests.support.mounts.outages import scenario
 from tests.support.plants.node_plants import Plant
 
 

@@ -52,21 +52,10 @@ from corral.participant.participant import Participant
 from corral.recipes import Counter, RateLimit
 from corral.recipes.ledger import Ledger
 from corral.recipes.replica import Replica
-from corral.sim.harness import Body
-from corral.sim.kernel import KernelInode, SimKernel
-from tests.support.nodes import (
-    changes,
-    clients,
-    files,
-    firewalls,
-    mount_names,
-    mount_views,
-    mounts,
-    nodes,
-    pair,
-    recipes,
-    replicas,
-)
+from tests.simulator.harness import Body
+from tests.simulator.kernel import KernelInode, SimKernel
+from tests.support.mounts import files, mounts, names, views
+from tests.support.nodes import changes, clients, firewalls, nodes, pair, recipes, replicas
 
 
 def tokens_begin_again(patch: pytest.MonkeyPatch) -> None:
@@ -495,15 +484,15 @@ PLANTS = (
     Plant(appends_where_the_end_was, ("SIM-6",), files.calm),
     Plant(writes_only_the_first_run, ("SIM-7",), files.calm, 3),
     Plant(names_outlive_their_lock, ("SIM-9",), mounts.calm),
-    Plant(kept_names_are_not_compared, ("GFS-20",), mount_names.calm_names, 3),
+    Plant(kept_names_are_not_compared, ("GFS-20",), names.calm_names, 3),
     Plant(pages_outlive_their_lock, ("SIM-10",), files.calm),
     Plant(answers_are_enough, ("SIM-13",), mounts.calm_lines, 2),
     Plant(truncations_are_like_other_changes, ("SIM-13",), mounts.calm_lines, 1),
     Plant(short_replies_are_enough, ("SIM-16",), mounts.calm_polls, 2),
     Plant(a_notification_is_the_barrier, ("SIM-13",), mounts.calm_lines, 3),
     Plant(give_up_before_replies_apply, ("SIM-13",), mounts.calm_lines, 3),
-    Plant(written_sizes_are_believed, ("GFS-26",), mount_views.calm_stripes),
-    Plant(only_opens_keep_a_file, ("GFS-27",), mount_views.calm_trees),
+    Plant(written_sizes_are_believed, ("GFS-26",), views.calm_stripes),
+    Plant(only_opens_keep_a_file, ("GFS-27",), views.calm_trees),
     Plant(opens_only_read, ("SIM-4",), mounts.calm, 2),
     Plant(counts_in_two_steps, ("SIM-12",), recipes.shared),
     Plant(the_first_copy_continues, ("REPLICA-1", "REPLICA-3", "REPLICA-5"), replicas.restarts),

@@ -15,7 +15,7 @@ from corral.gfs.cache.kernel.caches import KernelCaches
 from corral.gfs.ops.references import References
 from corral.node.restart import Restart
 from corral.participant.filesystem.gracekeeper import GraceKeeper
-from tests.support.nodes import restarts
+from tests.support.mounts import restarts
 from tests.support.plants.node_plants import Plant
 
 

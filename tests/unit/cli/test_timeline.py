@@ -7,7 +7,7 @@ import msgspec
 from corral.base.time import MILLISECOND, SECOND
 from corral.ipc.log import HISTORY, NodeStarted
 from corral.monitor.web.timeline import Recovery, Timeline
-from tests.support.nodes.by_hand import run
+from tests.support.mounts.by_hand import run
 
 
 @functools.cache

@@ -16,7 +16,7 @@ from corral.config.text import dumps
 from corral.deploy import host
 from corral.deploy.choice import METHODS, Choice, method_of
 from corral.real.disk.reservations.commands import Capabilities
-from corral.sim.registrations import Login, Registrations
+from tests.simulator.registrations import Login, Registrations
 from tests.support.real.arrays import Host
 
 SIZE = 1 << 30

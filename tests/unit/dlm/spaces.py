@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
+from tests.simulator.simulation import Simulation
+
 from corral.api.dlm import WARN_NS, Completion, LockWaits, Request
 from corral.base.engine import Received
 from corral.base.ids import MemberId
@@ -23,7 +25,6 @@ from corral.dlm.wire import CODEC
 from corral.driver import Driver, each
 from corral.locks.space import LockSpace
 from corral.participant.backend import NativeBackend
-from corral.sim.simulation import Simulation
 
 WAY = MILLISECOND  # time of a message between two members
 

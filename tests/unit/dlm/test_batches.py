@@ -5,6 +5,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from tests.simulator.simulation import Simulation
 
 from corral.api.comm import QUEUE_BYTES_MAX
 from corral.api.dlm import CANCEL, CR, EUNLOCK, EX, FORCEUNLOCK, NOQUEUE, VALBLK, Request
@@ -20,7 +21,6 @@ from corral.locks.local import LocalLocks
 from corral.locks.space import LockSpace
 from corral.participant.backend import NativeBackend
 from corral.participant.lockspace import NativeLockspace
-from corral.sim.simulation import Simulation
 from corral.wire.codec import BATCH_BYTES, BATCH_MAX
 
 

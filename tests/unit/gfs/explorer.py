@@ -10,8 +10,8 @@ The file has a few cells, and a page has two. A state has the file, the kernel's
 
 Each request has three steps: the kernel sends it, the mount replies, and the kernel applies the reply. The steps
 `serve_*` and `demote_*` report the events to the view in the order in which content.py, reading.py, files.py,
-lockedreads.py and kernelcaches.py do. The other steps follow the rules at the top of sim/kernel.py. Mappings, failed
-writes, and writes of several requests are not in this model.
+lockedreads.py and kernelcaches.py do. The other steps follow the rules at the top of tests/simulator/kernel.py.
+Mappings, failed writes, and writes of several requests are not in this model.
 
 GFS-25 is checked in every state, and GFS-26 at the end of each read. A state in which tasks wait for ever is an error.
 """

@@ -4,11 +4,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from tests.support.engines.gfs_nodes import ME, Cluster
-from tests.support.gfs.world import World
-
 from corral.api.gfs import ROOT, Changes
 from corral.gfs.locking.glock import INODE
+from tests.support.engines.gfs.nodes import ME, Cluster
+from tests.support.gfs.world import World
 
 O_RDONLY, O_WRONLY, O_RDWR, O_APPEND = 0, 1, 2, 0o2000
 

@@ -3,10 +3,9 @@
 from random import Random
 from typing import Any
 
-from tests.support.engines.gfs_nodes import ME, Cluster
-from tests.support.gfs.world import World
-
 from corral.gfs.filesystem import GfsFilesystem
+from tests.support.engines.gfs.nodes import ME, Cluster
+from tests.support.gfs.world import World
 
 O_WRONLY = 1
 FILES = 100

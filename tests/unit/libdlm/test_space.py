@@ -18,9 +18,9 @@ from corral.libdlm import space as kernel_space
 from corral.libdlm.device import Owner
 from corral.libdlm.entries import Entry, unpack
 from corral.libdlm.space import KernelSpace
-from corral.sim import harness
-from corral.sim.simulation import Simulation
-from tests.support.nodes.linux_dlm import Checked, Linux
+from tests.simulator import harness
+from tests.simulator.simulation import Simulation
+from tests.support.mounts.linux_dlm import Checked, Linux
 from tests.support.plants.beside import caught_by
 
 

@@ -12,7 +12,7 @@ from corral.base.errors import Busy, ClusterError, Deadlock, LockLost, TimedOut,
 from corral.base.time import SECOND
 from corral.locks import space as locks
 from corral.locks.local import LocalLocks
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 
 
 def locally(body):

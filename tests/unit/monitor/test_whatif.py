@@ -1,4 +1,4 @@
-"""The stories of `corral cman what-if`, its answers, and the examples of its guide page. tests/sim/test_whatif.py
+"""The stories of `corral cman what-if`, its answers, and the examples of its guide page. tests/sim/nodes/test_whatif.py
 compares the answers with whole nodes."""
 
 import json

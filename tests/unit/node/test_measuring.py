@@ -10,7 +10,7 @@ from corral.node.answers.metrics import ANSWER_NS, Measuring, RecoveryTimes
 from corral.node.supervision.inquiries import Inquiries
 from corral.participant.participant import FIGURES, Participant
 from tests.unit.participant.standins import GROUP, Endpoint, Service, ToCorrald
-from tests.unit.sim.rig import simulate
+from tests.unit.simulator.rig import simulate
 
 
 class Local:

@@ -17,8 +17,8 @@ from corral.ipc.control import PARTICIPANT, Attach, Deregister, Register
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.node.supervision.participants import Local
 from corral.node.supervision.supervisor import Supervisor
-from corral.sim.simulation import Simulation
-from tests.unit.sim.rig import simulate
+from tests.simulator.simulation import Simulation
+from tests.unit.simulator.rig import simulate
 
 GROUP = "dlm:home"
 RECOVER = 5 * SECOND

@@ -25,9 +25,9 @@ from corral.ipc.control import (
 )
 from corral.ipc.page import PAGE_SIZE, PageReader, PageWriter
 from corral.participant.participant import FIGURES, GATES_MAX, Participant
-from corral.sim.simulation import Simulation
+from tests.simulator.simulation import Simulation
 from tests.unit.participant.standins import GROUP, Endpoint, Service, ToCorrald
-from tests.unit.sim.rig import simulate
+from tests.unit.simulator.rig import simulate
 
 
 class Rig:

@@ -18,11 +18,11 @@ notifications in between. So the caller of `invalidate_inode` learns that the in
 
 A written reply has no effect yet: it takes effect when its caller runs again, and not at all if the kernel has learned
 anything newer about the inode since the request was sent, by an INVAL_INODE or an older reply (the rules are in
-sim/kernel.py). Then the caller of a read() continues with the size that the kernel had before, and stops too early if
-another node has extended the file. Only STORE raises the size within the write to /dev/fuse, before it stores anything.
-`raise_size` sends a STORE with a byte that cannot be read: the size rises, and EFAULT ends the notification before a
-page changes. A real byte could replace a newer one that a program has just put into the page, and whose WRITE is on its
-way. STORE waits for the last page, as INVAL_INODE does. Only a reply lowers the size (sizes.py).
+tests/simulator/kernel.py). Then the caller of a read() continues with the size that the kernel had before, and stops
+too early if another node has extended the file. Only STORE raises the size within the write to /dev/fuse, before it
+stores anything. `raise_size` sends a STORE with a byte that cannot be read: the size rises, and EFAULT ends the
+notification before a page changes. A real byte could replace a newer one that a program has just put into the page, and
+whose WRITE is on its way. STORE waits for the last page, as INVAL_INODE does. Only a reply lowers the size (sizes.py).
 
 A thread that waits for one inode must not delay the others, so another thread is started when all are busy, up to
 `THREADS_MAX`. A notification may wait for a request that waits for another node, and that node may wait for an

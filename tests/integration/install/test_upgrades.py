@@ -1,0 +1,303 @@
+"""Restarts, crashes, stops and `corral upgrade` on three machines with systemd, whose mounts come from /etc/fstab.
+
+The commands are those of docs/guide/upgrade.md and docs/guide/start-and-stop.md. The tests build on each other."""
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+from corral.base.version import VERSION
+from corral.deploy.ssh.wheels import Wheel
+from tests.integration import machines
+from tests.integration.machines import Machines
+from tests.support.real.stories import until
+
+CORRAL = Path(sys.executable).with_name("corral")
+CHECKING = Path(__file__).parents[3] / "bench" / "checking.py"
+POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
+NAMES = ("alpha", "beta", "gamma")
+PLACE = "/srv/data"
+NEXT = "99.0.0"
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.root,
+    pytest.mark.fuse,
+    pytest.mark.xdist_group("upgrades"),
+    pytest.mark.skipif(bool(machines.missing()), reason=machines.missing() or "none"),
+    pytest.mark.skipif(not machines.have_systemd(), reason="needs systemd in a control group of its own"),
+]
+
+# It ends at its first error. It reports each round on the local disk.
+WRITER = f"""
+import fcntl, os, socket, time
+name = socket.gethostname()
+file = os.open(f"{PLACE}/{{name}}", os.O_RDWR | os.O_CREAT)
+fcntl.flock(file, fcntl.LOCK_EX)
+with open("/run/rounds", "a", buffering=1) as rounds:
+    while True:
+        os.write(file, b"x")
+        os.fsync(file)
+        open(f"{PLACE}/{{name}}.by-path", "w").close()
+        print(file=rounds)
+        time.sleep(0.2)
+"""
+
+
+class Cluster:
+    def __init__(self, directory: Path, here: Machines) -> None:
+        self.directory = directory
+        self.machines = here
+        self.run = here.run
+
+    def corral(self, *words: object) -> subprocess.CompletedProcess[str]:
+        return self.machines.operator(CORRAL, *words, "--ssh-config", self.machines.config, directory=self.directory)
+
+    def start_writer(self, name: str, *properties: str) -> None:
+        """Without properties, systemd does not know that the program uses the mount."""
+        options = "".join(f" --property={each}" for each in properties)
+        self.run(name, "systemctl stop writer; systemctl reset-failed; : > /run/rounds")
+        self.run(name, f"systemd-run --unit=writer{options} /usr/bin/python3 -c {shlex.quote(WRITER)}")
+        self.goes_on(name)
+
+    def copy(self, file: Path, name: str) -> str:
+        """Copies a file to that machine, and returns its path there."""
+        copy = f"ssh -F {self.machines.config} {name} 'cat > /tmp/{file.name}' < {file}"
+        assert self.machines.operator("sh", "-c", copy).returncode == 0
+        return f"/tmp/{file.name}"
+
+    @contextmanager
+    def checking(self, name: str, options: str) -> Iterator[None]:
+        """Runs programs that check their data on that machine. None of them may get an error."""
+        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/work {PLACE} {options}"
+        self.run(name, f"mkdir -m 755 /tmp/work; systemd-run --unit=checking -p KillMode=mixed {command}")
+        while self.state(name, "checking") == "active" and not self.run(name, "find /tmp/work -name ready"):
+            time.sleep(1)
+        yield
+        self.run(name, "systemctl stop checking || true")
+        log = self.run(name, "journalctl --no-pager --output=cat --unit=checking")
+        print(name, log)
+        assert "the longest write" in log, log
+
+    def state(self, name: str, unit: str) -> str:
+        return self.run(name, f"systemctl show --value --property=ActiveState {unit}").strip()
+
+    def goes_on(self, *names: str) -> None:
+        """The writers complete further rounds, and have kept their locks."""
+        for name in names:
+            enough = self._rounds(name) + 2
+            until(lambda name=name, enough=enough: self._rounds(name) >= enough, f"the writer of {name}")
+            other = NAMES[NAMES.index(name) - 1]
+            assert self.run(other, f"flock --nonblock {PLACE}/{name} true; echo $?") == "1\n"
+
+    def _rounds(self, name: str) -> int:
+        assert self.state(name, "writer") == "active", self.run(name, "journalctl --no-pager -n 80")
+        return int(self.run(name, "stat -c %s /run/rounds"))
+
+    def incarnation(self, name: str) -> int:
+        return json.loads(self.run(name, "corral cman status --json || true") or "{}").get("incarnation", 0)
+
+    def installed(self, name: str) -> str:
+        """Returns the version that corrald would announce after a restart."""
+        return self.run(name, "/opt/corral/bin/python -c 'from corral.base.version import *; print(VERSION)'").strip()
+
+    def wait_healthy(self) -> None:
+        until(lambda: self.run("alpha", "corral health || true").startswith("HEALTH_OK"), "a healthy cluster")
+
+    def wait_mounted(self, name: str) -> None:
+        until(lambda: self.state(name, "srv-data.mount") == "active", f"the mount of {name}")
+        self.wait_healthy()
+
+    def below(self, name: str) -> str:
+        """Returns the names in the directory below the mount point."""
+        return self.run(name, "unshare --mount sh -c 'mount --bind /srv /mnt && ls -A /mnt/data'")
+
+    def groups(self, name: str) -> set[str]:
+        """Returns the units of the processes of the mount."""
+        return set(self.run(name, "ps -eo comm,unit | awk '$1 ~ /^corral(:|-guard)/ {print $2}'").split())
+
+    def wheel(self, name: str, **appended: str) -> Path:
+        """Returns a wheel of this corral with the version NEXT. `appended` has code for the ends of modules."""
+        place = self.directory / name
+        place.mkdir()
+        Wheel(metadata.distribution("corral"), pure=True).write(self.directory)
+        plain = next(self.directory.glob("corral-*.whl"))
+        ends = {f"corral/{module.replace('_', '/')}.py": code for module, code in appended.items()}
+        ends["corral/base/version.py"] = f"VERSION = {NEXT!r}"
+        with zipfile.ZipFile(plain) as source, zipfile.ZipFile(place / plain.name, "w") as target:
+            for each in source.namelist():
+                target.writestr(each, source.read(each) + (f"\n{ends[each]}\n".encode() if each in ends else b""))
+        return place / plain.name
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("upgrades")
+    with machines.loop_device(directory / "disk.img", 1 << 30) as device:
+        here = Machines(directory, NAMES, Path(device).name, managed=True)
+        try:
+            made = Cluster(directory, here)
+            each = [f"--ssh={name}" for name in NAMES]
+            done = made.corral("init", "home", *each, "--device", device, "--mount", PLACE, "--detect=5")
+            assert done.returncode == 0, done.stderr
+            for name in NAMES:  # In a container, systemd ignores the lines of /etc/fstab whose device is in /dev.
+                here.run(name, f"umount {PLACE}; ln -s {device} /disk; sed -i 's,^[^ ]*,/disk,' /etc/fstab")
+                here.run(name, "systemctl daemon-reload && systemctl start srv-data.mount")
+            for name in NAMES:
+                made.start_writer(name)
+            yield made
+        finally:
+            here.close()
+
+
+@pytest.mark.parametrize("verb", ["reload", "restart"])
+def test_systemctl_keeps_the_mount_of_a_program_with_an_open_file(cluster: Cluster, verb: str) -> None:
+    before = cluster.incarnation("beta")
+    cluster.run("beta", f"systemctl {verb} corrald")
+    cluster.goes_on(*NAMES)
+    assert cluster.incarnation("beta") > before
+    assert cluster.state("beta", "corrald") == cluster.state("beta", "srv-data.mount") == "active"
+    assert cluster.groups("beta") == {"srv-data.mount"}
+    assert cluster.below("beta") == ""
+
+
+def test_a_restart_on_all_hosts_at_once_hurts_no_program(cluster: Cluster) -> None:
+    before = {name: cluster.incarnation(name) for name in NAMES}
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: cluster.run(name, "systemctl restart corrald"), NAMES))
+    cluster.goes_on(*NAMES)
+    assert all(cluster.incarnation(name) > before[name] for name in NAMES)
+    cluster.wait_healthy()
+
+
+def test_a_restart_leaves_a_service_running_that_declares_the_mount(cluster: Cluster) -> None:
+    cluster.start_writer("beta", f"RequiresMountsFor={PLACE}")
+    pid = cluster.run("beta", "systemctl show --property=MainPID writer")
+    cluster.run("beta", "systemctl restart corrald")
+    cluster.goes_on("beta")
+    assert cluster.run("beta", "systemctl show --property=MainPID writer") == pid
+
+
+def test_a_stop_ends_that_service_and_unmounts(cluster: Cluster) -> None:
+    cluster.run("beta", f"systemctl stop corrald && ! findmnt {PLACE}")
+    assert cluster.state("beta", "writer") == "inactive"
+    assert cluster.groups("beta") == set()
+    assert cluster.below("beta") == ""
+    cluster.run("beta", "systemctl start corrald")
+    cluster.wait_mounted("beta")
+
+
+def test_a_stop_also_unmounts_under_an_open_file(cluster: Cluster) -> None:
+    cluster.run("beta", f"systemd-run --unit=holder sh -c 'exec sleep 600 3>> {PLACE}/held'")
+    cluster.run("alpha", f"timeout 60 sh -c 'until test -e {PLACE}/held; do sleep 0.1; done'")
+    cluster.run("beta", f"systemctl stop corrald && ! findmnt {PLACE}")
+    until(lambda: not cluster.groups("beta"), "the end of the processes of the mount")
+    cluster.run("beta", "systemctl start corrald")
+    cluster.wait_mounted("beta")
+    cluster.run("beta", "systemctl stop holder")
+
+
+def test_the_mount_point_outlives_a_crash_of_corrald(cluster: Cluster) -> None:
+    """These machines cannot notify systemd of an empty control group. So after the end of the main process, it would
+    wait for the whole time of a stop."""
+    short = "/run/systemd/system/corrald.service.d"
+    cluster.run("beta", f"mkdir {short}; printf '[Service]\\nTimeoutStopSec=2\\n' > {short}/short.conf")
+    cluster.run("beta", "systemctl daemon-reload")
+    cluster.start_writer("beta")
+    mount = cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}")
+    cluster.run("beta", "systemctl kill --kill-whom=main --signal=KILL corrald")
+    until(lambda: cluster.state("beta", "writer") == "failed", "an error of the writer")
+    cluster.run("beta", f"timeout 200 touch {PLACE}/back && rm -r {short} && systemctl daemon-reload")
+    assert cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}") == mount
+    assert cluster.groups("beta") == {"srv-data.mount"}
+    assert cluster.below("beta") == ""
+    cluster.wait_healthy()
+    cluster.run("beta", f"sync {PLACE}/beta || sync {PLACE}/beta")  # The first call fails if the last write was lost.
+    cluster.start_writer("beta")
+
+
+def test_a_restart_keeps_a_busy_mount_with_the_line_of_an_earlier_version(cluster: Cluster) -> None:
+    """gamma keeps that line, and the unit of that version, for the upgrade."""
+    cluster.run("gamma", "sed -i s/x-systemd.after=/x-systemd.requires=/ /etc/fstab")
+    cluster.run("gamma", "sed -i /^ExecReload/d /etc/systemd/system/corrald.service; systemctl daemon-reload")
+    cluster.run("gamma", "systemctl restart corrald")
+    cluster.goes_on("gamma")
+    assert cluster.below("gamma") == ""
+    cluster.wait_mounted("gamma")
+
+
+def test_an_upgrade_does_not_restart_a_node_whose_new_version_would_not_start(cluster: Cluster) -> None:
+    before = [cluster.incarnation(name) for name in NAMES]
+    done = cluster.corral("upgrade", cluster.wheel("broken", corrald_main="raise SystemExit('planted')"))
+    assert done.returncode == 1
+    assert "the installed version would not start: planted" in done.stderr
+    assert "not complete on alpha, beta, gamma" in done.stderr
+    assert [cluster.incarnation(name) for name in NAMES] == before
+    assert [cluster.installed(name) == NEXT for name in NAMES] == [True, False, False]
+    cluster.goes_on(*NAMES)
+
+
+def test_an_upgrade_stops_at_a_node_whose_mount_does_not_come_back(cluster: Cluster) -> None:
+    """The mount waits, and goes on with the version that the operator installs then."""
+    before = [cluster.incarnation(name) for name in NAMES[1:]]
+    planted = "import sys\nif 'corral.mount.successor' in sys.orig_argv: raise SystemExit('planted')"
+    done = cluster.corral("upgrade", cluster.wheel("unhealthy", mount_succession=planted), "--timeout=15")
+    assert done.returncode == 1
+    assert "alpha: the node is not healthy 15 s after its restart" in done.stderr
+    assert f"To go back, install version {VERSION} on alpha" in done.stderr
+    assert [cluster.incarnation(name) for name in NAMES[1:]] == before
+    assert PLACE in cluster.run("beta", "corral health || true")
+    plain = next(cluster.directory.glob("corral-*.whl"))
+    cluster.run("alpha", f"/opt/corral/bin/pip install --no-deps --force-reinstall {cluster.copy(plain, 'alpha')}")
+    cluster.run("alpha", "systemctl restart corrald")
+    cluster.goes_on(*NAMES)
+    cluster.wait_healthy()
+
+
+@pytest.mark.skipif(not POSTGRES or not shutil.which("qemu-system-x86_64"), reason="needs PostgreSQL and QEMU")
+def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluster: Cluster) -> None:
+    """A guest runs on alpha, and a standby on gamma tries to lock its image. PostgreSQL runs on beta."""
+    with (
+        cluster.checking("beta", f"--postgres {POSTGRES}"),
+        cluster.checking("alpha", "--guest"),
+        cluster.checking("gamma", "--standby"),
+    ):
+        done = cluster.corral("upgrade", cluster.wheel("next"), *(f"--ssh={name}" for name in reversed(NAMES)))
+        assert done.returncode == 0, done.stderr
+    assert done.stdout == "3 nodes upgraded\n"
+    steps = re.findall(rf"(\w+): (install|corrald runs again with version {NEXT}|{PLACE} has stayed)", done.stderr)
+    assert [name for name, _ in steps] == [name for name in reversed(NAMES) for _ in range(3)]
+    cluster.goes_on(*NAMES)
+    assert "x-systemd.requires" not in cluster.run("gamma", "cat /etc/fstab")
+    cluster.run("gamma", "systemctl reload corrald")
+    cluster.goes_on("gamma")
+
+
+def test_an_upgrade_changes_nothing_while_a_node_is_down(cluster: Cluster) -> None:
+    cluster.run("gamma", "systemctl stop writer corrald")
+    done = cluster.corral("upgrade")
+    assert done.returncode == 1
+    assert "gamma: its corrald does not answer" in done.stderr
+    assert cluster.installed("alpha") == NEXT
+
+
+def test_without_a_file_the_machines_get_the_version_of_the_command(cluster: Cluster) -> None:
+    cluster.run("gamma", "systemctl start corrald")
+    cluster.wait_mounted("gamma")
+    done = cluster.corral("upgrade", "--ssh=beta")
+    assert done.returncode == 0, done.stderr
+    assert f"version {VERSION} (before: {NEXT})" in done.stderr
+    assert "alpha" in done.stdout
+    cluster.goes_on("alpha", "beta")

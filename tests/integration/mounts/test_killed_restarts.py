@@ -1,0 +1,96 @@
+"""A process of a mount is killed at each step of a restart. A lock never has two holders, and the mount comes back."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from corral.base.errors import ClusterError
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.puppets import Staying
+from tests.support.real.stories import until
+
+pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+
+KILL_POINTS = Path(__file__).parents[2] / "support" / "real" / "killpoints"
+
+# These are the steps in their order, and whether programs go on if the process or its guardian is killed there. With
+# None they go on if the guardian has started the successor by then.
+STEPS = {
+    "after GraceKeeper.keep": (False, True),
+    "after Pausing.pause": (False, True),
+    "after Pausing.kernel_state": (False, True),
+    "after GraceKeeper.release": (False, True),
+    "before Guard.hand_over": (False, True),
+    "after Guard.hand_over": (True, None),
+    "before Restarting.take_locks": (True, True),
+    "after succession.void_state": (False, True),
+    "after Restarting.resume": (False, True),
+    "after Guard.__init__": (False, True),
+    "before Session.resume": (False, True),
+    "before Resuming.look_for_unlinked": (False, True),
+}
+APPEND = """exec('''
+def append():
+    global written
+    while not os.path.exists(stop):
+        written += os.write(f, b'w')
+        time.sleep(0.005)
+    os.fsync(f)
+''', globals())"""
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    cluster = Staying(tmp_path_factory.mktemp("killed") / "c")
+    cluster.armed = tmp_path_factory.mktemp("armed")
+    try:
+        yield cluster
+    finally:
+        cluster.end()
+
+
+@pytest.fixture
+def cluster(whole):
+    whole.restore()
+    if b"KILL_POINTS" not in Path(f"/proc/{whole.server(1).pid}/environ").read_bytes():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(KILL_POINTS), prepend=os.pathsep)
+            patch.setenv("KILL_POINTS", str(whole.armed))
+            whole.remount(1, "grace=20")
+    yield whole
+    whole.end_puppets()
+
+
+@pytest.mark.parametrize("victim", ["process", "guardian"])
+@pytest.mark.parametrize("step", STEPS)
+def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
+    holder, standby, name, stop = cluster.puppet(1), cluster.puppet(2), f"{victim} {step}", tmp_path / "stop"
+    for puppet in (holder, standby):
+        puppet(f"f = os.open({name!r}, os.O_RDWR | os.O_CREAT); stop = {str(stop)!r}")
+    holder("fcntl.flock(f, fcntl.LOCK_EX); written = os.write(f, b'synced'); os.fsync(f)")
+    holder(APPEND.replace("\n", "\\n"))
+    standby.begin("fcntl.flock(f, fcntl.LOCK_EX) or os.pread(f, 1 << 20, 0)")
+    holder.begin("append()")
+    old, armed = cluster.server(1), cluster.armed / step
+    armed.write_text(str(cluster.guardian(1) if victim == "guardian" else 0))
+
+    with suppress(ClusterError):
+        cluster.begin_restart(1)
+    until(lambda: not armed.exists(), "the step")
+    cluster.server(1, other_than=old)
+    stop.touch()
+
+    error = holder.result()
+    assert STEPS[step][victim == "guardian"] in (None, error is None)
+    if error is None:
+        assert not standby.has_result(0)
+        written = holder("os.close(f) or written")
+        assert standby.result() == b"synced".ljust(written, b"w")
+    else:
+        assert error in ("EIO", "ENOTCONN", "ECONNABORTED")
+        seen = standby.result()
+        assert seen.startswith(b"synced")
+        assert holder("os.write(f, b'late')") in ("EIO", "ENOTCONN")
+        assert cluster.puppet(1)(f"open({name!r}, 'rb').read()") == standby("os.pread(f, 1 << 20, 0)") == seen

@@ -1,0 +1,21 @@
+"""Whole nodes with a filesystem in virtual time: the first seed that once failed, and that a seed replays.
+
+The other ones, and fresh ones, are the campaign's: each takes ten seconds and more.
+"""
+
+import pytest
+
+from tests.sim.replay import SEEDS, run_seed
+from tests.simulator import harness
+from tests.support.mounts import files
+
+pytestmark = pytest.mark.slow
+
+
+def test_shared_files_under_faults() -> None:
+    assert run_seed("files.shared", harness.kept_seeds(SEEDS, "files.shared")[0]).operations > 100
+
+
+def test_a_cluster_with_a_filesystem_replays() -> None:
+    outcome = harness.replay(17, files.calm)
+    assert outcome.result["operations"] > 100

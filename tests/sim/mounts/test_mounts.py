@@ -1,0 +1,106 @@
+"""Three nodes, three mounts, applications that make system calls through the kernel's caches."""
+
+from functools import partial
+
+import pytest
+
+from corral.gfs.cache.kernel import caches as kernelcaches
+from corral.gfs.cache.kernel.sweep import Sweep
+from tests.simulator import harness
+from tests.simulator.kernel import SimKernel
+from tests.support.mounts import crowds, mappings, mounts, names, views
+
+
+def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
+    outcome = harness.run(6, mounts.calm)  # The mounts of this seed discard.
+    assert outcome.result["operations"] > 200
+    assert outcome.result["mounts"] == 3
+
+
+@pytest.mark.interpreted
+def test_before_linux_6_16_no_mapped_page_comes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "SimKernel", partial(SimKernel, waits_for_writes=False))
+    assert harness.run(3, mappings.calm_mappings).result["operations"] > 30
+
+
+@pytest.mark.interpreted
+def test_a_hand_over_that_does_not_wait_for_copies_of_pages_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def too_short(_kernel, _ino):
+        pass
+
+    monkeypatch.setattr(mounts, "SimKernel", partial(SimKernel, waits_for_writes=False))
+    monkeypatch.setattr(SimKernel, "requests_received", too_short)
+    with pytest.raises(harness.Failed, match="GFS-12"):
+        harness.run(3, mappings.calm_mappings)
+
+
+@pytest.mark.slow
+def test_a_read_under_a_lock_ends_where_the_file_does() -> None:
+    outcome = harness.run(7, mounts.calm_lines)
+    assert outcome.result["operations"] > 200
+
+
+@pytest.mark.slow
+def test_a_read_without_a_lock_returns_only_what_was_written() -> None:
+    outcome = harness.run(2, mounts.calm_polls)
+    assert outcome.result["operations"] > 200
+
+
+@pytest.mark.slow
+def test_a_path_leads_to_the_directory_that_has_the_name_now() -> None:
+    outcome = harness.run(1, names.calm_names)
+    assert outcome.result["operations"] > 200
+
+
+def test_a_record_is_read_whole_beside_a_write_that_extends_the_file() -> None:
+    assert harness.run(1, views.calm_stripes).result["operations"] > 20
+
+
+def test_a_cleared_range_reads_as_zeros_and_leaves_the_records_in_its_pages() -> None:
+    assert harness.run(3, views.calm_holes).result["operations"] > 10
+
+
+def test_a_call_by_path_gets_no_error_from_a_tree_that_is_rebuilt() -> None:
+    assert harness.run(1, views.calm_trees).result["operations"] > 100
+
+
+@pytest.mark.slow
+def test_record_locks_exclude_processes_of_all_nodes() -> None:
+    outcome = harness.run(1, mounts.calm_records)
+    assert outcome.result["operations"] > 200
+
+
+def test_a_writer_gets_a_file_that_many_threads_keep_reading() -> None:
+    assert harness.run(1, crowds.calm_crowds).result["writes"] > 15
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    "body", [mounts.calm, mounts.calm_lines, mounts.calm_polls, views.calm_stripes, crowds.calm_crowds]
+)
+def test_no_page_is_stale_if_every_hand_over_is_a_sweep(body, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernelcaches, "PASSES_MAX", 0)
+    assert harness.run(seed, body).result["operations"] > 20
+
+
+def never_sweep(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(kernelcaches, "PASSES_MAX", 1 << 30)
+    patch.setattr(kernelcaches, "SWEPT_SIZE", 1 << 60)
+
+
+def sweep_holds_nothing(patch: pytest.MonkeyPatch) -> None:
+    async def admit(*_arguments) -> None:
+        return
+
+    patch.setattr(Sweep, "admit", admit)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("plant", "invariant"), [(never_sweep, "GFS-30"), (sweep_holds_nothing, "GFS-26")])
+def test_a_bug_planted_in_a_sweep_is_caught(plant, invariant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    with pytest.raises(harness.Failed, match=invariant):
+        harness.run(1, crowds.calm_crowds)

@@ -1,0 +1,160 @@
+"""GFS-94 to GFS-96: writes of which a request shows only a part, because they use a mapping or a flag of one call."""
+
+import errno
+
+import pytest
+
+from corral.api.gfs import FLAG_IMMUTABLE, O_DIRECT, ROOT, RWF_APPEND, RWF_NOAPPEND, Privileges
+from corral.gfs.cache.kernel.outdated import OutdatedBytes
+from corral.gfs.cache.kernel.view import KernelView
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops.kernel.lostpages import REMEMBERED, LostPages
+from tests.support.engines.gfs.nodes import ME
+from tests.support.plants.beside import caught_by
+from tests.unit.gfs.pair import O_APPEND, O_RDWR, Kernel, Pair
+
+THREAD = 70
+
+
+def write(filesystem, handle, offset, data, *, append=False, from_cache=False):
+    how = {"append": append, "from_cache": from_cache, "kill_suidgid": False, "thread": 0 if from_cache else THREAD}
+    return filesystem.write(0, handle, offset, data, **how)
+
+
+def mapped_and_direct(pair):
+    """Returns a file of two pages that the kernel has read, and its handles for a mapping and for direct writes."""
+    ino = pair.file(b"o" * 2 * BLOCK)
+    mapped, direct = (pair.run(pair.one.open(ino, O_RDWR | flag, ME)).handle for flag in (0, O_DIRECT))
+    pair.run(pair.one.read(ino, mapped, 0, 2 * BLOCK))
+    return ino, mapped, direct
+
+
+def test_a_mapped_page_does_not_undo_a_direct_write():
+    pair = Pair()
+    ino, mapped, direct = mapped_and_direct(pair)
+    page = b"m" + b"o" * (BLOCK - 2) + b"m"
+    pair.kernel.during.append(lambda: write(pair.one, mapped, 0, page, from_cache=True))
+    pair.run(write(pair.one, direct, 512, b"d" * 512))
+    assert pair.read(pair.one, ino)[:BLOCK] == page[:512] + b"d" * 512 + page[1024:], "GFS-94"
+
+    pair.run(write(pair.one, mapped, 0, page, from_cache=True))  # The mark has ended with the write.
+    assert pair.read(pair.one, ino)[:BLOCK] == page
+
+
+def test_a_page_that_was_filled_after_a_direct_write_is_taken_whole():
+    pair = Pair()
+    ino, mapped, direct = mapped_and_direct(pair)
+
+    async def change_both_pages():
+        await pair.one.read(ino, mapped, 0, BLOCK)
+        await write(pair.one, mapped, 0, b"m" * 2 * BLOCK, from_cache=True)
+
+    pair.kernel.during.append(change_both_pages)
+    pair.run(write(pair.one, direct, 0, b"d" * 2 * BLOCK))
+    assert pair.read(pair.one, ino) == b"m" * BLOCK + b"d" * BLOCK
+
+
+def test_a_copy_that_an_older_kernel_has_queued_does_not_undo_a_direct_write():
+    pair = Pair()
+    pair.kernel.waits_for_writes = pair.kernel.drops_overwritten = False
+    ino, mapped, direct = mapped_and_direct(pair)
+    pair.kernel.queued.append(write(pair.one, mapped, 0, b"m" * BLOCK, from_cache=True))
+    pair.run(write(pair.one, direct, 0, b"d" * 512))
+    assert pair.read(pair.one, ino)[:BLOCK] == b"d" * 512 + b"m" * (BLOCK - 512)
+
+
+@caught_by("GFS-94", test_a_mapped_page_does_not_undo_a_direct_write)
+def test_plant_pages_are_taken_whole(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OutdatedBytes, "valid", lambda _self, start, end: [(start, end)])
+
+
+def test_a_refused_page_is_reported_once_and_remembered_for_a_day():
+    pair, logged = Pair(), []
+    pair.one.volume.options.pages_lost = lambda *loss: logged.append(loss)
+    ino, mapped, _ = mapped_and_direct(pair)
+    lost = pair.one.content.lost_pages
+    pair.run(pair.one.set_flags(ino, FLAG_IMMUTABLE, ME))
+    with pytest.raises(PermissionError):
+        pair.run(write(pair.one, mapped, 0, b"w"))
+    assert not lost.count_files()  # The program has got that error.
+    for _ in range(2):
+        with pytest.raises(OSError, match="immutable") as refusal:
+            pair.run(write(pair.one, mapped, 0, b"m" * BLOCK, from_cache=True))
+    pair.run(pair.world.sleep_until(pair.world.now() + 1))  # The pages are dropped in the background.
+    assert refusal.value.errno == errno.EPERM
+    assert logged == [(f"/file (inode {ino})", refusal.value.strerror)], "GFS-95"
+    assert (lost.count_files(), lost.file, lost.reason) == (1, *logged[0])
+    pair.world._now += REMEMBERED
+    assert not lost.count_files()
+
+
+@caught_by("GFS-95", test_a_refused_page_is_reported_once_and_remembered_for_a_day)
+def test_plant_only_the_kernel_hears_of_lost_pages(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LostPages, "add", lambda *_: None)
+
+
+class Examining(Kernel):
+    """A kernel whose callers are all in a pwritev2 with `flags`."""
+
+    flags = examined = 0
+
+    async def write_flags(self, thread, ino):
+        self.examined += 1
+        return self.flags
+
+    async def privileges(self, caller, owner, group):
+        return Privileges()
+
+
+def extended_by_two(flags):
+    """Returns a file of one block that is open on the first node, and to which the second one has added a block."""
+    pair = Pair()
+    pair.one.volume.kernel.notifier = pair.kernel = Examining(pair.world)
+    ino = pair.file(b"o" * BLOCK)
+    handle = pair.run(pair.one.open(ino, O_RDWR | flags, ME)).handle
+    other = pair.run(pair.two.open(pair.run(pair.two.lookup(ROOT, b"file", ME)).ino, O_RDWR, ME)).handle
+    pair.run(write(pair.two, other, BLOCK, b"2" * BLOCK))
+    return pair, ino, handle
+
+
+def test_rwf_append_writes_behind_the_bytes_of_another_node():
+    for flags in (0, O_DIRECT):
+        for is_raised in (False, True):
+            pair, ino, handle = extended_by_two(flags)
+            if is_raised:  # The kernel learns the size after it has chosen the offset.
+                pair.attributes(ino)
+            pair.kernel.flags = RWF_APPEND
+            pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+            assert pair.read(pair.two, ino)[::BLOCK] == b"o21", "GFS-96"
+
+
+@caught_by("GFS-96", test_rwf_append_writes_behind_the_bytes_of_another_node)
+def test_plant_the_offset_of_a_request_is_trusted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelView, "may_hide_flag", lambda *_, **__: False)
+
+
+def test_rwf_append_writes_at_the_end_that_another_node_has_cut():
+    pair, ino, handle = extended_by_two(0)
+    pair.truncate_by_two(1)
+    pair.kernel.flags = RWF_APPEND
+    pair.run(write(pair.one, handle, BLOCK, b"1"))
+    assert pair.read(pair.two, ino) == b"o1"
+
+
+@pytest.mark.parametrize("flags", [0, O_DIRECT])
+def test_other_writes_stay_in_place_and_only_the_first_ones_are_examined(flags):
+    pair, ino, handle = extended_by_two(flags)
+    for _ in range(5):
+        pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+    assert pair.kernel.examined == 1
+    assert bool(pair.one.volume.grants.by_handle) == bool(flags)
+    assert pair.read(pair.two, ino)[::BLOCK] == b"o1"
+
+
+def test_rwf_noappend_writes_at_its_offset():
+    pair, ino, handle = extended_by_two(O_APPEND)
+    pair.run(write(pair.one, handle, BLOCK, b"1", append=True))
+    assert not pair.kernel.examined
+    pair.kernel.flags = RWF_NOAPPEND
+    pair.run(write(pair.one, handle, 0, b"n", append=True))
+    assert pair.read(pair.two, ino)[::BLOCK] == b"n21"

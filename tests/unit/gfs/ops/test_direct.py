@@ -1,0 +1,162 @@
+"""Direct reads and writes: their grants, their times, and their turns at the device."""
+
+import pytest
+
+from corral.api.gfs import O_DIRECT, Changes
+from corral.gfs.cache import grants
+from corral.gfs.cache.data import FileData
+from corral.gfs.locking import ioqueue
+from corral.gfs.ops.direct import Direct
+from tests.support.engines.gfs import direct
+from tests.support.gfs.mounted import ME, O_RDWR, Mounted
+from tests.support.gfs.world import BLOCK, World
+from tests.support.plants.beside import caught_by
+from tests.support.plants.gfs_plants import withdraw_without_a_drain
+
+
+def test_direct_requests_beside_everything_that_ends_a_grant():
+    assert sum(direct.run(seed)["operations"] for seed in range(2)) > 100
+
+
+@pytest.mark.slow
+def test_more_seeds_of_direct_requests():
+    for seed in range(2, 30):
+        direct.run(seed)
+
+
+@caught_by("GFS-38", test_more_seeds_of_direct_requests)
+def test_a_hand_over_does_not_drain_the_grant(monkeypatch):
+    withdraw_without_a_drain(monkeypatch, in_hand_overs=True)
+
+
+@caught_by("GFS-38", test_more_seeds_of_direct_requests)
+def test_blocks_are_freed_before_the_grant_is_drained(monkeypatch):
+    withdraw_without_a_drain(monkeypatch, in_hand_overs=False)
+
+
+@caught_by("GFS-39", test_more_seeds_of_direct_requests)
+def test_a_grant_leaves_blocks_in_the_cache(monkeypatch):
+    allow = Direct._allow_writes
+
+    def keeping(self, inode, grant):
+        with monkeypatch.context() as patch:
+            patch.setattr(FileData, "drop_all", lambda self: None)
+            allow(self, inode, grant)
+
+    monkeypatch.setattr(Direct, "_allow_writes", keeping)
+
+
+@caught_by("GFS-40", test_more_seeds_of_direct_requests)
+def test_a_direct_write_stays_in_the_cache(monkeypatch):
+    async def nothing(self, inode):
+        pass
+
+    monkeypatch.setattr(Direct, "_write_back", nothing)
+
+
+def image(m, blocks=16):
+    """Returns the inode, the handle and the grant of a file that was just written directly."""
+    m.write("image", bytes(blocks * BLOCK))
+    ino, handle = m.open("image", O_RDWR | O_DIRECT)
+    m.put(handle, 0, b"a" * BLOCK)
+    return ino, handle, m.volume.grants.by_handle[handle]
+
+
+def admits(grant, offset=0, size=BLOCK, *, write=True):
+    place = grant.admit(offset, size, write)
+    if place:
+        grant.end(size)
+    return bool(place)
+
+
+@pytest.mark.parametrize(
+    ("offset", "size"), [(512, BLOCK), (0, 512), (0, 0), (15 * BLOCK, 2 * BLOCK), (1 << 63, BLOCK)]
+)
+def test_a_grant_covers_only_whole_blocks_within_the_file(offset, size):
+    _, _, grant = image(Mounted())
+    assert admits(grant, 15 * BLOCK)
+    assert not admits(grant, offset, size)
+    assert not admits(grant, offset, size, write=False)
+
+
+def test_the_first_write_after_a_stat_or_after_a_second_changes_the_times():
+    m = Mounted()
+    _, handle, grant = image(m)
+    before = m.stat("image").mtime_ns
+    assert not admits(grant)
+    assert admits(grant, write=False)
+    m.put(handle, 0, b"b" * BLOCK)
+    assert admits(grant)
+    m.run(m.world.sleep_until(m.world.now() + grants.TIMES_NS + 1))
+    assert not admits(grant)
+    assert m.stat("image").mtime_ns > before
+
+
+def test_fdatasync_after_an_overwrite_is_one_flush():
+    m = Mounted()
+    ino, handle, _ = image(m)
+    m.sync()
+    m.run(m.fs.write(ino, handle, 0, b"b" * BLOCK, append=False, from_cache=False, kill_suidgid=True))
+    m.disk.log = []
+    m.run(m.fs.fsync(ino, handle, data_only=True))
+    assert [entry[0] for entry in m.disk.log] == ["flush"]
+
+
+def test_a_setuid_file_gets_no_grant_for_writes():
+    m = Mounted()
+    ino, handle, grant = image(m)
+    m.run(m.fs.setattr(ino, Changes(mode=0o4755), None, ME))
+    assert not admits(grant)
+    m.run(m.fs.write(ino, handle, 0, b"b" * BLOCK, append=False, from_cache=False, kill_suidgid=True))
+    assert m.stat("image").mode & 0o7777 == 0o755
+
+
+def test_a_file_that_can_be_mapped_loses_its_grant():
+    m = Mounted()
+    _, _, grant = image(m)
+    m.open("image", O_RDWR)
+    assert not admits(grant, write=False)
+
+
+def test_a_freeze_withdraws_the_grants():
+    m = Mounted()
+    _, _, grant = image(m)
+    m.run(m.fs.freezing.drain())
+    assert not admits(grant)
+
+
+def test_one_file_cannot_take_more_than_its_weight():
+    _, _, grant = image(Mounted())
+    begun = sum(bool(grant.admit(0, BLOCK, True)) for _ in range(1000))
+    assert begun == grants.WEIGHT_MAX // grants.WEIGHT_MIN
+
+
+def test_an_image_that_grows_by_direct_writes_gets_long_extents():
+    m = Mounted()
+    for name in "ab":
+        m.touch(name)
+    opened = [m.open(name, O_RDWR | O_DIRECT) for name in "ab"]
+    for at in range(0, 4 << 20, 64 << 10):
+        for _, handle in opened:
+            m.put(handle, at, b"x" * (64 << 10))
+    for ino, _ in opened:
+        runs = m.volume.inodes.known(ino).extents.runs(512, 512)
+        assert all(physical and count >= 256 for _, physical, count in runs)
+    m.unmount_clean()
+
+
+def test_files_take_turns_at_the_device():
+    world, order = World(), []
+    gate = ioqueue.Turns(world)
+
+    async def transfer(file):
+        await gate.take(file)
+        order.append(file)
+        await world.sleep_until(world.now() + 1)
+        gate.give()
+
+    for file in [1] * 100 + [2] * 2:
+        world.spawn(transfer(file), "transfer")
+    world.run(world.sleep_until(1000))
+    assert order[ioqueue.TURNS : ioqueue.TURNS + 4] == [1, 2, 1, 2]
+    assert len(order) == 102

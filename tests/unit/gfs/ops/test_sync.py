@@ -1,0 +1,192 @@
+"""Changes become durable by fsync, by syncfs, and by the commits of the mount itself."""
+
+import pytest
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, ROOT
+from corral.base.time import MILLISECOND, SECOND
+from corral.gfs import filesystem
+from corral.gfs.cache.grants import Grants
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops.files import FileOperations
+from corral.gfs.space.commits import PeriodicCommits
+from corral.gfs.volume import Volume, VolumeOptions
+from tests.support.gfs.mounted import ME, O_RDWR, Mounted
+from tests.support.plants.beside import caught_by
+from tests.unit.gfs.pair import Pair
+
+CONTENT = b"x" * 300_000
+
+
+def wait(m, ns):
+    m.run(m.world.sleep_until(m.world.now() + ns))
+
+
+def check_everything_is_synced(sync):
+    m = Mounted()
+    m.mkdir("d")
+    m.sync()
+    m.write("d/f", CONTENT)
+    m.run(sync(m.fs))
+    m.crash()
+    assert m.read("d/f") == CONTENT, "GFS-88"
+
+
+def test_fsync_of_the_root_covers_files_in_other_directories():
+    check_everything_is_synced(lambda fs: fs.fsyncdir(ROOT, 0, data_only=False))
+
+
+def test_syncfs_covers_all_files():
+    check_everything_is_synced(lambda fs: fs.syncfs())
+
+
+@caught_by("GFS-88", test_fsync_of_the_root_covers_files_in_other_directories)
+def test_plant_the_root_is_synced_alone(patch):
+    patch.setattr(Volume, "sync", lambda volume: volume.sync_inode(volume.inodes.known(ROOT), data_only=False))
+
+
+def needs_the_disk(m):
+    before = m.volume.device.flushes
+    m.run(m.fs.syncfs())
+    return m.volume.device.flushes > before
+
+
+def test_syncfs_does_not_wait_if_everything_is_durable():
+    m = Mounted()
+    m.write("f", CONTENT)
+    assert needs_the_disk(m)
+    with pytest.raises(StopIteration):
+        m.fs.syncfs().send(None)
+
+
+def test_syncfs_flushes_the_writes_of_the_direct_loop():
+    m = Mounted()
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    m.sync()
+    grant = m.volume.grants.by_handle[handle]
+    assert grant.admit(0, BLOCK, True)
+    wait(m, 3 * SECOND // 2)
+    assert needs_the_disk(m), "GFS-88"
+    grant.end(BLOCK)
+    wait(m, SECOND)
+    assert needs_the_disk(m), "GFS-88"
+    assert not needs_the_disk(m)
+
+
+@caught_by("GFS-88", test_syncfs_flushes_the_writes_of_the_direct_loop)
+def test_plant_syncfs_overlooks_grants(patch):
+    patch.setattr(Grants, "unflushed", False)
+
+
+def test_fsync_covers_the_changes_of_another_node():
+    pair = Pair()
+    one, two = pair.one, pair.two
+    for each in (one, two):
+        each.commits.stop()
+        each.volume.options.idle_commit = False
+        each.volume.options.commit_ns = 5 * SECOND
+    directory = pair.run(one.mkdir(ROOT, b"d", 0o755, ME)).ino
+    file, mine = pair.run(one.create(directory, b"log", 0o644, O_RDWR, ME))
+    pair.run(two.lookup(pair.run(two.lookup(ROOT, b"d", ME)).ino, b"log", ME))
+    theirs = pair.run(two.open(file.ino, O_RDWR, ME))
+    pair.run(pair.write(two, theirs.handle, CONTENT))
+    pair.run(one.fsync(file.ino, mine.handle, data_only=True))
+    assert two.volume.journal.all_durable, "GFS-89"
+    pair.run(two.mkdir(directory, b"name", 0o755, ME))
+    pair.run(one.fsyncdir(directory, 0, data_only=False))
+    assert two.volume.journal.all_durable, "GFS-89"
+    pair.run(pair.cluster.recover(pair.cluster.kill(pair.cluster.nodes[1]), []))
+    assert pair.read(one, file.ino) == CONTENT
+    pair.run(one.lookup(directory, b"name", ME))
+
+
+@caught_by("GFS-89", test_fsync_covers_the_changes_of_another_node)
+def test_plant_fsync_takes_no_glock(patch):
+    async def nothing(_files, _inode):
+        pass
+
+    patch.setattr(FileOperations, "_take_over", nothing)
+
+
+@pytest.mark.parametrize("idle_commit", [True, False])
+def test_a_pause_of_the_changes_makes_them_durable(idle_commit):
+    m = Mounted(options=VolumeOptions(idle_commit=idle_commit))
+    m.write("f", CONTENT)
+    wait(m, 80 * MILLISECOND)
+    m.crash()
+    assert (m.ls("") == ["f"] and m.read("f") == CONTENT) == idle_commit, "GFS-92"
+
+
+@caught_by("GFS-92", lambda: test_a_pause_of_the_changes_makes_them_durable(idle_commit=True))
+def test_plant_a_mount_is_always_busy(patch):
+    patch.setattr(PeriodicCommits, "_is_busy", lambda _commits: True)
+
+
+@pytest.mark.parametrize("flags", [0, O_DIRECT])
+def test_steady_writes_cause_no_commit(flags):
+    m = Mounted()
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | flags)
+    m.put(handle, 0, bytes(BLOCK))
+    m.sync()
+    before = m.volume.journal.counts["commits"]
+    for _ in range(100):
+        grant = m.volume.grants.by_handle.get(handle)
+        if grant is not None and grant.admit(0, BLOCK, True):
+            grant.end(BLOCK)
+        else:
+            m.put(handle, 0, bytes(BLOCK))
+        wait(m, 40 * MILLISECOND)
+    assert m.volume.journal.counts["commits"] == before, "GFS-92"
+
+
+def punch(m, handle):
+    m.run(m.fs.fallocate(0, handle, 0, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE))
+
+
+def clone(m, handle):
+    m.run(m.fs.clone(m.open("source")[1], 0, handle, 1 << 20, 1 << 20, kill_suidgid=False))
+
+
+CHANGES = {
+    "overwrite": lambda m, handle: m.put(handle, 0, b"new"),
+    "append": lambda m, handle: m.put(handle, 0, CONTENT, append=True),
+    "reserve": lambda m, handle: m.run(m.fs.fallocate(0, handle, 0, 1 << 20, 0)),
+    "punch": punch,
+    "clone": clone,
+    "chattr": lambda m, _: m.run(m.fs.set_flags(m.ino("f"), FLAG_NODUMP, ME)),
+    "truncate": lambda m, _: m.truncate("f", 7),
+    "mkdir": lambda m, _: m.mkdir("d"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_with_the_option_sync_a_crash_loses_no_change(change):
+    def state():
+        return sorted(m.ls("")), m.read("f"), m.run(m.fs.get_flags(m.ino("f")))
+
+    m = Mounted(options=VolumeOptions(sync=True))
+    m.write("f", CONTENT)
+    m.write("source", b"s" * (1 << 20))
+    before = state()
+    CHANGES[change](m, m.open("f")[1])
+    confirmed = state()
+    m.crash()
+    assert before != state() == confirmed, "GFS-93"
+
+
+@caught_by("GFS-93", lambda: test_with_the_option_sync_a_crash_loses_no_change("append"))
+def test_plant_the_option_sync_covers_only_names(patch):
+    patch.setattr(filesystem, "synced", lambda _volume, change: change)
+
+
+def test_with_the_option_sync_the_direct_loop_only_reads():
+    m = Mounted(options=VolumeOptions(sync=True))
+    m.write("f", bytes(4 * BLOCK))
+    _, handle = m.open("f", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    assert not m.volume.device.unflushed, "GFS-93"
+    grant = m.volume.grants.by_handle[handle]
+    assert not grant.admit(0, BLOCK, True), "GFS-93"
+    assert grant.admit(0, BLOCK, False)
