@@ -49,130 +49,130 @@ validation:
   anchors: warn
 nav:
   - Overview: README.md
-  - Limits: docs/status.md
-  - First steps: docs/guide/getting-started.md
-  - The filesystem: docs/guide/filesystem.md
-  - File servers and containers: docs/guide/file-servers.md
-  - Virtual machines: docs/guide/virtual-machines.md
-  - Clones: docs/guide/clones.md
+  - Limits: docs/start/limits.md
+  - First steps: docs/start/getting-started.md
+  - The filesystem: docs/storage/mount.md
+  - File servers and containers: docs/workloads/file-servers.md
+  - Virtual machines: docs/workloads/libvirt.md
+  - Clones: docs/storage/clones.md
   - Programs:
-      - Locks: docs/guide/locks.md
-      - Recipes: docs/guide/recipes.md
-      - Files without a mount: docs/guide/files.md
-      - Groups and events: docs/guide/messages.md
-      - Ports: docs/guide/ports.md
-      - Services: docs/guide/services.md
-      - Nodes: docs/guide/nodes.md
-      - fsspec and tooz: docs/guide/integrations.md
+      - Locks: docs/python/locks.md
+      - Recipes: docs/python/recipes.md
+      - Files without a mount: docs/python/files.md
+      - Groups and events: docs/python/messages.md
+      - Ports: docs/python/ports.md
+      - Services: docs/python/services.md
+      - Nodes: docs/python/members.md
+      - fsspec and tooz: docs/python/integrations.md
   - Operating:
-      - Tasks: docs/guide/operating.md
-      - Security: docs/guide/security.md
+      - Tasks: docs/README.md
+      - Security: docs/operate/security.md
       - Install:
-          - Over ssh: docs/guide/install.md
-          - Packages: docs/guide/packages.md
-          - By hand: docs/guide/install-by-hand.md
-          - A second network: docs/guide/second-network.md
-          - Firewall: docs/guide/firewall.md
+          - Over ssh: docs/install/ssh.md
+          - Packages: docs/install/packages.md
+          - By hand: docs/install/by-hand.md
+          - A second network: docs/install/second-network.md
+          - Firewall: docs/install/firewall.md
       - Fencing:
-          - Choose and test: docs/guide/fencing.md
-          - By power: docs/guide/fencing-power.md
-          - Through the shared disk: docs/guide/fencing-disk.md
-          - By watchdog: docs/guide/fencing-watchdog.md
-          - Change the fence device: docs/guide/change-fencing.md
+          - Choose and test: docs/install/fencing.md
+          - By power: docs/install/fencing-power.md
+          - Through the shared disk: docs/install/fencing-disk.md
+          - By watchdog: docs/install/fencing-watchdog.md
+          - Change the fence device: docs/operate/change-fencing.md
       - Shared disks:
-          - Connect: docs/guide/san.md
-          - Check a disk and its keys: docs/guide/check-device.md
-          - When the disk does not answer: docs/guide/disk-outages.md
-          - Faults, measured: docs/guide/san-faults.md
-          - Grow a filesystem: docs/guide/grow.md
-      - Quotas: docs/guide/quotas.md
-      - Scrub: docs/guide/scrub.md
-      - Recover a damaged LUN: docs/guide/damage.md
-      - Start and stop: docs/guide/start-and-stop.md
-      - Upgrade: docs/guide/upgrade.md
-      - When a mount restarts or fails: docs/guide/mount-restarts.md
-      - Change a setting: docs/guide/change-settings.md
-      - Votes and quorum: docs/guide/votes.md
+          - Connect: docs/install/san.md
+          - Check a disk and its keys: docs/install/check-device.md
+          - When the disk does not answer: docs/recover/disk-outages.md
+          - Faults, measured: docs/internals/san-faults.md
+          - Grow a filesystem: docs/storage/grow.md
+      - Quotas: docs/storage/quotas.md
+      - Scrub: docs/storage/scrub.md
+      - Recover a damaged LUN: docs/recover/damage.md
+      - Start and stop: docs/operate/start-and-stop.md
+      - Upgrade: docs/operate/upgrade.md
+      - When a mount restarts or fails: docs/recover/mount-restarts.md
+      - Change a setting: docs/operate/change-settings.md
+      - Votes and quorum: docs/operate/votes.md
       - Nodes:
-          - Add: docs/guide/add-node.md
-          - Add with a token: docs/guide/join.md
-          - Retire or replace: docs/guide/replace-node.md
-          - Maintain: docs/guide/maintenance.md
-          - Move the files to a new cluster: docs/guide/change-nodes.md
-          - Remove corral: docs/guide/uninstall.md
-      - Certificates: docs/guide/certificates.md
-      - Two nodes: docs/guide/two-nodes.md
-      - Pacemaker: docs/guide/pacemaker.md
-      - Membership from another cluster: docs/guide/membership.md
-      - Timeouts and polling: docs/guide/timing.md
-      - Snapshots, backups and rescue: docs/guide/copies.md
-      - Health: docs/guide/health.md
-      - Status and logs: docs/guide/status-and-logs.md
-      - Monitoring: docs/guide/monitoring.md
-      - Metrics: docs/guide/metrics.md
-      - Why does a program wait?: docs/guide/explain.md
-      - Troubleshooting: docs/guide/troubleshooting.md
+          - Add: docs/operate/add-node.md
+          - Add with a token: docs/operate/join.md
+          - Retire or replace: docs/operate/replace-node.md
+          - Maintain: docs/operate/maintenance.md
+          - Move the files to a new cluster: docs/recover/majority-lost.md
+          - Remove corral: docs/install/uninstall.md
+      - Certificates: docs/operate/certificates.md
+      - Two nodes: docs/install/two-nodes.md
+      - Pacemaker: docs/operate/pacemaker.md
+      - Membership from another cluster: docs/operate/membership.md
+      - Timeouts and polling: docs/operate/timing.md
+      - Snapshots, backups and rescue: docs/storage/backup.md
+      - Health: docs/reference/health.md
+      - Status and logs: docs/operate/status-and-logs.md
+      - Monitoring: docs/operate/monitoring.md
+      - Metrics: docs/reference/metrics.md
+      - Why does a program wait?: docs/recover/explain.md
+      - Troubleshooting: docs/recover/troubleshooting.md
   - Reference:
-      - cluster.toml: docs/guide/configuration.md
-      - The fence table: docs/guide/fencing-reference.md
-      - Exit statuses: docs/guide/exit-statuses.md
-      - Sizes and lengths: docs/guide/limits.md
-      - Lock modes and flags: docs/guide/lock-flags.md
+      - cluster.toml: docs/reference/configuration.md
+      - The fence table: docs/reference/fence-table.md
+      - Exit statuses: docs/reference/exit-statuses.md
+      - Sizes and lengths: docs/reference/sizes.md
+      - Lock modes and flags: docs/reference/lock-flags.md
       - corral: reference/corral.md
       - corral.recipes: reference/corral.recipes.md
       - corral.sync: reference/corral.sync.md
   - Inside:
-      - Architecture: docs/architecture.md
-      - Invariants: docs/invariants.md
-      - Providers: docs/guide/providers.md
-      - Transports: docs/guide/transports.md
-      - Lock managers: docs/guide/lock-managers.md
+      - Architecture: docs/internals/architecture.md
+      - Invariants: docs/internals/invariants.md
+      - Providers: docs/python/providers.md
+      - Transports: docs/python/transports.md
+      - Lock managers: docs/python/lock-managers.md
       - Design:
-          - Engines: docs/design/engines.md
-          - Processes: docs/design/processes.md
-          - Certificates: docs/design/certificates.md
-          - Sessions: docs/design/comm.md
-          - Membership: docs/design/membership.md
-          - Changes: docs/design/changes.md
-          - Recovery: docs/design/recovery.md
-          - Fencing: docs/design/fencing.md
-          - Changes of fencing: docs/design/fence-changes.md
-          - The watchdog: docs/design/watchdog.md
-          - Reservations: docs/design/reservations.md
-          - Locks: docs/design/dlm.md
-          - Locks beside the Linux kernel's: docs/design/dlm-oracle.md
-          - The filesystem over the kernel's locks: docs/design/libdlm.md
-          - Process groups: docs/design/groups.md
-          - Ports and services: docs/design/ports.md
-          - Replicated recipes: docs/design/replicas.md
-          - The filesystem: docs/design/gfs.md
-          - Record locks: docs/design/record-locks.md
-          - The kernel's side of a mount: docs/design/fuse.md
-          - The direct path: docs/design/direct.md
-          - Clones: docs/design/clones.md
-          - The identity of a disk: docs/design/disk.md
-          - A silent disk: docs/design/disk-health.md
-          - The freeze: docs/design/freeze.md
-          - Quotas: docs/design/quotas.md
-          - The scrub: docs/design/scrub.md
-          - The repair: docs/design/repair.md
-          - The mount point stays: docs/design/restart.md
+          - Engines: docs/internals/design/engines.md
+          - Processes: docs/internals/design/processes.md
+          - Certificates: docs/internals/design/certificates.md
+          - Sessions: docs/internals/design/comm.md
+          - Membership: docs/internals/design/membership.md
+          - Changes: docs/internals/design/changes.md
+          - Recovery: docs/internals/design/recovery.md
+          - Fencing: docs/internals/design/fencing.md
+          - Changes of fencing: docs/internals/design/fence-changes.md
+          - The watchdog: docs/internals/design/watchdog.md
+          - Reservations: docs/internals/design/reservations.md
+          - Locks: docs/internals/design/dlm.md
+          - Locks beside the Linux kernel's: docs/internals/design/dlm-oracle.md
+          - The filesystem over the kernel's locks: docs/internals/design/libdlm.md
+          - Process groups: docs/internals/design/groups.md
+          - Ports and services: docs/internals/design/ports.md
+          - Replicated recipes: docs/internals/design/replicas.md
+          - The filesystem: docs/internals/design/gfs.md
+          - Record locks: docs/internals/design/record-locks.md
+          - The kernel's side of a mount: docs/internals/design/fuse.md
+          - The direct path: docs/internals/design/direct.md
+          - Clones: docs/internals/design/clones.md
+          - The identity of a disk: docs/internals/design/disk.md
+          - A silent disk: docs/internals/design/disk-health.md
+          - The freeze: docs/internals/design/freeze.md
+          - Quotas: docs/internals/design/quotas.md
+          - The scrub: docs/internals/design/scrub.md
+          - The repair: docs/internals/design/repair.md
+          - The mount point stays: docs/internals/design/restart.md
       - Formats:
-          - Wire: docs/format/wire.md
-          - Cluster: docs/format/cluster.md
-          - Locks: docs/format/dlm.md
-          - Mounts: docs/format/mounts.md
-          - The restart of a mount: docs/format/restart.md
-          - Process groups: docs/format/groups.md
-          - Events: docs/format/events.md
-          - Ports and services: docs/format/ports.md
-          - Replicated recipes: docs/format/replicas.md
-          - Local sockets: docs/format/ipc.md
-          - Codes of waits and events: docs/format/codes.md
-          - Certificates and tokens: docs/format/certificates.md
-          - State directory: docs/format/store.md
-          - Disk: docs/format/disk.md
-          - Undo files and dumps: docs/format/undo.md
+          - Wire: docs/internals/format/wire.md
+          - Cluster: docs/internals/format/cluster.md
+          - Locks: docs/internals/format/dlm.md
+          - Mounts: docs/internals/format/mounts.md
+          - The restart of a mount: docs/internals/format/restart.md
+          - Process groups: docs/internals/format/groups.md
+          - Events: docs/internals/format/events.md
+          - Ports and services: docs/internals/format/ports.md
+          - Replicated recipes: docs/internals/format/replicas.md
+          - Local sockets: docs/internals/format/ipc.md
+          - Codes of waits and events: docs/internals/format/codes.md
+          - Certificates and tokens: docs/internals/format/certificates.md
+          - State directory: docs/internals/format/store.md
+          - Disk: docs/internals/format/disk.md
+          - Undo files and dumps: docs/internals/format/undo.md
       - Benchmarks: bench/README.md
       - Costs of operations: bench/costs.md
   - Project:

@@ -1,4 +1,4 @@
-"""docs/demo.svg: the picture of the running demo in the README, made from what `corral demo` really prints.
+"""docs/images/demo.svg: the picture of the running demo in the README, made from what `corral demo` really prints.
 
     .venv/bin/python bench/demo_picture.py                    # runs the demo (a minute or two), draws what it printed
     .venv/bin/python bench/demo_picture.py --from FILE        # draws a kept recording
@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.text import Text
 
 COLUMNS = 108
-PICTURE = Path(__file__).parents[1] / "docs" / "demo.svg"
+PICTURE = Path(__file__).parents[1] / "docs/images/demo.svg"
 
 
 def record() -> bytes:

@@ -1,1 +1,1 @@
-"""The examples of corral's guide (docs/guide/providers.md). They import only public names."""
+"""The examples of corral's guide (docs/python/providers.md). They import only public names."""

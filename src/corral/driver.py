@@ -2,7 +2,7 @@
 
 `feed` steps the engine and carries out its decisions before it returns. Events that are fed during that time wait in a
 queue, so an engine is never re-entered. One task writes the records, in order. `then_send` and `emit` depend on the
-records and wait for that task; `send` does not, and has already left. Why: docs/design/engines.md.
+records and wait for that task; `send` does not, and has already left. Why: docs/internals/design/engines.md.
 
 There is one timer, and it is never moved to a later time. Most deadlines move later before they come, and each of those
 moves costs nothing. The timer then fires too early, compares, and is armed again.

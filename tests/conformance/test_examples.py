@@ -30,7 +30,7 @@ from tests.conformance.rigs import each
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "examples" / "corral_examples").glob("*.py"))
-PAGE = (ROOT / "docs" / "guide" / "providers.md").read_text()
+PAGE = (ROOT / "docs/python/providers.md").read_text()
 PASSWORD = "hunter2-of-the-bmc"
 
 
@@ -98,7 +98,7 @@ def test_the_code_in_the_guide_is_that_of_the_examples():
     quotes = re.findall(r"^```(?:python|toml)\n# (examples/\S+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     assert len(quotes) >= 4
     for path, code in quotes:
-        assert code in (ROOT / path).read_text(), f"docs/guide/providers.md differs from {path}"
+        assert code in (ROOT / path).read_text(), f"docs/python/providers.md differs from {path}"
 
 
 # --- the suites ------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The example of docs/guide/providers.md gives the documented result."""
+"""The example of docs/python/providers.md gives the documented result."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "providers.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/python/providers.md").read_text()
 
 
 @pytest.fixture

@@ -22,13 +22,14 @@ from corral.monitor.health import Thresholds, verdict_of
 from corral.monitor.snapshot import take_snapshot
 from corral.testing.service import Recorder
 from tests.conformance import rigs
+from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
 STORE = next(ROOT.glob("examples/**/kv.py"))
 
 
 def programs_of(page: str) -> list[str]:
-    return re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide" / page).read_text(), re.DOTALL)
+    return re.findall(r"```python\n(.*?)```", manual.page(page).read_text(), re.DOTALL)
 
 
 @pytest.fixture(scope="module")

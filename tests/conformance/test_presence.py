@@ -17,7 +17,7 @@ from corral.corrald.presence import NOTHING, ProgramProvider
 from corral.testing import Check, presence
 from corral.testing.suite import Maker
 
-PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "membership.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operate/membership.md").read_text()
 
 
 def node_table(directory: Path) -> Maker:

@@ -22,7 +22,7 @@ from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Acceptor, Bench, Recorder, eventually, on_loop
 
 ANY = "127.0.0.1:0"
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "transports.md"
+PAGE = Path(__file__).parents[2] / "docs/python/transports.md"
 
 
 def on_tcp(node: int) -> Any:

@@ -6,13 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guide"
+from tests.support import manual
+
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def run_page(name: str, directory: Path, seconds: float = 240) -> str:
     """Runs all `sh` blocks in one shell, which stops at the first command that fails. Returns their output."""
-    script = "\n".join(SHELL_BLOCK.findall((GUIDE / name).read_text()))
+    script = "\n".join(SHELL_BLOCK.findall(manual.page(name).read_text()))
     assert script
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     done = subprocess.run(

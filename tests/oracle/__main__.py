@@ -18,7 +18,9 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seed", type=int, default=1, help="of the first run; the others count on")
     parser.add_argument("--length", type=int, default=LENGTH, help="calls a run")
     parser.add_argument("--nodes", type=int, choices=(1, 2), default=1)
-    parser.add_argument("--record", type=Path, help="append what is stable to this file, as docs/design/dlm-oracle.md")
+    parser.add_argument(
+        "--record", type=Path, help="append what is stable to this file, as docs/internals/design/dlm-oracle.md"
+    )
     options = parser.parse_args(argv)
     if reason := missing():
         print(f"skipped: {reason}")

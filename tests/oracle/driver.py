@@ -4,9 +4,9 @@
     python driver.py serve -
 
 PLAN has a run a line, {"seed": n, "operations": [...]}; RECORD gets {"seed": n, "recordings": [steps, steps, steps]}
-with the steps of docs/design/dlm-oracle.md. libdlm runs without threads: after each call its file is read until nothing
-has come for a while. A lock that has ended is called too, though the kernel may have given its number to another. A
-block with data that was not written in this run is "<undefined>".
+with the steps of docs/internals/design/dlm-oracle.md. libdlm runs without threads: after each call its file is read
+until nothing has come for a while. A lock that has ended is called too, though the kernel may have given its number to
+another. A block with data that was not written in this run is "<undefined>".
 
 With several nodes the first one plays: the others `serve` it at their ADDRESS, each with its share of the locks. A step
 is over when all have been quiet. A busy lock is not converted then: the effect of such a call on a block that is on its

@@ -1,4 +1,5 @@
-"""Random runs of calls to a lock manager, as the operations of docs/design/dlm-oracle.md: the same seed, the same run.
+"""Random runs of calls to a lock manager, as the operations of docs/internals/design/dlm-oracle.md: the same seed, the
+same run.
 
 A generator does not know what becomes of its calls, so some are on locks that have ended or were refused. Each run has
 its own taste in flags, so that some runs combine several rare ones on most calls.

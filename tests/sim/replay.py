@@ -23,7 +23,7 @@ from corral.base.time import SECOND
 from tests.sim.bodies import BODIES, SEEDS, Body, Run, present_name
 from tests.simulator import harness
 
-INVARIANTS: Final = Path(__file__).parent.parent.parent / "docs" / "invariants.md"
+INVARIANTS: Final = Path(__file__).parent.parent.parent / "docs/internals/invariants.md"
 LINES_SHOWN: Final = 25  # of the end of a story
 WIDTH_SHOWN: Final = 160
 ROUTINE: Final = re.compile(r"\s*\S+ \S+>\S+ (lost )?(ack|Heartbeat [^;]*) \(")  # most lines of whole nodes
@@ -63,10 +63,12 @@ def invariant(text: str, body: Body) -> str:
     sentences = {row[0]: row[1] for row in rows if len(row) == 5}
     for number in re.findall(r"[A-Z]+-\d+", text):
         if number in sentences:
-            return f"{number} of docs/invariants.md: {sentences[number]}"
+            return f"{number} of docs/internals/invariants.md: {sentences[number]}"
     file = f"tests/support/{body.module.replace('.', '/')}.py"
     numbers = [row[0] for row in rows if len(row) == 5 and file in row[3]]
-    return f"the error names no invariant; this body checks {', '.join(numbers) or 'none'} of docs/invariants.md"
+    return (
+        f"the error names no invariant; this body checks {', '.join(numbers) or 'none'} of docs/internals/invariants.md"
+    )
 
 
 def ending(story: Path) -> Iterator[str]:

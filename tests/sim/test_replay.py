@@ -120,7 +120,7 @@ def test_a_planted_bug_is_explained(name: str, monkeypatch: pytest.MonkeyPatch, 
     assert isinstance(text, str)
     _, meaning, count, *events, command = text.splitlines()
     assert number in meaning
-    assert "docs/invariants.md" in meaning
+    assert "docs/internals/invariants.md" in meaning
     assert re.match(r"the last of \d+ events", count)
     event = NODE_EVENT if BODIES[name].whole else ENGINE_EVENT
     assert len(events) > 3

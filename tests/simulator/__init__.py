@@ -1,4 +1,5 @@
-"""The simulated World: whole clusters in virtual time, with every choice drawn from one seed (docs/design/engines.md).
+"""The simulated World: whole clusters in virtual time, with every choice drawn from one seed
+(docs/internals/design/engines.md).
 
 Start with `simulation.Simulation`: machines, processes on them, disks, a network, and the run of a test's body.
 `harness` runs seeds, repeats them and keeps the seeds that failed; `faults` draws plans of faults; `power` is a fence

@@ -1,4 +1,4 @@
-"""The tables of fields in docs/format, as tests compare them with msgspec Structs."""
+"""The tables of fields in docs/internals/format, as tests compare them with msgspec Structs."""
 
 import re
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
-FORMATS = Path(__file__).parents[2] / "docs" / "format"
+FORMATS = Path(__file__).parents[2] / "docs/internals/format"
 PLAIN: Mapping[Any, str] = {int: "int", str: "str", bytes: "bin", bool: "bool", float: "float", Any: "any"}
 
 

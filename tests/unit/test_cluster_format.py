@@ -1,4 +1,4 @@
-"""Compares docs/format/cluster.md with the code."""
+"""Compares docs/internals/format/cluster.md with the code."""
 
 import re
 from typing import Any

@@ -1,4 +1,4 @@
-"""Compares docs/format/codes.md with the code, and reads entries of the log as a tool does."""
+"""Compares docs/internals/format/codes.md with the code, and reads entries of the log as a tool does."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Compares docs/format/ipc.md, store.md and docs/guide/fencing-reference.md with the code."""
+"""Compares docs/internals/format/ipc.md, store.md and docs/reference/fence-table.md with the code."""
 
 import re
 import tomllib
@@ -28,11 +28,12 @@ from corral.ipc import page
 from corral.node.answers.status import Answers
 from corral.real import store
 from corral.real.net import stream
+from tests.support import manual
 
-FORMATS = Path(__file__).parents[2] / "docs" / "format"
+FORMATS = Path(__file__).parents[2] / "docs/internals/format"
 IPC = (FORMATS / "ipc.md").read_text()
 STORE = (FORMATS / "store.md").read_text()
-FENCING = (FORMATS.parent / "guide" / "fencing-reference.md").read_text()
+FENCING = manual.page("fence-table.md").read_text()
 
 MESSAGES = [
     *ipc_wire.TO_CORRALD.types,

@@ -1,4 +1,5 @@
-"""The limits in docs/guide/limits.md are those of the code, and the longest name is the last one that is accepted."""
+"""The limits in docs/reference/sizes.md are those of the code, and the longest name is the last one that is
+accepted."""
 
 import asyncio
 import errno
@@ -21,7 +22,7 @@ from corral.node.eventlog import EventLog
 from corral.recipes.election import IDENTITY_MAX
 from corral.recipes.waiting import SUFFIX_MAX
 
-PAGE = (Path(__file__).parents[2] / "docs/guide/limits.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/sizes.md").read_text()
 DOCUMENTED = {what: int(most.replace(",", "")) for what, most in re.findall(r"^\| (.+?) \| ([\d,]+) \|", PAGE, re.M)}
 CONFIG = """
 cluster = {{name = "{cluster}", uuid = "11111111-2222-3333-4444-555555555555"}}

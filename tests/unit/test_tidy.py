@@ -46,13 +46,13 @@ def cited() -> dict[str, str]:
 
 
 def documented() -> list[str]:
-    page = (ROOT / "docs" / "invariants.md").read_text()
+    page = (ROOT / "docs/internals/invariants.md").read_text()
     return re.findall(rf"^\| ({INVARIANT.pattern}) \|", page, flags=re.M)
 
 
 def test_every_invariant_cited_is_documented() -> None:
     missing = {number: where for number, where in cited().items() if number not in documented()}
-    assert not missing, f"docs/invariants.md lacks {missing}"
+    assert not missing, f"docs/internals/invariants.md lacks {missing}"
 
 
 def test_every_invariant_documented_is_cited_and_once() -> None:
@@ -64,7 +64,9 @@ def test_every_invariant_documented_is_cited_and_once() -> None:
 
 def test_invariants_are_asserted_where_documented() -> None:
     rows = re.findall(
-        rf"^\| ({INVARIANT.pattern}) \|[^|]*\|([^|]*)\|", (ROOT / "docs/invariants.md").read_text(), flags=re.M
+        rf"^\| ({INVARIANT.pattern}) \|[^|]*\|([^|]*)\|",
+        (ROOT / "docs/internals/invariants.md").read_text(),
+        flags=re.M,
     )
     for number, where in rows:
         if not where.strip().startswith("-"):
@@ -115,78 +117,12 @@ HABITS = {
     ),
 }
 
-# A place that exceeds the rates above has three limits of its own here, in the same order. They may only fall.
-PLAIN: dict[str, tuple[float, ...] | None] = {
-    "src/corral/api": None,
-    "src/corral/base": None,
-    "src/corral/cman": None,
-    "src/corral/comm": None,
-    "src/corral/cli": None,
-    "src/corral/cluster.py": None,
-    "src/corral/corrald": None,
-    "src/corral/dlm": None,
-    "src/corral/driver.py": None,
-    "src/corral/event": None,
-    "src/corral/fence": None,
-    "src/corral/files": None,
-    "src/corral/fuse": None,
-    "src/corral/gfs": None,
-    "src/corral/group": None,
-    "src/corral/node": None,
-    "src/corral/ipc": None,
-    "src/corral/locks": None,
-    "src/corral/participant": None,
-    "src/corral/client": None,
-    "src/corral/mount": None,
-    "src/corral/monitor": None,
-    "src/corral/deploy": None,
-    "src/corral/localcluster": None,
-    "src/corral/real": None,
-    "src/corral/recipes": None,
-    "tests/simulator": None,
-    "src/corral/sync": None,
-    "src/corral/testing": None,
-    "src/corral/wire": None,
-    "tests/scenario": None,
-    "tests/support": None,
-    "tests/unit/deploy": None,
-    "tests/unit/ipc": None,
-    "tests/unit/localcluster": None,
-    "tests/unit/locks": None,
-    "tests/unit/monitor": None,
-    "tests/unit/mount": None,
-    "tests/unit/client": None,
-    "tests/unit/participant": None,
-    "tests/unit/cli": None,
-    "tests/unit/cman": None,
-    "tests/unit/comm": None,
-    "tests/unit/corrald": None,
-    "tests/unit/dlm": None,
-    "tests/unit/event": None,
-    "tests/unit/fence": None,
-    "tests/unit/files": None,
-    "tests/unit/fuse": None,
-    "tests/unit/gfs": None,
-    "tests/unit/group": None,
-    "tests/unit/node": None,
-    "tests/unit/real": None,
-    "tests/unit/recipes": None,
-    "tests/unit/simulator": None,
-    "tests/unit/test_sync.py": None,
-    "tests/conformance": None,
-    "tests/fuzz": None,
-    "tests/integration": None,
-    "tests/linear": None,
-    "tests/oracle": None,
-    "tests/sim": None,
-    "tests/README.md": None,
-    "README.md": None,
-    "docs/architecture.md": None,
-    "docs/design": None,
-    "docs/format": None,
-    "docs/guide": None,
-    "docs/invariants.md": None,
-}
+PLAIN = [
+    *(name(path) for path in sorted((ROOT / "src/corral").iterdir()) if path.suffix == ".py" or any(path.glob("*.py"))),
+    *(name(path.parent) for path in sorted((ROOT / "tests/unit").glob("*/__init__.py"))),
+    *(f"tests/{folder}" for folder in ("conformance", "fuzz", "integration", "linear", "oracle", "scenario", "sim")),
+    *("tests/simulator", "tests/support", "tests/README.md", "README.md", "docs"),
+]
 
 
 def prose(path: Path) -> Iterator[str]:
@@ -216,16 +152,13 @@ def test_the_prose_is_plain_english(place: str) -> None:
     files = [root] if root.is_file() else sorted([*root.rglob("*.py"), *root.rglob("*.md")])
     pieces = [(path, " ".join(piece.split())) for path in files for piece in prose(path)]
     words = sum(len(piece.split()) for _, piece in pieces)
-    limits = PLAIN[place] or tuple(rate for _, rate in HABITS.values())
-    for (habit, (pattern, model)), limit in zip(HABITS.items(), limits, strict=True):
+    for habit, (pattern, limit) in HABITS.items():
         found = [
             f"{name(path)}: ... {piece[max(0, match.start() - 40) : match.end() + 40]} ..."
             for path, piece in pieces
             for match in pattern.finditer(piece)
         ]
         assert len(found) <= round(limit * words / 1000), f"{habit}\n" + "\n".join(found)
-        rate = 1000 * len(found) / words
-        assert limit <= max(model, rate + 0.5), f"{place} has only {rate:.1f} of 1,000 words: lower its limit ({habit})"
 
 
 # --- files -----------------------------------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ class Presence(NamedTuple):
 
 
 class PresenceProvider(Protocol):
-    """Replaces corral's own heartbeats by the membership of another cluster (docs/guide/membership.md).
+    """Replaces corral's own heartbeats by the membership of another cluster (docs/operate/membership.md).
 
     A provider only has to notice, sooner or later, that a node has gone or come. Nodes may get different reports, late
     and in any order: corral agrees on its views itself. A provider gives no lease, so a view becomes active only after

@@ -1,7 +1,7 @@
 """The contract of the lock manager: the semantics of VMS and Linux, with an asyncio interface.
 
 The semantics come from the OpenVMS lock manager and Linux `fs/dlm`. Modes, matrices, flags, statuses and their numbers
-are those of `dlmconstants.h`. docs/guide/locks.md explains them for users.
+are those of `dlmconstants.h`. docs/python/locks.md explains them for users.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
@@ -189,7 +189,7 @@ class ResourceUse(msgspec.Struct, array_like=True, gc=False):
 
 
 class SpaceState(msgspec.Struct, frozen=True):
-    """The present guarantees of a lockspace on this node (docs/design/dlm.md, States). `state` is one of
+    """The present guarantees of a lockspace on this node (docs/internals/design/dlm.md, States). `state` is one of
 
     "running"    requests are answered, held locks are guaranteed
     "suspended"  a recovery round runs: held locks stay valid, `async with` bodies continue, requests wait

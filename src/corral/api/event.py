@@ -1,7 +1,7 @@
 """The contract of the event service: channels on which programs publish, and others subscribe by topic.
 
 Semantics: the Event Service of the SA Forum (filters, four priorities, retention, an explicit notice of lost events),
-with numbered events that a subscriber can resume after. docs/guide/messages.md explains them for users.
+with numbered events that a subscriber can resume after. docs/python/messages.md explains them for users.
 """
 
 from collections.abc import AsyncIterator

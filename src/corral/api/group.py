@@ -4,7 +4,7 @@ A *group* is a named set of processes. Each member receives one stream of items:
 the membership changes. Members that stay together receive the same items in the same order.
 
 Semantics: extended virtual synchrony (Moser, Amir, Melliar-Smith, Agarwal 1994), as corosync's CPG offers it, with SAFE
-delivery. docs/guide/messages.md explains them for users.
+delivery. docs/python/messages.md explains them for users.
 """
 
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The contract of a lock manager below a filesystem, which `-o lockproto=NAME` selects (docs/guide/lock-managers.md).
+"""The contract of a lock manager below a filesystem, which `-o lockproto=NAME` selects (docs/python/lock-managers.md).
 
 The provider carries the locks of files: glocks, flock(2) and record locks. The few locks by which mounts agree with
 each other stay in corral's own lockspace. A package names the class in the entry point `corral.lockproto`.

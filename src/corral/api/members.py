@@ -1,4 +1,4 @@
-"""The membership as programs see it (docs/guide/nodes.md)."""
+"""The membership as programs see it (docs/python/members.md)."""
 
 from typing import Literal, NamedTuple
 

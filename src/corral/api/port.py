@@ -1,7 +1,7 @@
 """The contract of ports: messages between programs, without an order among senders and without a quorum.
 
 Programs that open a port of the same name are its *members*. Each pair of members has a *session*, which begins with
-PeerJoined and ends with PeerLeft. docs/guide/ports.md explains them for users.
+PeerJoined and ends with PeerLeft. docs/python/ports.md explains them for users.
 """
 
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The scrub of a mounted filesystem: its options, its progress and its result (docs/guide/scrub.md)."""
+"""The scrub of a mounted filesystem: its options, its progress and its result (docs/storage/scrub.md)."""
 
 from typing import Annotated, Final, Literal, Protocol, runtime_checkable
 

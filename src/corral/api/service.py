@@ -1,7 +1,7 @@
 """The contract of services: programs that take part in the recovery of the cluster, above its locks and filesystems.
 
 Each change of the members begins a *round*. Every member gets `stop`, then `start`, and `finish` when all starts have
-returned. docs/guide/services.md explains them for users.
+returned. docs/python/services.md explains them for users.
 """
 
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The contract of a transport: the sockets below corral's network (docs/guide/transports.md).
+"""The contract of a transport: the sockets below corral's network (docs/python/transports.md).
 
 A transport only makes sockets, and maps addresses to its own names. corral reads and writes the sockets, and adds TLS,
 sealed datagrams and sessions. So a transport sees no clear text, and its peers need not be trusted.

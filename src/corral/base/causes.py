@@ -1,4 +1,4 @@
-"""The causes for which a node, a participant or fencing waits, or a link is down (docs/format/codes.md).
+"""The causes for which a node, a participant or fencing waits, or a link is down (docs/internals/format/codes.md).
 
 A cause has a stable code and typed fields. Programs decide by these, and the sentence for people is made last.
 """

@@ -1,4 +1,4 @@
-"""The common shape of all protocol engines: decide first, act afterwards (docs/design/engines.md).
+"""The common shape of all protocol engines: decide first, act afterwards (docs/internals/design/engines.md).
 
 An engine is stepped with an event and a clock reading, and collects its decisions in a `Ready`. It never awaits, sends,
 sleeps, reads a clock or draws a random number. The driver carries the decisions out in the order of `Ready`.

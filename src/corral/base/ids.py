@@ -40,7 +40,7 @@ class NodeIncarnation(NamedTuple):
 
 class ViewId(NamedTuple):
     """Orders views: a larger epoch is newer. Every view id is unique; among quorate views the epoch alone is unique too
-    (docs/design/membership.md, Agreement)."""
+    (docs/internals/design/membership.md, Agreement)."""
 
     epoch: int
     coordinator: NodeId

@@ -1,4 +1,4 @@
-"""The longest names, texts and files that corral accepts. docs/guide/limits.md has the table for users.
+"""The longest names, texts and files that corral accepts. docs/reference/sizes.md has the table for users.
 
 A name identifies something, so a name that is too long is refused, by the client and again by the server. A free text
 only informs people, so it is cut. A limit may rise in a later version; it never falls.

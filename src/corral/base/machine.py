@@ -1,5 +1,5 @@
 """The contract of the machine on which corrald runs: its watchdog, its reset, its carriers, and the notes of this boot
-(docs/design/watchdog.md).
+(docs/internals/design/watchdog.md).
 
 As in Linux, the timer of a watchdog restarts at three events: when the device is opened, when it is fed, and when it is
 closed without being disarmed. The end of the process also closes the device.

@@ -1,4 +1,4 @@
-"""Divides a limit of a node between its users (docs/guide/security.md).
+"""Divides a limit of a node between its users (docs/operate/security.md).
 
 A *guest* is a user of a local socket who is neither root nor the user of corrald. One guest gets three quarters of a
 limit, and all guests together seven eighths. So one guest cannot keep out another one, and all of them cannot keep out

@@ -43,7 +43,7 @@ class Tally(NamedTuple):
 
 class QuorumRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The nodes of a cluster, their votes and its configuration. Every member persists the record, and only a quorum of
-    the previous record may change it (docs/design/changes.md).
+    the previous record may change it (docs/internals/design/changes.md).
 
     `version` is the id of the view that proposed the record; the newest one that any present member holds is valid.
     `voters` maps all nodes to the votes that they have now, as sorted pairs. A set of nodes is quorate if its votes are
@@ -114,7 +114,7 @@ class Slotted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Round(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One run of recovery of one service group (docs/design/recovery.md).
+    """One run of recovery of one service group (docs/internals/design/recovery.md).
 
     `id` only rises over the life of the cluster; every member persists it before it starts the round.
     `failed`: every member since this group's last *finished* round that is not here in the same incarnation and did not

@@ -2,9 +2,9 @@
 seed).
 
 All code below the entry points gets time, random numbers, network, disks and processes from a World only, so a
-simulation can run it unchanged (docs/design/engines.md). Both worlds run on an asyncio event loop (the simulated one in
-virtual time). So coroutines above the engines may use `asyncio.Future`, `asyncio.Event` and tasks freely; engines may
-not.
+simulation can run it unchanged (docs/internals/design/engines.md). Both worlds run on an asyncio event loop (the
+simulated one in virtual time). So coroutines above the engines may use `asyncio.Future`, `asyncio.Event` and tasks
+freely; engines may not.
 
 Invariants of both implementations (tests/conformance/world_suite.py):
   WORLD-1  a process is called gone only because its pidfd shows it, or because its start time or boot id differ
@@ -184,8 +184,8 @@ class Processes(Protocol):
         """The process was killed or has exited. It may still have its sockets open, and writes under way."""
 
     def is_gone(self, process: ProcessId) -> bool:
-        """Every thread has ended, and no write of the process is under way (docs/design/processes.md). The answer can
-        be False for a moment longer, so a caller asks again or uses `wait_gone`."""
+        """Every thread has ended, and no write of the process is under way (docs/internals/design/processes.md). The
+        answer can be False for a moment longer, so a caller asks again or uses `wait_gone`."""
 
     def kill(self, process: ProcessId) -> None:
         """Sends SIGKILL through a pidfd, so that a process with a reused pid is never hit. No error when it is gone."""
@@ -198,7 +198,7 @@ class Processes(Protocol):
 
     async def register_participant(self, path: str) -> "Registration":
         """The first step of a participant: takes a shared lock on `path` and writes this process's line there, synced
-        (docs/design/processes.md)."""
+        (docs/internals/design/processes.md)."""
 
     async def surviving_participants(self, path: str) -> list[ProcessId] | None:
         """Returns the participants of earlier corralds, for a corrald that starts: the listed processes that are not
@@ -353,4 +353,4 @@ class World(Protocol):
 
     def page(self, path: str, size: int, *, create: bool) -> memoryview:
         """A small shared mapping,
-        writable for its creator and for participants (docs/design/processes.md, The shared page)."""
+        writable for its creator and for participants (docs/internals/design/processes.md, The shared page)."""

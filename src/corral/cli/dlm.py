@@ -50,9 +50,9 @@ def replay_command(context: click.Context, files: tuple[Path, ...], as_json: boo
     """Replay recorded runs of locks. Plays the runs in FILES against a lockspace of this process and prints every
     difference.
 
-    The exit status is 0 only if no run differs. docs/design/dlm-oracle.md describes the format. It also explains why a
-    few runs can be compared only up to some step: standard error names that step, and such a run passes if it is
-    identical up to there.
+    The exit status is 0 only if no run differs. docs/internals/design/dlm-oracle.md describes the format. It also
+    explains why a few runs can be compared only up to some step: standard error names that step, and such a run passes
+    if it is identical up to there.
     """
     runs_played = failed = 0
     mismatches: list[Mismatch] = []

@@ -1,8 +1,8 @@
 """The place of a subscription in its channel, from which it continues on a new connection.
 
 The id of the last event is not enough: an event of a higher priority comes before older ones, and a subscription may
-have had no event yet. So corrald sends a *position* with each batch (docs/format/events.md). The subscription resumes
-after that position, and drops the events above it that it has received before.
+have had no event yet. So corrald sends a *position* with each batch (docs/internals/format/events.md). The subscription
+resumes after that position, and drops the events above it that it has received before.
 
 Invariant CLIENT-3: across a reconnect, a subscriber receives every event once, or a Lost in its place.
 """

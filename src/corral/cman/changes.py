@@ -1,6 +1,6 @@
 """Decides when the coordinator changes the quorum record, and why an operator's change is refused.
 
-A change takes two views with the same members (docs/design/changes.md):
+A change takes two views with the same members (docs/internals/design/changes.md):
 
     record  ->  record with `next`, quorate in both  ->  this view becomes active  ->  the next record alone
 

@@ -20,7 +20,8 @@ CMAN-6   An echo goes only to members of the newest accepted view. A node that i
 CMAN-7   The lease is counted from the sending of a counter that a quorum of the record has echoed.
 CMAN-8   At `guard_until(view)`, the lease of every node outside the view that this node has ever echoed has ended.
 
-Source: the lease after Gray and Cheriton 1989. The guard is described in docs/design/membership.md, The lease.
+Source: the lease after Gray and Cheriton 1989. The guard is described in docs/internals/design/membership.md, The
+lease.
 """
 
 from typing import Final, final

@@ -1,7 +1,7 @@
 """Tracks the end of the leases that this node has helped to extend, or that nothing renews any more.
 
 Both engines of links use it. The length of the wait is L(1 + rho) after the last event that could have extended a lease
-(docs/design/membership.md, The lease).
+(docs/internals/design/membership.md, The lease).
 
 CMAN-20  The lease of a node that leaves is not guarded only if neither that node nor a client of it uses it any more.
 """

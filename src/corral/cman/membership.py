@@ -1,4 +1,4 @@
-"""Membership: the choice of the next view, and the agreement on it (docs/design/membership.md).
+"""Membership: the choice of the next view, and the agreement on it (docs/internals/design/membership.md).
 
 One engine with two roles. As a *member* (`member.py`) it promises, accepts and installs views. As *coordinator*
 (`proposer.py`) it chooses the next view and has the members agree on it. Both use what this node knows of the others
@@ -87,8 +87,8 @@ class MembershipEngine:
         two_node: bool = False,
     ) -> None:
         """Starts without a view. `state` has Started(me.incarnation) applied and durable. `stateful`: participants of
-        an earlier incarnation may still run (docs/design/processes.md, When corrald dies). `nodes` and `two_node`
-        (`secondvote.py`) are those of the file, and count until the record has a configuration."""
+        an earlier incarnation may still run (docs/internals/design/processes.md, When corrald dies). `nodes` and
+        `two_node` (`secondvote.py`) are those of the file, and count until the record has a configuration."""
         assert state.incarnation == me.incarnation, "Started must be durable first"
         self.me: Final = me
         self._record = state.record  # the one from which the nodes follow

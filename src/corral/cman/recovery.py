@@ -1,4 +1,5 @@
-"""Recovery of service groups: the order in which they stop, start and finish in a view (docs/design/recovery.md).
+"""Recovery of service groups: the order in which they stop, start and finish in a view
+(docs/internals/design/recovery.md).
 
 Each node has one RecoveryEngine, which carries out the rounds on this node. On the coordinator of an installed, quorate
 view it also has a RecoveryCoordinator (`coordinator.py`), which begins the rounds for all members.

@@ -1,5 +1,5 @@
-"""Messages and records for the recovery of service groups (docs/format/cluster.md). They travel over port RECOVERY.
-Tags and fields are append-only."""
+"""Messages and records for the recovery of service groups (docs/internals/format/cluster.md). They travel over port
+RECOVERY. Tags and fields are append-only."""
 
 from typing import Annotated
 

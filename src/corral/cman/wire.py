@@ -1,4 +1,4 @@
-"""Messages of cman, and the records in its log (docs/format/cluster.md).
+"""Messages of cman, and the records in its log (docs/internals/format/cluster.md).
 
 `HEARTBEATS` travel as datagrams between HeartbeatEngines, `NODE_STATES` over PORT_PRESENCE between PresenceEngines,
 `MESSAGES` over PORT_CMAN between MembershipEngines, `RECORDS` go to the log of the MembershipEngine. Tags are

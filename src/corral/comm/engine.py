@@ -10,7 +10,7 @@ session with one peer.
 
 Peers: corralds are configured by node and learn each other's incarnation from the handshake; participants are announced
 with their full member id and ticket. A HELLO from any other member is answered with REFUSE(WAIT), and the caller tries
-again, because the announcement may still be on its way. Why: docs/design/comm.md.
+again, because the announcement may still be on its way. Why: docs/internals/design/comm.md.
 
   COMM-13 A removed node gets no session, and is refused with that reason.
 """

@@ -3,7 +3,7 @@
 Every frame carries its group's round. Frames of an older round are dropped, frames of the current round are delivered,
 and frames of a newer round are held, up to a limit, until that round starts here. There is one gate for each port of a
 group. The runner of the group (a participant's service manager) passes it each batch that comm delivers, calls
-`advance` when a round starts and `forget` when a session ends. Why: docs/design/comm.md.
+`advance` when a round starts and `forget` when a session ends. Why: docs/internals/design/comm.md.
 
 Invariants:
   COMM-7  The messages that a gate releases belong to its current round, and those of one peer keep their order.

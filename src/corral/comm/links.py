@@ -1,4 +1,4 @@
-"""Measures the links to the other nodes, and decides which one each pair uses (docs/design/comm.md, Links).
+"""Measures the links to the other nodes, and decides which one each pair uses (docs/internals/design/comm.md, Links).
 
 Only corrald runs this engine. It sends a numbered ping on every link of a peer at the same moment, and the peer returns
 each on its link. A link is *down* when another link has answered MISSES newer pings. So a stalled process, which delays

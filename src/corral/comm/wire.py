@@ -1,4 +1,4 @@
-"""The control frames of comm: the bodies of HELLO, WELCOME, REFUSE and CLOSE (docs/format/wire.md).
+"""The control frames of comm: the bodies of HELLO, WELCOME, REFUSE and CLOSE (docs/internals/format/wire.md).
 
 The kind of the frame determines the body. The tag inside the body repeats the kind, so a body under the wrong kind does
 not decode. Every field that a peer may choose is limited here: a decoded body takes at most a few hundred bytes of

@@ -1,5 +1,5 @@
 """The `[fence]` table of cluster.toml: its schema, its defaults, and the parser with its checks
-(docs/guide/fencing.md)."""
+(docs/install/fencing.md)."""
 
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple

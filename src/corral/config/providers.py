@@ -1,4 +1,4 @@
-"""The rules that all kinds of providers share: how they are found, configured and blamed (docs/guide/providers.md).
+"""The rules that all kinds of providers share: how they are found, configured and blamed (docs/python/providers.md).
 
 A provider is a class that a package names in an entry point. Two attributes are optional:
 

@@ -1,4 +1,4 @@
-"""The cluster's configuration: one TOML file, the same on every node. docs/guide/configuration.md describes it.
+"""The cluster's configuration: one TOML file, the same on every node. docs/reference/configuration.md describes it.
 
 An option is declared once, as a field of `ClusterTable` or `NodeConfig` with its `setting`. Reading, checking, writing
 and the tables of the manual follow from that declaration. `ClusterConfig` has a field of the same name for each option
@@ -331,7 +331,8 @@ class CommTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
 
 class CertificatesTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The table `[certificates]`, which `corral cert` and `corral join` write (docs/format/certificates.md)."""
+    """The table `[certificates]`, which `corral cert` and `corral join` write
+    (docs/internals/format/certificates.md)."""
 
     authorities: Annotated[
         list[str],

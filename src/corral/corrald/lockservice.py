@@ -1,4 +1,4 @@
-"""The lock service: a participant that runs lockspaces for light clients (docs/design/processes.md).
+"""The lock service: a participant that runs lockspaces for light clients (docs/internals/design/processes.md).
 
 It is a separate process, so that heavy use of locks cannot delay a heartbeat. Clients connect to its Unix socket. Each
 lockspace that a client opens is joined here once and shared by all clients. A client that disconnects loses its locks

@@ -1,4 +1,4 @@
-"""Runs the program that reports the membership of another cluster (docs/guide/membership.md describes its lines).
+"""Runs the program that reports the membership of another cluster (docs/operate/membership.md describes its lines).
 
 One program runs per corrald. When it ends, or writes a line that is not valid, this node sees no other node and no
 quorum until the program runs again: a membership that is not known must not count as one that is whole. A program gets

@@ -1,4 +1,5 @@
-"""The member's side of `corral join`: makes a token, and admits the node that shows it (docs/design/certificates.md).
+"""The member's side of `corral join`: makes a token, and admits the node that shows it
+(docs/internals/design/certificates.md).
 
 corrald runs this module as a program for each connection of a new node, which is its standard input. Towards corrald
 the program is a tool like any other. Its last line of output goes into corrald's log.

@@ -1,4 +1,4 @@
-"""Renews, revokes and replaces the certificates of a running cluster (docs/design/certificates.md).
+"""Renews, revokes and replaces the certificates of a running cluster (docs/internals/design/certificates.md).
 
 The key of the authority stays in the operator's directory, and the key of a node on that node. Each operation decides
 from the present state of the cluster, so after an interruption the same call continues.

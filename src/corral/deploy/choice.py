@@ -34,12 +34,12 @@ HEADERS: Final = 32 << 20  # A partition table, LVM and LUKS may keep this many 
 MEANING: Final = {
     RESERVATIONS: (
         "Fencing is by reservations: the nodes remove the key of a failed node from the disk, and go on by themselves.",
-        "Only the nodes can write to that disk, also while the cluster is off (docs/guide/fencing-disk.md).",
+        "Only the nodes can write to that disk, also while the cluster is off (docs/install/fencing-disk.md).",
     ),
     WATCHDOG: (
         "Fencing is by watchdog: the nodes wait about a minute until a failed node has stopped itself, and go on.",
         "A long loss of the quorum ends the mounts, and a machine whose writers do not end is reset",
-        "(docs/guide/fencing-watchdog.md).",
+        "(docs/install/fencing-watchdog.md).",
     ),
 }
 
@@ -83,7 +83,7 @@ def ruled_out(method: str, config: ClusterConfig) -> str:
     if method == MANUAL:
         return ""
     if config.cman.provider != "native":
-        return f"the provider {config.cman.provider} gives no lease, so fence by power (docs/guide/fencing-power.md)"
+        return f"the provider {config.cman.provider} gives no lease, so fence by power (docs/install/fencing-power.md)"
     if len(config.nodes) == 1:
         return "a single node has no other node to fence"
     if method == WATCHDOG and len(config.nodes) == 2:
@@ -106,7 +106,7 @@ def forgetful(units: Sequence[UnitReport]) -> Iterator[str]:
             yield (
                 f"The disk {unit.name} forgets its keys when its target restarts, and would then accept the queued "
                 "writes of a fenced node. So `reset` is set: a fenced node resets its machine "
-                "(docs/guide/fencing-disk.md)"
+                "(docs/install/fencing-disk.md)"
             )
 
 

@@ -1,4 +1,4 @@
-"""Chooses and describes the ports that the firewalls of a cluster must admit (docs/guide/firewall.md)."""
+"""Chooses and describes the ports that the firewalls of a cluster must admit (docs/install/firewall.md)."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -1,4 +1,5 @@
-"""Writes new addresses or another transport into the cluster.toml of a stopped cluster (docs/guide/change-settings.md).
+"""Writes new addresses or another transport into the cluster.toml of a stopped cluster
+(docs/operate/change-settings.md).
 
 The file keeps its version and gets a valid checksum. corrald then prefers it to that version in its quorum record,
 because the two differ only in these (`node/membership/record.py`).

@@ -1,4 +1,4 @@
-"""The token with which a new node joins, and the messages of a join (docs/format/certificates.md).
+"""The token with which a new node joins, and the messages of a join (docs/internals/format/certificates.md).
 
 No error of this module repeats a token, because errors end up in logs.
 """

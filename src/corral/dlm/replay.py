@@ -1,4 +1,5 @@
-"""Replays recorded runs of the Linux kernel's DLM on this engine (docs/design/dlm-oracle.md describes the format).
+"""Replays recorded runs of the Linux kernel's DLM on this engine (docs/internals/design/dlm-oracle.md describes the
+format).
 
 The runs were recorded through libdlm. The behaviour of the layers between a program and the kernel's lock manager is
 therefore modelled here, in `_Run` and `_Held`, and not in the engine:

@@ -1,4 +1,4 @@
-"""The lock manager's messages (docs/format/dlm.md). Tags are append-only, fields are only ever appended.
+"""The lock manager's messages (docs/internals/format/dlm.md). Tags are append-only, fields are only ever appended.
 
 A lock is identified by its holder's number for it: client << 32 | handle. `operation` counts the operations on that
 lock. A master that has answered operation n answers n again from its state, so an operation can always be sent again.

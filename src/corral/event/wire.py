@@ -1,4 +1,4 @@
-"""The messages that the event services of corralds order in their own group (docs/format/events.md).
+"""The messages that the event services of corralds order in their own group (docs/internals/format/events.md).
 Tags and fields are only ever appended."""
 
 from typing import Annotated, Final

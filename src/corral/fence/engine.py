@@ -27,8 +27,8 @@ The simulator checks FENCE-3, liveness: every victim that a method of some membe
 
 The model is fenced (cluster3 `fence/fenced/recover.c`) with Pacemaker's topology. Deviations: turns pass to other
 members instead of staying with one master; the delay belongs to each victim instead of to the daemon; a rejoin ends a
-fence only between attempts, because a joining node receives WAIT while an agent works on it. docs/design/fencing.md
-gives the reasons.
+fence only between attempts, because a joining node receives WAIT while an agent works on it.
+docs/internals/design/fencing.md gives the reasons.
 """
 
 from typing import Final, final

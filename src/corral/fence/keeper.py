@@ -1,5 +1,5 @@
 """Keeps the key of this node on one unit, and removes the keys of all nodes that are not members
-(docs/design/reservations.md).
+(docs/internals/design/reservations.md).
 
 This is pure code in the form of coroutines: it awaits only its `KeyedDisk` and its `KeeperSite`, and checks again after
 each wait. Its owner calls one method at a time, in a loop.

@@ -1,4 +1,4 @@
-"""The keys that nodes register on shared disks (docs/design/reservations.md).
+"""The keys that nodes register on shared disks (docs/internals/design/reservations.md).
 
 In hexadecimal a key has five digits for the cluster, three for the node and eight for the incarnation. The lowest bit
 of the cluster's digits is set when the key is *confirmed*.

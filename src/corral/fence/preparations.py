@@ -1,5 +1,5 @@
 """The preparations that fence methods need on their victims, and the changes of methods that keep them true
-(docs/design/fence-changes.md).
+(docs/internals/design/fence-changes.md).
 
 A power switch works on any machine. But the removal of a key stops only a writer that has written under that key, and
 the wait for a watchdog only one for which the watchdog was armed. A *preparation* is a short text that names such a

@@ -1,4 +1,4 @@
-"""The race of two nodes on the deciding disk, whose winner may continue alone (docs/design/reservations.md).
+"""The race of two nodes on the deciding disk, whose winner may continue alone (docs/internals/design/reservations.md).
 
 A node has won when one read shows a confirmed key of its own and no key of the other node. It reads only after it has
 stopped answering the heartbeats of the other node. That node can still register, but it cannot confirm its key.

@@ -1,4 +1,4 @@
-"""The messages between fence engines (docs/format/cluster.md). Tags are append-only, fields only appended.
+"""The messages between fence engines (docs/internals/format/cluster.md). Tags are append-only, fields only appended.
 
 A VictimDone is a fact that stays true, so it is sent again at the start of every round, and accepted at any time. All
 other messages belong to one round.

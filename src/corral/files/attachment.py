@@ -1,4 +1,4 @@
-"""This process as a participant of one corrald, with the filesystem mounted in it (docs/design/processes.md).
+"""This process as a participant of one corrald, with the filesystem mounted in it (docs/internals/design/processes.md).
 
 The process uses one journal of the filesystem for as long as it is attached. corrald treats it like a mount. The whole
 process is killed when its event loop is stalled for `recover`, when it closes its connection without `close` or after

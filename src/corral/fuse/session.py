@@ -8,7 +8,7 @@ must not ask for the current task (asyncio.timeout does).
 States: starting (before the reply to INIT) → serving → ended (unmounted or aborted), or serving → refusing (withdrawn,
 or a bug in corral: every request gets EIO while the caches are dropped) → ended. `closed` completes after the
 filesystem's `destroy` has returned. If the mount point stays, the session leaves the connection to the guardian, and
-neither drops caches nor aborts (docs/design/restart.md).
+neither drops caches nor aborts (docs/internals/design/restart.md).
 
 Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
@@ -24,7 +24,7 @@ Invariants
 Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py.
 
 Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so only notifications drop pages
-(docs/design/fuse.md).
+(docs/internals/design/fuse.md).
 """
 
 import asyncio

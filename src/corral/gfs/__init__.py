@@ -1,4 +1,5 @@
-"""The shared-disk filesystem. It begins with `mount.py`, `filesystem.py` and `volume.py` (docs/design/gfs.md).
+"""The shared-disk filesystem. It begins with `mount.py`, `filesystem.py` and `volume.py`
+(docs/internals/design/gfs.md).
 
 Its folders are layers, and each imports only those below it:
 

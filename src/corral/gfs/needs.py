@@ -1,4 +1,4 @@
-"""The needs of the filesystem, compared with the guarantees of a lock manager (docs/guide/lock-managers.md)."""
+"""The needs of the filesystem, compared with the guarantees of a lock manager (docs/python/lock-managers.md)."""
 
 from corral.api.lockproto import Gives
 from corral.gfs.disk.format import BLOCK, LOCKS_MAX

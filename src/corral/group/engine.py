@@ -8,7 +8,7 @@ One total order serves all groups of the cluster. Joins and departures are entri
 keeps the same table of members (`table.py`). When cman installs a view, `change.py` first gives the same entries to all
 members that come from the same view.
 
-Invariants (docs/invariants.md)
+Invariants (docs/internals/invariants.md)
   GROUP-1  members deliver the items that they share in the same order
   GROUP-2  members that change together from one view to the next have delivered the same items before it
   GROUP-3  a SAFE entry is delivered in its own view only when every corrald of the view has it

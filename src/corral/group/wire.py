@@ -1,4 +1,5 @@
-"""Messages between the group engines of corralds (docs/format/groups.md). Tags and fields are only ever appended.
+"""Messages between the group engines of corralds (docs/internals/format/groups.md). Tags and fields are only ever
+appended.
 
 An `Entry` is one item of the total order. All other messages carry entries, count them, or belong to a view change.
 """

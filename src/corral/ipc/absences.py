@@ -1,4 +1,4 @@
-"""The messages by which a recipe asks the corralds for its absent members (docs/format/replicas.md).
+"""The messages by which a recipe asks the corralds for its absent members (docs/internals/format/replicas.md).
 
 They are messages of a process group, so corralds of earlier versions pass them on.
 """

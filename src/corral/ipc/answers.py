@@ -1,4 +1,4 @@
-"""The questions that corrald answers, and the types of their answers (docs/format/ipc.md, Questions).
+"""The questions that corrald answers, and the types of their answers (docs/internals/format/ipc.md, Questions).
 
     membership = await MEMBERSHIP.ask(client)
 

@@ -1,4 +1,5 @@
-"""The questions about the certificate of a node (docs/format/certificates.md). Times are seconds since 1970."""
+"""The questions about the certificate of a node (docs/internals/format/certificates.md). Times are seconds since
+1970."""
 
 from typing import Final
 

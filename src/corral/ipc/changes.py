@@ -1,4 +1,4 @@
-"""The questions with which an operator reads and changes the cluster's configuration (docs/format/ipc.md).
+"""The questions with which an operator reads and changes the cluster's configuration (docs/internals/format/ipc.md).
 
 Only operators may ask them. A configuration travels as TOML text with its secrets, and is compressed in a question,
 because the arguments of a question are small.

@@ -1,4 +1,4 @@
-"""The condition of one node, as corrald reports it for the checks of `corral health` (docs/format/ipc.md).
+"""The condition of one node, as corrald reports it for the checks of `corral health` (docs/internals/format/ipc.md).
 
 Times are seconds since 1970 by the clock of that node; 0 stands for a time that is not known.
 """

@@ -1,4 +1,4 @@
-"""The messages on corrald's control socket and on the socket of its lock service (docs/format/ipc.md).
+"""The messages on corrald's control socket and on the socket of its lock service (docs/internals/format/ipc.md).
 
 Whole messages, each one msgspec array with an integer tag. Tags below 32 are sent to corrald, tags from 32 by corrald;
 messages of the lock service start at 64. Tags and fields are append-only.

@@ -1,4 +1,5 @@
-"""The state of the shared disks of one node's mounts, as the answer to `disks` (docs/format/ipc.md, Questions)."""
+"""The state of the shared disks of one node's mounts, as the answer to `disks` (docs/internals/format/ipc.md,
+Questions)."""
 
 import msgspec
 

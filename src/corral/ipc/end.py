@@ -1,4 +1,4 @@
-"""One end of a local socket, for the clients and the servers of all five sockets (docs/format/ipc.md).
+"""One end of a local socket, for the clients and the servers of all five sockets (docs/internals/format/ipc.md).
 
 The end decodes and encodes messages, refuses a peer that breaks the rules, and limits what a peer may leave unread. It
 stops once: the first reason is kept and given to its owner, and from then on no message is handled or sent.

@@ -1,4 +1,4 @@
-"""The messages on corrald's event socket (docs/format/events.md). Tags and fields are only ever appended."""
+"""The messages on corrald's event socket (docs/internals/format/events.md). Tags and fields are only ever appended."""
 
 from typing import Annotated, Any
 

@@ -1,4 +1,4 @@
-"""A freeze of a filesystem, as its mounts, corrald and the commands describe it (docs/format/mounts.md).
+"""A freeze of a filesystem, as its mounts, corrald and the commands describe it (docs/internals/format/mounts.md).
 
 Times are seconds since 1970 by the clock of the node that has requested the freeze.
 """

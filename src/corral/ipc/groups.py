@@ -1,4 +1,4 @@
-"""The messages on corrald's group socket (docs/format/groups.md).
+"""The messages on corrald's group socket (docs/internals/format/groups.md).
 
 Whole messages, each one msgspec array with an integer tag. Tags from 96 are sent to corrald, tags from 112 by corrald.
 Events of members are items with tags of their own. Tags and fields are only ever appended. Each connection assigns its

@@ -1,5 +1,5 @@
 """Tokens with which a new node joins: the questions to corrald, its record of a token, and the beginning of the new
-node's connection (docs/format/certificates.md)."""
+node's connection (docs/internals/format/certificates.md)."""
 
 from typing import Annotated, Final
 

@@ -1,4 +1,4 @@
-"""The events in the log of a node (docs/format/codes.md).
+"""The events in the log of a node (docs/internals/format/codes.md).
 
 An event has a stable code and typed fields. Programs decide by these, and the sentence for people is made last. The
 part of a code before its dot is the kind of the entry, which is also its topic on the cluster's channel.

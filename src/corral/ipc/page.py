@@ -1,5 +1,5 @@
 """The shared page, in which corrald publishes without a message whether its participants may act
-(docs/design/processes.md).
+(docs/internals/design/processes.md).
 
 There is one small mapping per node. Each participant has its own line, in which corrald writes the time until which the
 participant may act, and the participant writes its progress. A reader compares that time before each grant, reply and

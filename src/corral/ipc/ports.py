@@ -1,4 +1,4 @@
-"""The messages on the port socket, and the packets that programs exchange through it (docs/format/ports.md).
+"""The messages on the port socket, and the packets that programs exchange through it (docs/internals/format/ports.md).
 
 One connection is one member of a port or a service. Tags and fields are append-only.
 """

@@ -1,4 +1,4 @@
-"""The questions of `corral report` (docs/format/ipc.md). Only root and corrald's user may ask them."""
+"""The questions of `corral report` (docs/internals/format/ipc.md). Only root and corrald's user may ask them."""
 
 from typing import Any, Final
 

@@ -1,5 +1,5 @@
 """The questions with which corrald restarts a mount, and the state of a mount that waits for its next process
-(docs/design/restart.md)."""
+(docs/internals/design/restart.md)."""
 
 from enum import StrEnum
 from typing import Final

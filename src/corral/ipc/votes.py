@@ -1,4 +1,4 @@
-"""The votes of a cluster, as corrald reports them from its quorum record (docs/format/ipc.md)."""
+"""The votes of a cluster, as corrald reports them from its quorum record (docs/internals/format/ipc.md)."""
 
 from collections.abc import Callable
 

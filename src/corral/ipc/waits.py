@@ -1,5 +1,6 @@
-"""The answers about waits (docs/format/ipc.md): `waits` lists what waits on one node, and `waits.details` describes the
-processes and files to which waits lead. Neither needs another node, so a stalled process delays only its own part.
+"""The answers about waits (docs/internals/format/ipc.md): `waits` lists what waits on one node, and `waits.details`
+describes the processes and files to which waits lead. Neither needs another node, so a stalled process delays only its
+own part.
 
 Paths and the names of programs are foreign text.
 """

@@ -1,4 +1,4 @@
-"""The lock manager `lock_libdlm`: Linux's DLM below a filesystem (docs/design/libdlm.md).
+"""The lock manager `lock_libdlm`: Linux's DLM below a filesystem (docs/internals/design/libdlm.md).
 
 provider.py   the class that `-o lockproto=lock_libdlm` loads
 space.py      holds grants back, and purges the locks of failed mounts

@@ -1,4 +1,5 @@
-"""The entries of a lockspace: each mount holds one of them in EX, with its name in the value (docs/format/mounts.md).
+"""The entries of a lockspace: each mount holds one of them in EX, with its name in the value
+(docs/internals/format/mounts.md).
 
 An entry is persistent like all locks of its mount. So it stays for exactly as long as the kernel has any of these.
 """

@@ -1,4 +1,5 @@
-"""corral's requests as calls of Linux's DLM. docs/design/dlm-oracle.md lists the differences that this file removes."""
+"""corral's requests as calls of Linux's DLM. docs/internals/design/dlm-oracle.md lists the differences that this file
+removes."""
 
 from collections.abc import Sequence
 from functools import partial

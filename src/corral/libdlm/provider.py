@@ -1,4 +1,4 @@
-"""The lock manager `lock_libdlm` (docs/guide/lock-managers.md)."""
+"""The lock manager `lock_libdlm` (docs/python/lock-managers.md)."""
 
 import hashlib
 from typing import ClassVar, final

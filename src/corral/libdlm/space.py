@@ -1,4 +1,4 @@
-"""A lockspace of Linux's DLM in the order of corral's recovery (docs/design/libdlm.md).
+"""A lockspace of Linux's DLM in the order of corral's recovery (docs/internals/design/libdlm.md).
 
   GFS-87  A mount gets no lock that conflicts with a lock of a failed mount, before a round without that mount has
           finished.

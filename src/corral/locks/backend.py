@@ -1,4 +1,4 @@
-"""The parts with which the author of a lock manager makes a `Lockspace` (docs/guide/providers.md).
+"""The parts with which the author of a lock manager makes a `Lockspace` (docs/python/providers.md).
 
     class MyBackend(BaseBackend):
         def perform(self, handle, request, done): ...

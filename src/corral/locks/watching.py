@@ -1,5 +1,5 @@
-"""The events for watchers of a lockspace: changes of its state (docs/design/dlm.md, States), and waits that last too
-long.
+"""The events for watchers of a lockspace: changes of its state (docs/internals/design/dlm.md, States), and waits that
+last too long.
 
     async for event in space.watch():
         ...                                 # SpaceState("running", ""), SpaceState("lapsed", ...), LockWaits(...)

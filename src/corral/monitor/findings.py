@@ -1,6 +1,6 @@
 """The facts of each failed check, and the sentences that are made from them. `health.py` decides which checks fail.
 
-The fields of these classes are the `fields` of `corral health --json` (docs/guide/health.md).
+The fields of these classes are the `fields` of `corral health --json` (docs/reference/health.md).
 """
 
 import datetime

@@ -1,4 +1,4 @@
-"""The checks of `corral health`: pure functions from a snapshot to a verdict (docs/guide/health.md).
+"""The checks of `corral health`: pure functions from a snapshot to a verdict (docs/reference/health.md).
 
 A fact that is not known fails a check, so the verdict is `ok` only if every member has answered every question.
 """

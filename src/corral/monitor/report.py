@@ -1,4 +1,4 @@
-"""Collects a bug report from all nodes, and writes it as an archive (docs/guide/troubleshooting.md).
+"""Collects a bug report from all nodes, and writes it as an archive (docs/recover/troubleshooting.md).
 
 Every question goes through `report.ask`, so each node removes its own secrets before its answer travels. No question
 returns the value of a lock or the payload of a message, and no key is read. The answers stay plain data, because a

@@ -1,4 +1,4 @@
-"""The last scrub of each filesystem, as `corral health` shows and judges it (docs/guide/scrub.md)."""
+"""The last scrub of each filesystem, as `corral health` shows and judges it (docs/storage/scrub.md)."""
 
 from collections.abc import Iterator
 from typing import Final

@@ -1,4 +1,4 @@
-"""The verdict about a cluster: its status, and the checks that have failed (docs/guide/health.md).
+"""The verdict about a cluster: its status, and the checks that have failed (docs/reference/health.md).
 
 `health.py` makes it from a snapshot. Codes and the keys of `--json` never change; sentences may.
 """

@@ -1,4 +1,4 @@
-"""The guardian keeps a mount point while no process serves it (docs/design/restart.md).
+"""The guardian keeps a mount point while no process serves it (docs/internals/design/restart.md).
 
     python -m corral.mount.guardian MOUNTPOINT ORDERS
 

@@ -1,4 +1,4 @@
-"""Hands a mount over to its next process when corrald restarts (docs/design/restart.md)."""
+"""Hands a mount over to its next process when corrald restarts (docs/internals/design/restart.md)."""
 
 import asyncio
 import logging

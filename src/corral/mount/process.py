@@ -2,7 +2,7 @@
 
 It ends when it is unmounted, on SIGTERM or SIGHUP (after unmounting), or when it may no longer act. In the last case
 its cached pages are dropped, and other nodes recover the journal. It also ends when corrald restarts. In these two
-cases its guardian keeps the mount point for the next process (docs/design/restart.md).
+cases its guardian keeps the mount point for the next process (docs/internals/design/restart.md).
 
   HOST-2  After the signals of a shutdown, in any number and order, a mount writes all its changes and ends.
 """

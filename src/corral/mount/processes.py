@@ -93,7 +93,7 @@ def read_pid_file(path: Path) -> ProcessId | None:
 
 
 def read_participants(path: Path) -> list[ProcessId]:
-    """The living processes in a participants file (docs/design/processes.md)."""
+    """The living processes in a participants file (docs/internals/design/processes.md)."""
     try:
         lines = path.read_text(errors="replace").splitlines()
     except OSError:

@@ -1,5 +1,6 @@
 """The orders and messages between the processes of one mount point, and the file with the state of a restart
-(docs/format/restart.md). The processes can be of different releases, so fields and tags are only ever appended."""
+(docs/internals/format/restart.md). The processes can be of different releases, so fields and tags are only ever
+appended."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The table of all requests that a guest may send to the five local sockets (docs/guide/security.md).
+"""The table of all requests that a guest may send to the five local sockets (docs/operate/security.md).
 
 Root and the user of corrald are *operators*, and may send every request. All other users who can open a socket are
 *guests*. A request or question that is not listed here is refused to them.

@@ -1,4 +1,4 @@
-"""corrald's control socket, a Unix socket: permissions, checks of messages, and answers (docs/format/ipc.md).
+"""corrald's control socket, a Unix socket: permissions, checks of messages, and answers (docs/internals/format/ipc.md).
 
 A participant must run under corrald's uid. `access.py` lists what the other users of the socket (0660) may send. Every
 message is checked before use. A caller that sends a message which cannot be decoded, or which comes before `Attach`,

@@ -1,4 +1,4 @@
-"""The planned restart of corrald, during which the mounts of the node stay (docs/guide/upgrade.md).
+"""The planned restart of corrald, during which the mounts of the node stay (docs/operate/upgrade.md).
 
     queue and check -> refuse new participants -> end services, programs and the lock service
                     -> the mounts hand over -> leave, or call the restart off

@@ -1,2 +1,2 @@
 """A process that is itself a member of service groups, such as a mount or the lock service. It begins with
-`participant.py` (docs/design/processes.md)."""
+`participant.py` (docs/internals/design/processes.md)."""

@@ -1,4 +1,4 @@
-"""The native provider of api.comm: the comm engine over World.network (docs/design/comm.md).
+"""The native provider of api.comm: the comm engine over World.network (docs/internals/design/comm.md).
 
 `send` passes each frame to the World's connection within the call, and that connection writes all frames of one turn of
 the event loop at once. All other decisions of the engine go through its list of actions, which is processed here in

@@ -1,4 +1,4 @@
-"""Chooses the port at which a participant listens (docs/guide/firewall.md)."""
+"""Chooses the port at which a participant listens (docs/install/firewall.md)."""
 
 import errno
 

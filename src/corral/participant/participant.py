@@ -1,4 +1,4 @@
-"""A participant: a process of this node that is itself a member of service groups (docs/design/processes.md).
+"""A participant: a process of this node that is itself a member of service groups (docs/internals/design/processes.md).
 
 It attaches to corrald over the control socket, opens its own comm endpoint, and registers services. corrald notifies it
 when to stop, start and finish. Its peers are the other members of its groups, to which it connects directly.

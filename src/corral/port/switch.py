@@ -1,4 +1,5 @@
-"""Passes the packets of ports between the programs of this node and the other corralds (docs/design/ports.md).
+"""Passes the packets of ports between the programs of this node and the other corralds
+(docs/internals/design/ports.md).
 
 The switch knows the members of all nodes with which it has a session. Between nodes, a member has the
 number that its own node has given it. The programs here address it by a session, which is new after each lost

@@ -1,4 +1,5 @@
-"""The messages of ports between corralds, on PORT_PORTS (docs/format/ports.md). Tags and fields are append-only."""
+"""The messages of ports between corralds, on PORT_PORTS (docs/internals/format/ports.md). Tags and fields are
+append-only."""
 
 from typing import Annotated, Final
 

@@ -1,4 +1,4 @@
-"""A small shared mapping (docs/format/ipc.md, The shared page).
+"""A small shared mapping (docs/internals/format/ipc.md, The shared page).
 
 The creator always makes a new file and renames it into place, so a page of an earlier corrald never becomes current
 again, even if a process still maps it. The file is fully allocated first, because an access to a missing block would

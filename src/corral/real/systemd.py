@@ -1,7 +1,7 @@
 """The two protocols of systemd that a daemon uses: sd_notify(3) for its state, and the one of the journal for its log.
 Without systemd nothing is sent, and the log goes to standard error.
 
-The journal gets each line with fields, so that `journalctl CORRAL_EVENT=fence` finds it (docs/guide/monitoring.md). A
+The journal gets each line with fields, so that `journalctl CORRAL_EVENT=fence` finds it (docs/operate/monitoring.md). A
 journal that does not read must not delay a heartbeat, so lines are dropped then, and counted in the next one.
 """
 

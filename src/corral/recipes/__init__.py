@@ -1,4 +1,4 @@
-"""Common building blocks for programs, made from locks or groups: docs/guide/recipes.md.
+"""Common building blocks for programs, made from locks or groups: docs/python/recipes.md.
 
     waiting.py      deadlines, and waiting for the first of several locks        (no recipe of its own)
     register.py     Register       a small value that lives as long as one member does, changed atomically

@@ -1,4 +1,4 @@
-"""A job queue of which every member has a copy (docs/guide/recipes.md).
+"""A job queue of which every member has a copy (docs/python/recipes.md).
 
 REPLICA-5  A job whose `put` has returned stays in the queue until one `done` succeeds, and only its last taker can end
            it. A job whose taker is lost, or has not received it, is free again.

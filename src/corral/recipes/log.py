@@ -1,4 +1,5 @@
-"""The log in which a recipe with `path=` keeps its content (docs/design/replicas.md, docs/format/replicas.md).
+"""The log in which a recipe with `path=` keeps its content (docs/internals/design/replicas.md,
+docs/internals/format/replicas.md).
 
 This code blocks, and one thread runs it. The log has a header, a record with the whole content, and one record for each
 later change. Under the lock, a process reads the records that are new to it, makes them durable, and appends its own.

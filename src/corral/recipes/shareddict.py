@@ -1,4 +1,4 @@
-"""A dictionary of which every member has a copy (docs/guide/recipes.md)."""
+"""A dictionary of which every member has a copy (docs/python/recipes.md)."""
 
 from collections.abc import Collection
 from types import TracebackType

@@ -1,4 +1,4 @@
-"""Encodes the values of `SharedDict` and `Jobs` (docs/format/replicas.md).
+"""Encodes the values of `SharedDict` and `Jobs` (docs/internals/format/replicas.md).
 
 A value has a *plain* form, which is ordinary MessagePack and which earlier versions read. If that form loses a type,
 the value also has an *exact* form. Decoding calls only the constructors in `KINDS`, so data never names code.

@@ -1,4 +1,4 @@
-"""Message bodies: msgspec MessagePack arrays with an integer tag first (docs/format/wire.md).
+"""Message bodies: msgspec MessagePack arrays with an integer tag first (docs/internals/format/wire.md).
 
 Each engine's `wire.py` declares its messages as `Struct(frozen=True, array_like=True, gc=False, tag=N)` and builds one
 `Codec` of them. Tags are append-only; fields are only ever appended, with a default.

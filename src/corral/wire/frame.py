@@ -1,4 +1,4 @@
-"""The header of every frame between two members (docs/format/wire.md).
+"""The header of every frame between two members (docs/internals/format/wire.md).
 
 Little-endian, 40 bytes:
 

@@ -1,4 +1,4 @@
-"""Every Python block of README, CONTRIBUTING and docs/guide runs, and the shell blocks of getting-started.md, in order.
+"""Every Python block of README, CONTRIBUTING and the manual runs, and the shell blocks of getting-started.md, in order.
 
 Blocks that connect run against one local cluster, whose node 1 is their default and whose directory is `try`; the
 others stand alone. A block that begins with a file's name as a comment is that file, for every block of its page; it
@@ -17,11 +17,12 @@ from typing import NamedTuple
 import pytest
 
 from tests.integration.localdisk import cluster_with_disk, give_up
+from tests.support import manual
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs" / "guide").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$(?:\n\n^```text\n(.*?)^```$)?", re.MULTILINE | re.DOTALL)
 FILE = re.compile(r"# (\w+\.py)\n")
 SECONDS = 120

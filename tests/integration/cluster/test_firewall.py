@@ -1,4 +1,4 @@
-"""docs/guide/firewall.md with real processes: each node has a network namespace whose firewall drops all else."""
+"""docs/install/firewall.md with real processes: each node has a network namespace whose firewall drops all else."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from tests.support.real.stories import Mounted
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "firewall.md"
+PAGE = Path(__file__).parents[3] / "docs/install/firewall.md"
 CLOSED = """
 nft add table inet filter
 nft add chain inet filter input '{ type filter hook input priority 0; policy drop; }'

@@ -19,7 +19,7 @@ from tests.support.real.stories import Mounted, Work, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 
-PAGE = (Path(__file__).parents[3] / "docs/guide/second-network.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/install/second-network.md").read_text()
 ADD, PREFER, MOVE, REMOVE = (block.splitlines() for block in re.findall(r"^```\n(.*?)^```", PAGE, re.S | re.M))
 DETECT = 2.0
 NODES = (1, 2, 3)

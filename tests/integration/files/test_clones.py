@@ -1,4 +1,4 @@
-"""The commands of docs/guide/clones.md, on real mounts of a cluster."""
+"""The commands of docs/storage/clones.md, on real mounts of a cluster."""
 
 import json
 import mmap

@@ -1,4 +1,4 @@
-"""The commands of docs/guide/copies.md, with real mounts."""
+"""The commands of docs/storage/backup.md, with real mounts."""
 
 import fcntl
 import os

@@ -1,4 +1,4 @@
-"""Samba on two nodes, rsync and overlayfs on real mounts, with the settings of docs/guide/file-servers.md."""
+"""Samba on two nodes, rsync and overlayfs on real mounts, with the settings of docs/workloads/file-servers.md."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import calm_cluster
 
-GUIDE = (Path(__file__).parents[3] / "docs/guide/file-servers.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs/workloads/file-servers.md").read_text()
 PROGRAMS = ("smbd", "smbclient", "rsync", "setfacl", "setfattr", "setcap")
 
 pytestmark = [

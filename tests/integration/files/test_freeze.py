@@ -1,4 +1,4 @@
-"""`corral gfs freeze` and `thaw` with real mounts (docs/guide/copies.md)."""
+"""`corral gfs freeze` and `thaw` with real mounts (docs/storage/backup.md)."""
 
 import json
 import mmap

@@ -1,4 +1,4 @@
-"""The commands of docs/guide/quotas.md, with a real mount."""
+"""The commands of docs/storage/quotas.md, with a real mount."""
 
 import errno
 import json

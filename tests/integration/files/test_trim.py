@@ -1,4 +1,4 @@
-"""The commands of docs/guide/trim.md, with a real mount of a sparse image."""
+"""The commands of docs/storage/trim.md, with a real mount of a sparse image."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The commands of docs/guide/change-fencing.md."""
+"""The commands of docs/operate/change-fencing.md."""
 
 from pathlib import Path
 

@@ -11,7 +11,7 @@ import pytest
 from corral.config.schema import load
 from tests.integration import machines
 from tests.integration.machines import Machines
-from tests.integration.pages import GUIDE
+from tests.support import manual
 
 CORRAL = Path(sys.executable).with_name("corral")
 
@@ -48,7 +48,7 @@ def test_a_machine_is_added_maintained_replaced_and_removed(here, device, tmp_pa
         return done.stdout + done.stderr
 
     def from_page(page, words):
-        assert f"corral {words}\n" in (GUIDE / page).read_text()
+        assert f"corral {words}\n" in manual.page(page).read_text()
         return corral(words)
 
     def nodes():

@@ -1,6 +1,6 @@
 """Restarts, crashes, stops and `corral upgrade` on three machines with systemd, whose mounts come from /etc/fstab.
 
-The commands are those of docs/guide/upgrade.md and docs/guide/start-and-stop.md. The tests build on each other."""
+The commands are those of docs/operate/upgrade.md and docs/operate/start-and-stop.md. The tests build on each other."""
 
 import json
 import re

@@ -1,4 +1,5 @@
-"""A mount point outlives the crash of its process: who gets errors, and who goes on (docs/design/restart.md)."""
+"""A mount point outlives the crash of its process: who gets errors, and who goes on
+(docs/internals/design/restart.md)."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A planned restart of corrald keeps the mount under running programs (docs/design/restart.md)."""
+"""A planned restart of corrald keeps the mount under running programs (docs/internals/design/restart.md)."""
 
 import os
 import signal

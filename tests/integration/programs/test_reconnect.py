@@ -1,4 +1,4 @@
-"""Programs across a restart of a real corrald or of its lock service (docs/guide/locks.md, After a restart)."""
+"""Programs across a restart of a real corrald or of its lock service (docs/python/locks.md, After a restart)."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A shared disk that is silent or fails, for one node or for all (docs/design/disk-health.md)."""
+"""A shared disk that is silent or fails, for one node or for all (docs/internals/design/disk-health.md)."""
 
 import errno
 from functools import partial

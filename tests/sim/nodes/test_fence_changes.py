@@ -1,4 +1,4 @@
-"""Whole nodes whose fencing changes while their filesystem is mounted (docs/design/fence-changes.md)."""
+"""Whole nodes whose fencing changes while their filesystem is mounted (docs/internals/design/fence-changes.md)."""
 
 from contextlib import suppress
 

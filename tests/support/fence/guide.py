@@ -7,12 +7,13 @@ from pathlib import Path
 from corral.api.fence import FenceConfig
 from corral.base.world import Completed
 from corral.node.fencing.agents.service import FenceAgents
+from tests.support import manual
 from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 from tests.support.fence.pacemaker import Pacemaker, device
 
 METADATA = Path(__file__).parent / "metadata"
 PAGES = ("fencing-power.md", "fencing-disk.md", "fencing-watchdog.md", "pacemaker.md", "fencing.md")
-GUIDE = "".join((Path(__file__).parents[3] / "docs" / "guide" / page).read_text() for page in PAGES)
+GUIDE = "".join(manual.page(page).read_text() for page in PAGES)
 RECIPES = dict(re.findall(r"^## ([^\n]+)\n(?:(?!^## ).)*?^```toml\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL))
 STORED = {path.stem: path.read_bytes() for path in METADATA.glob("*.xml")}
 

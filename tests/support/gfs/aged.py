@@ -245,7 +245,8 @@ def _operate(m: Mounted, rng: Random, life: _Life, era: int) -> None:
         fallocate(m, life.files[0], 100, m.run(m.fs.statfs()).blocks_free - 1000, FALLOC_KEEP_SIZE)
 
 
-# --- the model, which reads the bytes as docs/format/disk.md describes them ------------------------------------------
+# --- the model, which reads the bytes as docs/internals/format/disk.md describes them
+# ------------------------------------------
 
 
 def _head(image: bytes, number: int) -> dict:

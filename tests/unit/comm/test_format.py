@@ -1,4 +1,4 @@
-"""docs/format/wire.md describes the code: tables compared field by field, and bytes built by hand."""
+"""docs/internals/format/wire.md describes the code: tables compared field by field, and bytes built by hand."""
 
 import re
 import struct
@@ -11,7 +11,7 @@ from corral.comm import seal, wire
 from corral.wire import frame
 from corral.wire.codec import MESSAGE_MAX
 
-PAGE = (Path(__file__).parents[3] / "docs" / "format" / "wire.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/internals/format/wire.md").read_text()
 SIZES = {"B": 1, "H": 2, "I": 4, "Q": 8}
 
 

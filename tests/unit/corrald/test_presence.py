@@ -17,7 +17,7 @@ from corral.cli.setup.providercheck import check
 from corral.config.schema import ClusterConfig, CmanTable, NodeConfig
 from corral.corrald.presence import NOTHING, ProgramProvider, ReportReader
 
-PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "membership.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/operate/membership.md").read_text()
 NODES = tuple(
     NodeConfig(node, f"[::1]:{7400 + node}", name) for node, name in ((1, "alpha"), (2, "beta"), (3, "gamma"))
 )

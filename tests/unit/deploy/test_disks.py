@@ -31,7 +31,7 @@ from tests.support.real.arrays import ALL_REGISTRANTS, Host, Lun, processes  # n
 TAG = 0x12345
 OWN, OTHER = Key(TAG, 2, 9, True).number, Key(7, 1, 1, False).number
 
-PAGE = (Path(__file__).parents[3] / "docs/guide/check-device.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/install/check-device.md").read_text()
 
 
 class Site:

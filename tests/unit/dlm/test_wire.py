@@ -11,7 +11,7 @@ from corral.api.dlm import LockInfo, ResourceInfo, ResourceUse, WaitInfo
 from corral.base.ids import MemberId
 from corral.dlm import wire
 
-PAGE = Path(__file__).parents[3] / "docs/format/dlm.md"
+PAGE = Path(__file__).parents[3] / "docs/internals/format/dlm.md"
 TYPES = {bytes: "bytes", int: "int", bool: "bool", bytes | None: "bytes or nil", MemberId: "MemberId"}
 TYPES |= {tuple[int, int] | None: "(int, int) or nil"}
 TYPES |= {list[bytes]: "array of bytes", list[MemberId]: "array of MemberId"}

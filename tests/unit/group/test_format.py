@@ -1,4 +1,4 @@
-"""Compares docs/format/groups.md with the code."""
+"""Compares docs/internals/format/groups.md with the code."""
 
 from typing import get_args
 

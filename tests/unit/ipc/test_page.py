@@ -1,4 +1,4 @@
-"""The shared page, written by corrald and read by participants (docs/format/ipc.md)."""
+"""The shared page, written by corrald and read by participants (docs/internals/format/ipc.md)."""
 
 import pytest
 

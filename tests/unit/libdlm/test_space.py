@@ -307,7 +307,11 @@ def test_mounts_in_two_clusters_of_kernels_get_no_lock() -> None:
 
 
 def test_an_entry_has_the_bytes_that_the_page_describes() -> None:
-    page = (Path(__file__).parents[3] / "docs/format/mounts.md").read_text().partition("### Entries of lock_libdlm")[2]
+    page = (
+        (Path(__file__).parents[3] / "docs/internals/format/mounts.md")
+        .read_text()
+        .partition("### Entries of lock_libdlm")[2]
+    )
     entry = Entry(MemberId(1, 2, 3), 4, Owner(5, 6))
     found = {
         name: int.from_bytes(entry.pack()[int(at) : int(at) + int(size)], "little")

@@ -534,7 +534,7 @@ def test_every_code_has_a_test_a_metric_a_rule_and_a_section(code):
     rules = Path(metrics.__file__).with_name("rules.yml").read_text()
     assert re.search(rf'alert: \w+\n +expr: .*corral_health_check.*code="{code}"', rules)
     assert f'code="{code}"' in Path(__file__).with_name("alerts.yml").read_text()
-    page = (Path(__file__).parents[3] / "docs/guide/health.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/health.md").read_text()
     word = "Not known" if code.severity is Health.UNKNOWN else code.severity.capitalize()
     assert f"\n### {code}\n\n{word}. " in page
 

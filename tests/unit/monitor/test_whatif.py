@@ -21,7 +21,7 @@ from corral.monitor.whatif.story import parse_story
 from corral.node.answers.votes import may_fail
 
 NAMES = [(1, "alpha"), (2, "web-1"), (3, "web-2"), (4, "")]
-PAGE = Path(__file__).parents[3] / "docs/guide/votes.md"
+PAGE = Path(__file__).parents[3] / "docs/operate/votes.md"
 
 
 def rules(*votes, record=None, **fields):

@@ -14,7 +14,7 @@ from corral.gfs.cache import restartstate
 from corral.mount import succession
 from corral.mount.options import parse
 
-PAGE = Path(__file__).parents[3] / "docs/format/restart.md"
+PAGE = Path(__file__).parents[3] / "docs/internals/format/restart.md"
 LOCK = restartstate.HeldLock(restartstate.KeptRange(5, True, 1, 0, 6), 7, 8, 9)
 KNOWN, OPEN = restartstate.KnownFile(10, 11, 12, 13, 14, 1, b"a"), restartstate.OpenFile(8, 10, 2, False, True)
 STATE = restartstate.RestartState(

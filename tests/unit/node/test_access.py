@@ -12,7 +12,7 @@ from corral.node.answers.relay import NOT_PASSED
 from corral.node.control import CHANGING
 from tests.support.plants.beside import caught_by
 
-GUIDE = Path(__file__).parents[3] / "docs" / "guide" / "security.md"
+GUIDE = Path(__file__).parents[3] / "docs/operate/security.md"
 CODECS = (control.TO_CORRALD, control.TO_LOCK_SERVICE, groups.TO_GROUPS, events.TO_EVENTS, ports.TO_PORTS)
 OF_PARTICIPANTS = "Register Deregister StartDone Reach Waits Notice Inquired WritesHeld DiskState"
 

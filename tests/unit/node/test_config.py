@@ -16,8 +16,8 @@ from corral.base.time import SECOND
 from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
 from corral.config.settings import reference, settings_of
 from corral.config.text import dumps, write
+from tests.support import manual
 
-GUIDE = Path(__file__).parents[3] / "docs" / "guide"
 UUID = "11111111-2222-3333-4444-555555555555"
 GOOD = f"""
 [cluster]
@@ -128,18 +128,20 @@ def test_every_option_of_fencing_survives_reading_and_writing() -> None:
 @pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, CmanTable, CommTable])
 def test_the_manual_has_every_option(kind: type[msgspec.Struct]) -> None:
     table = reference(kind)
-    assert table in (GUIDE / "configuration.md").read_text(), f"docs/guide/configuration.md should have:\n{table}"
+    assert table in manual.page("configuration.md").read_text(), (
+        f"docs/reference/configuration.md should have:\n{table}"
+    )
 
 
 @pytest.mark.parametrize("kind", [FenceConfig, Device, NodeFencing, Method])
 def test_the_manual_has_every_option_of_fencing_with_its_default(kind: type[msgspec.Struct]) -> None:
-    rows = re.findall(r"^\| `?(\w+)`? \| (.*?) ?\|", (GUIDE / "fencing-reference.md").read_text(), flags=re.M)
+    rows = re.findall(r"^\| `?(\w+)`? \| (.*?) ?\|", manual.page("fence-table.md").read_text(), flags=re.M)
     for field in msgspec.structs.fields(kind):
         defaults = {default for key, default in rows if key == field.encode_name}
-        assert defaults or field.encode_name in ("devices", "nodes"), f"fencing-reference.md lacks {field.encode_name}"
+        assert defaults or field.encode_name in ("devices", "nodes"), f"fence-table.md lacks {field.encode_name}"
         if isinstance(field.default, str | int | float) and field.default != "":
             written = str(field.default).lower() if isinstance(field.default, bool) else str(field.default)
-            assert written in defaults, f"fencing-reference.md: {field.encode_name} is {written} by default"
+            assert written in defaults, f"fence-table.md: {field.encode_name} is {written} by default"
 
 
 # --- as editors save it

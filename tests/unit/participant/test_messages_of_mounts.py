@@ -14,7 +14,7 @@ from corral.gfs.filelocks import wire
 from corral.participant.filesystem import devicesizes, directwriters, gracekeeper, parcels, scrubpeers
 from corral.wire.codec import Codec
 
-PAGE = Path(__file__).parents[3] / "docs/format/mounts.md"
+PAGE = Path(__file__).parents[3] / "docs/internals/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
 TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
 TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}

@@ -1,4 +1,4 @@
-"""Compares docs/format/replicas.md with the code."""
+"""Compares docs/internals/format/replicas.md with the code."""
 
 from typing import get_args
 

@@ -151,7 +151,7 @@ def init(
             if wanted and choice.method_of(devices) not in wanted:
                 raise ConfigurationError(
                     f"--fence-by {fence_by}: the cluster in {directory} has another method already. Omit this option; "
-                    "docs/guide/fencing.md describes how to change the method"
+                    "docs/install/fencing.md describes how to change the method"
                 )
         else:
             devices = manual_fencing(range(1, len(entries) + 1))
@@ -204,7 +204,7 @@ def init(
     if wanted and wanted != (choice.MANUAL,):
         print_lines(
             *choice.MEANING[wanted[0]],
-            "This was not tried on the nodes; docs/guide/install-by-hand.md shows how to do that before there is data.",
+            "This was not tried on the nodes; docs/install/by-hand.md shows how to do that before there is data.",
         )
 
 

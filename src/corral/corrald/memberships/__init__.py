@@ -1,1 +1,1 @@
-"""Programs that report the membership of another cluster to corrald (docs/guide/membership.md)."""
+"""Programs that report the membership of another cluster to corrald (docs/operate/membership.md)."""

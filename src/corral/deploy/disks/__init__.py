@@ -1,4 +1,4 @@
-"""The commands that examine a shared disk, also without a cluster (docs/guide/check-device.md).
+"""The commands that examine a shared disk, also without a cluster (docs/install/check-device.md).
 
 check.py    collects the findings of `corral gfs check-device`
 host.py     reads the settings of this host for a device

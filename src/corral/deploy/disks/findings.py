@@ -1,4 +1,4 @@
-"""Judges the settings of a device. The codes of the findings are listed in docs/guide/check-device.md."""
+"""Judges the settings of a device. The codes of the findings are listed in docs/install/check-device.md."""
 
 from collections.abc import Iterable, Iterator
 from enum import StrEnum

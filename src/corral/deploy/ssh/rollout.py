@@ -322,7 +322,7 @@ class Rollout:
             self._console.print_lines(
                 "- Fencing: after a failure the other nodes wait until you confirm that the failed one is off",
                 "  (`corral fence ack NODE`). To let them go on alone, describe a fence device with",
-                "  `corral config edit`: docs/guide/fencing.md.",
+                "  `corral config edit`: docs/install/fencing.md.",
             )
         self._console.print_lines(
             f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members."

@@ -1,4 +1,4 @@
-"""Installs a version of corral on one machine after the other, and restarts each node (docs/guide/upgrade.md).
+"""Installs a version of corral on one machine after the other, and restarts each node (docs/operate/upgrade.md).
 
 All machines are checked before the first one changes. The same command may be repeated.
 """

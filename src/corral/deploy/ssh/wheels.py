@@ -99,7 +99,7 @@ def _pip() -> list[str]:
         return [program]
     raise ClusterError(
         "the nodes need libraries for their own system, and this machine has no pip to download them. Install it (apt "
-        "install python3-pip), or install corral on the nodes first (docs/guide/packages.md)"
+        "install python3-pip), or install corral on the nodes first (docs/install/packages.md)"
     )
 
 
@@ -122,7 +122,7 @@ def _download(target: Platform, directory: Path) -> None:
         raise ClusterError(
             f"the libraries for Python {python} on {target.machine} cannot be downloaded: {error}. Set pip's index for "
             "this machine, or run this command on a machine with the same system as the nodes, or install corral on "
-            "the nodes first (docs/guide/packages.md)"
+            "the nodes first (docs/install/packages.md)"
         )
 
 

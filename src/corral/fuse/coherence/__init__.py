@@ -1,1 +1,1 @@
-"""Invalidates and corrects the kernel's caches of a mount (docs/design/fuse.md)."""
+"""Invalidates and corrects the kernel's caches of a mount (docs/internals/design/fuse.md)."""

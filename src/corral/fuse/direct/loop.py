@@ -2,7 +2,7 @@
 
 `receive` reads requests until one is not covered, and submits the covered ones with one system call. `completed`
 answers them. The data of a request stays in the slot into which the kernel has put it. Only a write into unwritten
-blocks calls the filesystem, before its reply (docs/design/direct.md).
+blocks calls the filesystem, before its reply (docs/internals/design/direct.md).
 
 The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
 the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.

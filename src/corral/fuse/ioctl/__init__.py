@@ -1,1 +1,1 @@
-"""The ioctls by which commands reach the process that serves a mount (docs/format/mounts.md)."""
+"""The ioctls by which commands reach the process that serves a mount (docs/internals/format/mounts.md)."""

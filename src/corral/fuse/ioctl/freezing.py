@@ -1,4 +1,5 @@
-"""The ioctl by which `corral gfs freeze` and `thaw` reach the process that serves a mount (docs/format/mounts.md)."""
+"""The ioctl by which `corral gfs freeze` and `thaw` reach the process that serves a mount
+(docs/internals/format/mounts.md)."""
 
 import errno
 import fcntl

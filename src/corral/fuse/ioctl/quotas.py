@@ -1,5 +1,5 @@
 """The ioctl on a directory by which `corral gfs quota` reaches the process that serves a mount
-(docs/format/mounts.md)."""
+(docs/internals/format/mounts.md)."""
 
 import errno
 import fcntl

@@ -1,5 +1,5 @@
 """The ioctl on the root directory by which `corral gfs scrub` reaches the process that serves a mount
-(docs/format/mounts.md)."""
+(docs/internals/format/mounts.md)."""
 
 import errno
 import fcntl

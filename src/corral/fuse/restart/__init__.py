@@ -1,1 +1,1 @@
-"""Keeps a FUSE connection usable across a restart or a failure of its process (docs/design/restart.md)."""
+"""Keeps a FUSE connection usable across a restart or a failure of its process (docs/internals/design/restart.md)."""

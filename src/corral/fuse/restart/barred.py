@@ -1,4 +1,4 @@
-"""Decides which requests fail after a failure of the mount (docs/design/restart.md).
+"""Decides which requests fail after a failure of the mount (docs/internals/design/restart.md).
 
 FUSE-15  After a failure, no request succeeds that uses a file that was open for writing or had a lock, or that comes
          from a process that had such a file, or from any of its descendants. The same holds for a process whose change

@@ -1,4 +1,4 @@
-"""The ledger: the facts about a connection that outlive the process that serves it (docs/format/restart.md).
+"""The ledger: the facts about a connection that outlive the process that serves it (docs/internals/format/restart.md).
 
 It is a file in memory, which that process shares with its guardian. Only one of them changes it at a time. A process
 can be killed between any two stores, so each row becomes valid with its last one.

@@ -1,4 +1,4 @@
-"""Records in the ledger what a crash of the mount would lose, and for whom (docs/design/restart.md).
+"""Records in the ledger what a crash of the mount would lose, and for whom (docs/internals/design/restart.md).
 
 An open file is its own stake, and the guardian finds its processes by itself. This module records the rest: which open
 files have a lock, which files have changes that are not durable, and which processes have made such changes.

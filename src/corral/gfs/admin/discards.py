@@ -1,4 +1,4 @@
-"""Discards free blocks on the device, so that a thin disk gets their space back (docs/design/gfs.md).
+"""Discards free blocks on the device, so that a thin disk gets their space back (docs/internals/design/gfs.md).
 
 `trim` visits the resource groups in a range of the device. With `VolumeOptions.discard`, one task also visits the
 groups in which this mount has freed blocks. Both work in steps: a step holds one group in SH for one request to the

@@ -1,5 +1,5 @@
-"""The part of a freeze that happens in each mount (docs/design/freeze.md). participant/filesystem/freezefollower.py
-calls it.
+"""The part of a freeze that happens in each mount (docs/internals/design/freeze.md).
+participant/filesystem/freezefollower.py calls it.
 
     drain   new changes wait and those under way end; the kernel writes back its changed pages
     settle  the last changes end; all mounts have drained before

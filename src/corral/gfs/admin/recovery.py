@@ -1,5 +1,5 @@
 """Recovery of journals: a node's own when it mounts, and the journals of failed nodes in a round
-(docs/design/recovery.md).
+(docs/internals/design/recovery.md).
 
 For each slot: hold the journal's glock in EX, scan the journal, replay it and write a clean header. A living owner
 holds that glock, so it is granted only when the owner is gone. After the gate has opened, this node adds the slot's

@@ -2,7 +2,7 @@
 
 A grant is made while the glock is held, and outlives that hold. Its map is the file's extent tree, of which it covers
 the extents that are in memory. It is withdrawn, and its transfers are drained, before anything happens that
-would make a transfer wrong (docs/design/direct.md).
+would make a transfer wrong (docs/internals/design/direct.md).
 
   GFS-38  No transfer of a grant is under way when a glock is lowered, or when a block of its file is freed or changed
           through the cache.

@@ -1,4 +1,4 @@
-"""Passes clean blocks on with a glock, so that its next holder does not read them (docs/design/gfs.md).
+"""Passes clean blocks on with a glock, so that its next holder does not read them (docs/internals/design/gfs.md).
 
 The dinode, or the header of a resource group, is the value block of the lock (values.py). Further blocks go as
 a *parcel* to the mounts that have asked for them, and count only together with the value that names the parcel. The

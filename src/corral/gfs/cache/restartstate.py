@@ -1,4 +1,4 @@
-"""The state that the process of a mount passes to its successor (docs/format/restart.md).
+"""The state that the process of a mount passes to its successor (docs/internals/format/restart.md).
 
 The two processes can be of different releases, so fields are only ever appended.
 """

@@ -1,4 +1,4 @@
-"""The value block of the glock of an inode or a resource group (docs/format/mounts.md).
+"""The value block of the glock of an inode or a resource group (docs/internals/format/mounts.md).
 
 The value is the dinode or the header of the group. A stamp takes the place of those fields of the block's header that
 follow from the name of the lock. The reader restores them, so the checksum also proves that the value is of this block.

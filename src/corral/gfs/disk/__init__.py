@@ -1,1 +1,1 @@
-"""The structures on the shared disk (docs/format/disk.md), and the device that a mount reads and writes."""
+"""The structures on the shared disk (docs/internals/format/disk.md), and the device that a mount reads and writes."""

@@ -1,4 +1,4 @@
-"""Directories: dirents in the dinode, or leaves behind a hash table (ExHash; docs/format/disk.md, section 5).
+"""Directories: dirents in the dinode, or leaves behind a hash table (ExHash; docs/internals/format/disk.md, section 5).
 
 `Directory` belongs to an inode, and finds, adds and removes names. Reading leaves awaits, but a change never does:
 `prepare` loads the table block and the leaves of a name, and `prepare_growth` what a new name needs besides. Then the

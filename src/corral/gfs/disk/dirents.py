@@ -1,4 +1,5 @@
-"""One area of dirents, in the payload of a directory's dinode or in a leaf (docs/format/disk.md, section 5)."""
+"""One area of dirents, in the payload of a directory's dinode or in a leaf (docs/internals/format/disk.md, section
+5)."""
 
 from struct import Struct
 from typing import Final, NamedTuple, final

@@ -1,4 +1,4 @@
-"""Changes the tree of a file's extents (docs/format/disk.md, section 4). extentmap.py loads and searches it.
+"""Changes the tree of a file's extents (docs/internals/format/disk.md, section 4). extentmap.py loads and searches it.
 
 Changes are plain functions, which need their range loaded. They journal the nodes that they change, and the caller
 journals the dinode, which contains the root.

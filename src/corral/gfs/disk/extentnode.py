@@ -1,4 +1,4 @@
-"""One node of an extent tree, in memory and in its block (docs/format/disk.md, section 4).
+"""One node of an extent tree, in memory and in its block (docs/internals/format/disk.md, section 4).
 
 The fields of its items lie in parallel arrays. So an extent needs 24 bytes of memory, a search is one call of bisect,
 and a leaf is copied from and to its block without an object for each extent.

@@ -1,4 +1,5 @@
-"""A family: the files that may share blocks, and the number of references to each such block (docs/design/clones.md).
+"""A family: the files that may share blocks, and the number of references to each such block
+(docs/internals/design/clones.md).
 
 Its counts lie in a tree that is built like the extents of a file. An item is a *run*: its first block on the device,
 the number of extents that have each of its blocks, and its length. Changes are plain functions, which need their range

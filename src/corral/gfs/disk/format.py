@@ -1,4 +1,5 @@
-"""Bytes on the shared disk: the constants and layouts of docs/format/disk.md (normative), and the seal on every block.
+"""Bytes on the shared disk: the constants and layouts of docs/internals/format/disk.md (normative), and the seal on
+every block.
 
 A `StructLayout` names the fields of one structure in order; a unit test compares each with its table in the document.
 Everything that is journaled starts with the 32-byte block header: magic, type, checksum, fsid, own address,

@@ -1,4 +1,4 @@
-"""The resource groups that grows have added (docs/format/disk.md, section 3).
+"""The resource groups that grows have added (docs/internals/format/disk.md, section 3).
 
 Their places follow from two numbers of the superblock: the size at mkfs, and the size now. So a grow changes no index
 and needs no free block, any number of grows takes no space, and one write of the superblock commits a grow.

@@ -1,4 +1,4 @@
-"""The owner record: which cluster, or which local mount, may write to the disk (docs/design/disk.md).
+"""The owner record: which cluster, or which local mount, may write to the disk (docs/internals/design/disk.md).
 
 The first mount that writes opens the record, and the last one closes it. Two clusters that begin at the same moment are
 separated by a second block, the candidate, without any assumption about time (Lamport's splitter): each writes its

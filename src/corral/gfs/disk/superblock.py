@@ -26,7 +26,8 @@ class MountRefused(Exception):
 
 
 class Superblock(msgspec.Struct, frozen=True):
-    """The facts that change only through space/superblocks.py while mounted (docs/format/disk.md, section 2)."""
+    """The facts that change only through space/superblocks.py while mounted (docs/internals/format/disk.md, section
+    2)."""
 
     version: int
     block_size: int

@@ -1,4 +1,4 @@
-"""The extended attributes of one inode: a row of names and values in a chain of blocks (docs/format/disk.md).
+"""The extended attributes of one inode: a row of names and values in a chain of blocks (docs/internals/format/disk.md).
 
 Three attributes count only while the dinode has their flag. So the kernel's frequent questions for them need no further
 block, and a write ends the capabilities of a file without a wait.

@@ -1,4 +1,5 @@
-"""The record locks of one file: in memory, and as the value block that nodes pass on (docs/format/disk.md, section 8).
+"""The record locks of one file: in memory, and as the value block that nodes pass on (docs/internals/format/disk.md,
+section 8).
 
 `recordlocks.py` decides when a table is read, changed and written.
 """

@@ -4,9 +4,9 @@ lock from the lock manager (`mirror.py`, `asking.py`). The rest of this text des
 
 It makes every change under the glock in EX. It stays on this node until another node requests it, so if only one node
 locks a file, that costs no message. Each node keeps its own locks in memory, and reads those of the other nodes from
-the value (docs/format/disk.md, section 8). A request that must wait checks the table again whenever another node may
-have changed it, that is, after the glock was given up. It does so under SH, so that nodes that wait for the same lock
-do not disturb each other.
+the value (docs/internals/format/disk.md, section 8). A request that must wait checks the table again whenever another
+node may have changed it, that is, after the glock was given up. It does so under SH, so that nodes that wait for the
+same lock do not disturb each other.
 
 A node changes only its own part of the table. It keeps the glock, at least in UN, while it has locks, and also after
 that, so that nodes that take turns on a file request the glock once in each turn. If the node that changed the table

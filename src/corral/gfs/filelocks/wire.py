@@ -1,5 +1,5 @@
-"""The messages between the mounts of one filesystem (docs/format/mounts.md). Tags are append-only, fields are only ever
-appended.
+"""The messages between the mounts of one filesystem (docs/internals/format/mounts.md). Tags are append-only, fields are
+only ever appended.
 
 Mounts of versions without these messages drop them, so a question to such a mount has no answer.
 """

@@ -3,8 +3,8 @@
 An operation changes metadata objects without awaiting in between, and adds them to the running transaction (`add`). A
 commit takes a snapshot of all of them at once, so that each operation is in one commit as a whole. A commit writes and
 flushes the file data, then writes header, descriptors, revokes and images in one write, and flushes again
-(docs/format/disk.md, section 7). If programs have only overwritten data, the commit contains nothing but new times of
-their files, so the second flush is enough.
+(docs/internals/format/disk.md, section 7). If programs have only overwritten data, the commit contains nothing but new
+times of their files, so the second flush is enough.
 
 One task serves all jobs (commits, checkpoints, hand-overs), one after the other, and callers with jobs of the same
 kind share one round. Because it is a task of its own, a cancelled fsync does not interrupt a commit.

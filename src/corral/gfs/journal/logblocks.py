@@ -1,4 +1,5 @@
-"""The blocks of one commit in a journal: header, descriptors, revokes, images (docs/format/disk.md, section 7)."""
+"""The blocks of one commit in a journal: header, descriptors, revokes, images (docs/internals/format/disk.md, section
+7)."""
 
 from typing import NamedTuple
 

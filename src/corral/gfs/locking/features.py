@@ -1,4 +1,4 @@
-"""Protocols between mounts that begin only when all mounts support them (docs/design/recovery.md).
+"""Protocols between mounts that begin only when all mounts support them (docs/internals/design/recovery.md).
 
 The mounts of a filesystem are the members of its lockspace. Each holds one lock for each feature that it supports.
 Mounts of earlier versions hold none, and cannot be refused with a true message. But they begin to work only when their

@@ -1,4 +1,4 @@
-"""Makes a file share the blocks of another one, for copy_file_range (docs/design/clones.md).
+"""Makes a file share the blocks of another one, for copy_file_range (docs/internals/design/clones.md).
 
 A clone only fills a hole of its target, or extends it. So it destroys nothing, and a crash leaves the start of it. Both
 files are held for the whole call, and the target gets the source's content of one moment.

@@ -1,4 +1,4 @@
-"""Reads and writes of files that were opened with O_DIRECT (docs/design/direct.md).
+"""Reads and writes of files that were opened with O_DIRECT (docs/internals/design/direct.md).
 
 A request holds the glock only to find its blocks and to make the file's grant. Its transfer then runs under that grant,
 beside any number of others. A server may use the grant for later requests without calling the filesystem.

@@ -1,4 +1,4 @@
-"""Attributes of a file that another node is writing, without a hand-over of its glock (docs/design/gfs.md).
+"""Attributes of a file that another node is writing, without a hand-over of its glock (docs/internals/design/gfs.md).
 
 A mount tells the others which files it has open for writing with O_DIRECT, and which are *busy*: programs have written
 them for some time, and have not stopped. For such a file, LOOKUP and GETATTR ask that mount, which answers only while

@@ -1,5 +1,5 @@
-"""A dump: the metadata blocks that a check reads, without any data, for a bug report (docs/format/undo.md). fsck reads
-a dump as it reads a device, and finds the same."""
+"""A dump: the metadata blocks that a check reads, without any data, for a bug report (docs/internals/format/undo.md).
+fsck reads a dump as it reads a device, and finds the same."""
 
 from array import array
 from bisect import bisect_left

@@ -1,4 +1,4 @@
-"""Follows waits over all nodes to their causes, for `corral explain` (docs/guide/explain.md).
+"""Follows waits over all nodes to their causes, for `corral explain` (docs/recover/explain.md).
 
     target.py      finds what the operator has named: a pid, a path, a lock or a node
     gathering.py   asks the nodes, round by round, for the facts that the chains still lack

@@ -1,4 +1,4 @@
-"""Prometheus metrics of one node and of its cluster (docs/guide/metrics.md).
+"""Prometheus metrics of one node and of its cluster (docs/reference/metrics.md).
 
 A process of its own serves them, not corrald: a scrape then costs corrald a few answers on its socket, and neither the
 library nor a slow reader can delay a heartbeat. It also still answers when corrald does not.

@@ -1,4 +1,4 @@
-"""Makes the metrics `corral_cluster_*`, which describe all nodes (docs/guide/metrics.md).
+"""Makes the metrics `corral_cluster_*`, which describe all nodes (docs/reference/metrics.md).
 
 Every node exports the same series, so they are kept apart from the families of one node, which may be summed. A fact
 that is not known has no series. Each node has a fixed number of series at most.

@@ -1,4 +1,5 @@
-"""Makes metrics from the verdict about the whole cluster (docs/guide/health.md). Every node exports the same ones."""
+"""Makes metrics from the verdict about the whole cluster (docs/reference/health.md). Every node exports the same
+ones."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping

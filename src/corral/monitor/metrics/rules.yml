@@ -1,4 +1,4 @@
-# Alert rules for corral. `corral metrics rules` prints them; docs/guide/metrics.md describes their use.
+# Alert rules for corral. `corral metrics rules` prints them; docs/reference/metrics.md describes their use.
 # `severity` is page for what needs a person now, and ticket for what can wait until the next working day.
 groups:
   - name: corral

@@ -1,4 +1,4 @@
-"""The command `corral top` shows the activity of the cluster in a terminal (docs/guide/monitoring.md).
+"""The command `corral top` shows the activity of the cluster in a terminal (docs/operate/monitoring.md).
 
 following.py    takes snapshots and samples, each at its own pace
 tables.py       the columns of each table, their order and filter

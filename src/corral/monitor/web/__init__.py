@@ -1,4 +1,4 @@
-"""A page about the whole cluster, for browsers (docs/guide/monitoring.md).
+"""A page about the whole cluster, for browsers (docs/operate/monitoring.md).
 
 A process of its own serves it, as for the metrics: a slow browser cannot delay a heartbeat, and the page still answers
 when corrald does not. The page shows a state that has *parts* (`cluster`, `lease`, `mounts`, `files`, `locks`,

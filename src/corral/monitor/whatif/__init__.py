@@ -1,1 +1,1 @@
-"""Predicts the effects of faults on a cluster, for `corral cman what-if` (docs/guide/votes.md)."""
+"""Predicts the effects of faults on a cluster, for `corral cman what-if` (docs/operate/votes.md)."""

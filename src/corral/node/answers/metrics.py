@@ -1,4 +1,4 @@
-"""Figures for `corral metrics` (docs/guide/metrics.md): those of this node's participants, which they make
+"""Figures for `corral metrics` (docs/reference/metrics.md): those of this node's participants, which they make
 themselves, and how long services were stopped for recoveries.
 
 A mount that hangs delays no scrape for longer than ANSWER_NS. Questions that come meanwhile share the same answers,

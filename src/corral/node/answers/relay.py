@@ -1,4 +1,4 @@
-"""Passes questions on to the corralds of other nodes, and answers theirs (docs/format/cluster.md, Questions).
+"""Passes questions on to the corralds of other nodes, and answers theirs (docs/internals/format/cluster.md, Questions).
 
 A question needs only a session, so it also works without a quorum. The node reaches itself in the same way. The asking
 corrald does not decode the answers; the tool checks them.

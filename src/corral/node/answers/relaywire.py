@@ -1,4 +1,4 @@
-"""The messages with which corralds pass questions on, over PORT_RELAY (docs/format/cluster.md, Questions)."""
+"""The messages with which corralds pass questions on, over PORT_RELAY (docs/internals/format/cluster.md, Questions)."""
 
 from typing import Annotated, Any, Final
 

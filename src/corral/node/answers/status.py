@@ -1,4 +1,5 @@
-"""Makes the answers of corrald to the questions of operators and programs (ipc/answers.py, docs/format/ipc.md)."""
+"""Makes the answers of corrald to the questions of operators and programs (ipc/answers.py,
+docs/internals/format/ipc.md)."""
 
 import asyncio
 import logging

@@ -1,1 +1,1 @@
-"""Runs fencing on a node. It begins with `service.py` (docs/design/fencing.md)."""
+"""Runs fencing on a node. It begins with `service.py` (docs/internals/design/fencing.md)."""

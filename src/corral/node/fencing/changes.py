@@ -1,5 +1,5 @@
 """Makes the fencing of this node follow the configuration: agents, keys, watchdog and the admission of writers
-(docs/design/fence-changes.md).
+(docs/internals/design/fence-changes.md).
 
 A node takes a new preparation up as soon as it is configured. It gives one up only in an active view, because then
 every member has the configuration without it on its disk (FENCE-25).

@@ -1,5 +1,5 @@
 """Runs the fence engine of this node: its driver, its agents, and this node's own access to guarded storage
-(docs/design/fencing.md)."""
+(docs/internals/design/fencing.md)."""
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping

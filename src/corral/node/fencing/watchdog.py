@@ -1,4 +1,5 @@
-"""Feeds the watchdog of this machine, so that the other nodes can fence this one by waiting (docs/design/watchdog.md).
+"""Feeds the watchdog of this machine, so that the other nodes can fence this one by waiting
+(docs/internals/design/watchdog.md).
 
 The device is armed while the node has *writers*: participants that were admitted to a filesystem and are not gone. It
 is fed only while the lease runs. If it is not fed for half of its timeout, the writers are killed. When they are gone,

@@ -1,4 +1,4 @@
-"""The configuration as the quorum record holds it (docs/format/cluster.md, Configuration)."""
+"""The configuration as the quorum record holds it (docs/internals/format/cluster.md, Configuration)."""
 
 import zlib
 from typing import Final

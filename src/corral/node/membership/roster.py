@@ -1,4 +1,4 @@
-"""The configuration in effect on this node, and the way to another one (docs/design/changes.md).
+"""The configuration in effect on this node, and the way to another one (docs/internals/design/changes.md).
 
 The quorum record holds the configuration from its first change on. Until then the file counts. So does a file that
 corrald has written for a later version than the record of this node has, because a new node and one that was away need

@@ -1,4 +1,4 @@
-"""The members of services on this node, and their part in the rounds of recovery (docs/design/ports.md).
+"""The members of services on this node, and their part in the rounds of recovery (docs/internals/design/ports.md).
 
 Such a member is no participant. corrald neither watches its event loop nor kills it, so its rounds wait without a
 limit, and `waits` reports the cause. All members share one line of the page, which has the lease of the node.

@@ -1,2 +1,2 @@
 """Supervises the participants and the mounts of a node. It begins with `supervisor.py`
-(docs/design/processes.md)."""
+(docs/internals/design/processes.md)."""

@@ -1,4 +1,4 @@
-"""Decides what the silence of a shared disk means for the mounts of this node (docs/design/disk-health.md).
+"""Decides what the silence of a shared disk means for the mounts of this node (docs/internals/design/disk-health.md).
 
 While a mount waits for its disk, this node asks all members how that disk answers their mounts. A mount that gets
 answers is a *witness*. Each node decides about its own mounts alone.

@@ -1,4 +1,5 @@
-"""Tests the ports of a participant and of a group's members before the participant joins (docs/design/recovery.md).
+"""Tests the ports of a participant and of a group's members before the participant joins
+(docs/internals/design/recovery.md).
 
 A round needs a session between all members, so a member behind a closed port would stop the group on every node. This
 corrald therefore connects to the port of each member, and asks the corrald of each member to connect to the port of the

@@ -1,5 +1,5 @@
 """Asks the other mounts of a filesystem what they see on their devices, for a grow, and answers their questions
-(docs/format/mounts.md)."""
+(docs/internals/format/mounts.md)."""
 
 from collections.abc import Callable
 from errno import EIO, ETIMEDOUT

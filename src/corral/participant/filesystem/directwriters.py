@@ -1,5 +1,5 @@
 """Tells the other mounts of a filesystem which files this one is writing, and carries the questions and answers of
-glimpses (gfs/ops/glimpses.py; the messages are in docs/format/mounts.md).
+glimpses (gfs/ops/glimpses.py; the messages are in docs/internals/format/mounts.md).
 
 An announcement is only a hint. If one is missing, the file is handed over. If one is outdated, a question is in vain.
 A new round drops the messages under way, so each round begins without announcements and questions.

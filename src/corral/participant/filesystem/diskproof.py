@@ -1,5 +1,5 @@
 """The admission of a mount to the group of its filesystem, and the proof that all its mounts see one disk
-(docs/design/disk.md).
+(docs/internals/design/disk.md).
 
 All of it uses locks alone, and the admission ends before the mount joins `gfs:NAME`. So a refused mount has never had a
 slot, has never counted as a survivor, and leaves nothing to recover. Mounts of earlier versions do not know these

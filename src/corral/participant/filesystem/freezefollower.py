@@ -1,4 +1,4 @@
-"""Freezes and thaws one mount when the locks of a freeze demand it (docs/design/freeze.md).
+"""Freezes and thaws one mount when the locks of a freeze demand it (docs/internals/design/freeze.md).
 
 Every mount holds both locks in PR while it works. The mount that freezes (freezer.py) requests them in EX, in turn:
 

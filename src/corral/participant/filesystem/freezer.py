@@ -1,4 +1,4 @@
-"""Freezes and thaws a filesystem on all its mounts, at the request of an operator (docs/design/freeze.md).
+"""Freezes and thaws a filesystem on all its mounts, at the request of an operator (docs/internals/design/freeze.md).
 
 The mount that was asked holds the freeze: NOTE in PW, and then the two locks of freezefollower.py in EX. Any mount
 thaws by requesting NOTE, and reads the result in the value with which it is granted. Like every grant, that needs the

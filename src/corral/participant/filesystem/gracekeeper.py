@@ -1,4 +1,4 @@
-"""Passes the graces of restarting mounts between all mounts of a filesystem (docs/design/restart.md).
+"""Passes the graces of restarting mounts between all mounts of a filesystem (docs/internals/design/restart.md).
 
 A mount asks all others to keep its locks and files, and waits for their answers. A mount that joins gets the graces
 from the others before its first round finishes. So a grace holds on every mount for as long as any mount has it.

@@ -1,4 +1,4 @@
-"""Mounts without a cluster (docs/guide/copies.md). They need no lock manager.
+"""Mounts without a cluster (docs/storage/backup.md). They need no lock manager.
 
     LocalMount      `lockproto=lock_nolock`. It owns the disk as a cluster does, and is refused where a cluster is
     ReadingMount    `norecovery`, and `ro` on a device that cannot be written. It replays the journals in memory

@@ -1,4 +1,4 @@
-"""The lock manager that a mount has chosen for the locks of its files (docs/guide/lock-managers.md).
+"""The lock manager that a mount has chosen for the locks of its files (docs/python/lock-managers.md).
 
 A provider with a lockspace of its own is the service group `lm:NAME`, beside `dlm:NAME` and below `gfs:NAME`.
 

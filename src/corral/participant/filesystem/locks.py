@@ -1,4 +1,5 @@
-"""The locks by which mounts agree outside their glocks (docs/format/mounts.md), as calls that wait for the answer."""
+"""The locks by which mounts agree outside their glocks (docs/internals/format/mounts.md), as calls that wait for the
+answer."""
 
 import asyncio
 from errno import EAGAIN, ENOENT

@@ -1,4 +1,4 @@
-"""A mount as a participant: the filesystem over a lockspace engine in this process (docs/design/recovery.md).
+"""A mount as a participant: the filesystem over a lockspace engine in this process (docs/internals/design/recovery.md).
 
 Two service groups are named after the filesystem: `dlm:NAME` for its locks, and `gfs:NAME` for its recovery. The
 member's slot in the second group is the number of its journal. When a round starts, the journals of failed slots are

@@ -1,5 +1,5 @@
 """Carries the clean blocks that go with a hand-over, and switches values on for a round whose mounts all support them
-(gfs/cache/handovers.py; the messages are in docs/format/mounts.md).
+(gfs/cache/handovers.py; the messages are in docs/internals/format/mounts.md).
 
 The lock manager does not tell a holder which mount waits. So a mount that had to read a block asks the glock's last
 holder for parcels. A lost or dropped message costs a read of the device.

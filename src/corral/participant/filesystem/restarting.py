@@ -1,4 +1,5 @@
-"""The steps by which one process of a mount hands over to the next, as the cluster sees them (docs/design/restart.md).
+"""The steps by which one process of a mount hands over to the next, as the cluster sees them
+(docs/internals/design/restart.md).
 
     old process   has the others keep its files, gives up its idle locks, pauses, has them keep its locks, leaves
     new process   joins, takes the locks again, serves, shows the files in use, ends the grace

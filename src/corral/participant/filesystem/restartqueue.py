@@ -1,4 +1,4 @@
-"""Decides when a mount may begin its hand-over (docs/design/restart.md).
+"""Decides when a mount may begin its hand-over (docs/internals/design/restart.md).
 
 The mounts of a filesystem queue for one lock, which the lock manager grants in the order of the requests. A mount has
 its turn when it holds that lock and the restart before it is over.

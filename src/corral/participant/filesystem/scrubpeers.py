@@ -1,5 +1,5 @@
 """Asks the other mounts of a filesystem to check the parts whose glocks they have, for a scrub, and answers their
-questions (docs/format/mounts.md)."""
+questions (docs/internals/format/mounts.md)."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -1,8 +1,8 @@
 """Copies of the writes that a device with a volatile cache has acknowledged and not yet flushed.
 
 A transport error may mean that the device has restarted and lost its cache. A later flush would then succeed without
-these writes. So they are read back before the mount goes on (docs/design/disk-health.md). They are never written again,
-because the lock of a block may have passed to another node.
+these writes. So they are read back before the mount goes on (docs/internals/design/disk-health.md). They are never
+written again, because the lock of a block may have passed to another node.
 """
 
 from typing import Final, final

@@ -1,5 +1,5 @@
 """The shared disk as a mount of a cluster uses it. Every request of the mount passes here, or is reported here
-by the direct loop (docs/design/disk-health.md).
+by the direct loop (docs/internals/design/disk-health.md).
 
 It knows the age of each request, keeps one small read going while the mount is idle, lets writes wait while corrald
 holds them, and repeats the requests that have failed:

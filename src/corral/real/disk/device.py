@@ -1,4 +1,4 @@
-"""A shared block device or image, read and written past the page cache (World.disk; docs/design/engines.md).
+"""A shared block device or image, read and written past the page cache (World.disk; docs/internals/design/engines.md).
 
 A write is a synchronous `pwritev` in a thread, except in the direct loop of a mount, which borrows the descriptor.
 When this process is *gone*, none of its writes is under way (marks.py). An image on NFS is the exception: the server

@@ -1,4 +1,5 @@
-"""The mark that shows whether a write of an ended process may still be under way (docs/design/processes.md, WORLD-11).
+"""The mark that shows whether a write of an ended process may still be under way (docs/internals/design/processes.md,
+WORLD-11).
 
 The open file of a disk has a record lock on a byte that encodes the pid and the start time of its process (claim.py).
 An asynchronous request holds that open file until it has completed, and the kernel releases the lock only with the last

@@ -1,4 +1,5 @@
-"""The files of a node's certificate, and the trust of the cluster as a node keeps it (docs/format/certificates.md).
+"""The files of a node's certificate, and the trust of the cluster as a node keeps it
+(docs/internals/format/certificates.md).
 
 corrald copies the table `[certificates]` of the configuration into `node-N.trust`. So every process of the node can
 check its peers, also before it has reached corrald or the cluster.

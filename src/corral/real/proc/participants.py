@@ -1,4 +1,4 @@
-"""The list of participants: processes that may have outlived an earlier corrald (docs/design/processes.md).
+"""The list of participants: processes that may have outlived an earlier corrald (docs/internals/design/processes.md).
 
 The list is a text file. Each participant holds a shared flock on it, through its own open file description, from before
 its line is written until its process ends. A line is `pid start boot_id`, preceded by a space, or by `-` after an

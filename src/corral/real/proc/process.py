@@ -1,4 +1,4 @@
-"""Identifies, watches and kills processes (World.process; docs/design/processes.md).
+"""Identifies, watches and kills processes (World.process; docs/internals/design/processes.md).
 
 A process is identified by pid, start time and boot id. Every decision is made while a pidfd is open, because an open
 pidfd never refers to another process. A process has *ended* when its pidfd polls readable, which happens when every

@@ -1,4 +1,4 @@
-"""docs/format/disk.md and corral.gfs.disk.format agree, and damaged blocks are detected."""
+"""docs/internals/format/disk.md and corral.gfs.disk.format agree, and damaged blocks are detected."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 from corral.gfs.disk import format as fmt
 
-DOCUMENT = Path(__file__).parents[4] / "docs" / "format" / "disk.md"
+DOCUMENT = Path(__file__).parents[4] / "docs/internals/format/disk.md"
 ROW = re.compile(r"^\| (\d+) \| (\d+) \| (\w+) \|")
 
 

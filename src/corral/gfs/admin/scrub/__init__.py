@@ -1,1 +1,1 @@
-"""The check of all metadata while the filesystem is in use (docs/design/scrub.md)."""
+"""The check of all metadata while the filesystem is in use (docs/internals/design/scrub.md)."""

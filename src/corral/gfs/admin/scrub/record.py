@@ -1,4 +1,4 @@
-"""The record of scrubs: the last result, and the position of an interrupted scrub (docs/format/disk.md).
+"""The record of scrubs: the last result, and the position of an interrupted scrub (docs/internals/format/disk.md).
 
 It lies in the system file `statfs`, behind the totals. Earlier versions keep those bytes as they are.
 """

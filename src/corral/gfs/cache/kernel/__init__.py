@@ -1,1 +1,2 @@
-"""Keeps the kernel's caches of names, attributes and pages coherent with the other nodes (docs/design/fuse.md)."""
+"""Keeps the kernel's caches of names, attributes and pages coherent with the other nodes
+(docs/internals/design/fuse.md)."""

@@ -14,7 +14,7 @@ and it unmounts what is mounted below the name.
 
 Invariant:
   GFS-20  The kernel uses no kept name in a system call that begins after another node has changed this name. The limits
-          are in docs/design/fuse.md: above all, a thread that has its reply must get a processor within LATE.
+          are in docs/internals/design/fuse.md: above all, a thread that has its reply must get a processor within LATE.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,4 +1,5 @@
-"""The kernel's view of one file, as far as the mount can know it (pure; the rules are in docs/design/fuse.md).
+"""The kernel's view of one file, as far as the mount can know it (pure; the rules are in
+docs/internals/design/fuse.md).
 
 Only the events of `KernelView` change this state. They decide, and caches.py sends the notifications.
 tests/unit/gfs/explorer.py runs them against a model of the kernel, in every order.
@@ -24,7 +25,7 @@ not see that moment. So a reply only widens the range in which the kernel's size
 
 Invariants:
   GFS-25  The kernel's size of a file lies between `size_min` and `size_max`, however late it applies a reply.
-  GFS-26  A read returns what the file contained at some moment of the call, within the limits in docs/design/fuse.md.
+  GFS-26  A read returns what the file contained at some moment of the call, within the limits in design/fuse.md.
   GFS-96  A pwritev2 with RWF_APPEND writes at the end of the file, also if the kernel knows another size.
 """
 

@@ -1,1 +1,1 @@
-"""Quotas for users, groups and directories (docs/design/quotas.md)."""
+"""Quotas for users, groups and directories (docs/internals/design/quotas.md)."""

@@ -1,4 +1,4 @@
-"""fsck: checks a filesystem that no node has mounted, and repairs it (docs/design/repair.md).
+"""fsck: checks a filesystem that no node has mounted, and repairs it (docs/internals/design/repair.md).
 
 check.py runs the stages. Each has a file of its name:
 

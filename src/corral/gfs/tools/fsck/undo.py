@@ -1,4 +1,4 @@
-"""The undo file of a repair: the old content of every block that it changes (docs/format/undo.md).
+"""The undo file of a repair: the old content of every block that it changes (docs/internals/format/undo.md).
 
 The mark "under repair" in the superblock has a random *ticket* as its generation, and the undo file has the same one.
 So a file belongs to an interrupted repair or undo exactly if the tickets agree.

@@ -1,1 +1,2 @@
-"""Fencing by reservations, built in: the keys of this node on the shared disks (docs/design/reservations.md)."""
+"""Fencing by reservations, built in: the keys of this node on the shared disks
+(docs/internals/design/reservations.md)."""

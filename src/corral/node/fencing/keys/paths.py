@@ -22,7 +22,7 @@ T = TypeVar("T")
 @final
 class PathCommands:
     """Implements `fence.keeper.KeyedDisk`. The time limit of a command is `detect`. One that has failed in
-    transport does not land later than `recover` after that, as with writes (docs/design/disk-health.md)."""
+    transport does not land later than `recover` after that, as with writes (docs/internals/design/disk-health.md)."""
 
     def __init__(self, world: World, unit: Unit, timing: Timing, record: AbortRecord) -> None:
         self._world = world

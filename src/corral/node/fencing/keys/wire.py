@@ -1,4 +1,4 @@
-"""The messages about keys that corralds exchange over PORT_KEYS (docs/format/cluster.md, Keys)."""
+"""The messages about keys that corralds exchange over PORT_KEYS (docs/internals/format/cluster.md, Keys)."""
 
 from typing import Annotated, Final
 

@@ -1,4 +1,4 @@
-"""The transport `tipc`: sockets of Linux's Transparent Inter-Process Communication (docs/guide/transports.md).
+"""The transport `tipc`: sockets of Linux's Transparent Inter-Process Communication (docs/python/transports.md).
 
 `host:port` is a service address: the type is a hash of the host, and the instance is the port. So a host is only a
 name, which is never looked up. A loopback host is published on this machine only, and any other in the TIPC cluster.
