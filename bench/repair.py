@@ -2,8 +2,8 @@
 
     damage   400 files in 20 directories on 8 GiB. The same damage is done to corral, ext4 and XFS. A row counts the
              files whose content is right after one repair, under any name.
-    check    CPU time and peak memory of a check of empty files, 100 in each directory. For corral also with all these
-             directories destroyed, so that every file is an orphan.
+    check    CPU time and peak memory of a check of empty files, 100 in each directory; medians of three. For corral
+             also with all these directories destroyed, so that every file is an orphan.
     scan     A search of 4 GiB of data for lost inodes, as a part of the rate of dd with O_DIRECT. Medians of three.
 
     python -m bench.repair [--only NAME]... [--files 200000 2000000]
@@ -49,6 +49,11 @@ def run(*argv: object) -> Cost:
     process = subprocess.Popen([str(word) for word in argv], stdin=quiet, stdout=quiet, stderr=quiet)
     _, process.returncode, usage = os.wait4(process.pid, 0)
     return Cost(time.monotonic() - began, usage.ru_utime + usage.ru_stime, usage.ru_maxrss << 10)
+
+
+def usual(*argv: object) -> Cost:
+    """Returns the run with the median CPU time of three."""
+    return sorted((run(*argv) for _ in range(3)), key=lambda cost: cost.cpu)[1]
 
 
 def make(kind: str, image: Path, size: int, *options: object) -> None:
@@ -203,7 +208,7 @@ def e2fsck(directory: Path, files: int) -> Cost:
             )
             for index in range(WIDTH):
                 os.mknod(f"{above}/f{index}")
-    return run("e2fsck", "-f", "-n", image)
+    return usual("e2fsck", "-f", "-n", image)
 
 
 def check(directory: Path, sizes: list[int]) -> None:
@@ -212,7 +217,7 @@ def check(directory: Path, sizes: list[int]) -> None:
         other, image = e2fsck(directory, files), directory / "image"
         make("corral", image, (1 << 30) + files * BLOCK * 11 // 10)
         directories = populate(image, files)
-        sound = run(*CORRAL, "fsck", image)
+        sound = usual(*CORRAL, "fsck", image)
         for number in directories:
             overwrite(image, number * BLOCK, fmt.ZERO_BLOCK)
         cells = [f"{cost.cpu:.1f} s, {cost.peak >> 20} MiB" for cost in (sound, run(*CORRAL, "fsck", image))]

@@ -9,7 +9,7 @@ from corral.gfs.disk.directory import TableBlock
 from corral.gfs.disk.extentnode import Extent, ExtentNode
 from corral.gfs.disk.format import BLOCK, DEPTH_MAX, INLINE_DEPTH, LEAF_SIZE, TABLE_POINTERS
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.names import DIRECTORY, halves, offsets
+from corral.gfs.tools.fsck.names import DIRECTORY, offsets, split_off
 from corral.gfs.tools.fsck.parts import Parts
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
@@ -89,13 +89,11 @@ class Builder:
 
     async def _leaves(self, directory: int, row: bytearray, depth: int, heads: list[tuple[int, int]]) -> int:
         """Writes the leaves for names whose hashes have the same first `depth` bits, and returns their number. `heads`
-        gets the depth and the block of each that the table names. The row is emptied, to save memory."""
+        gets the depth and the block of each that the table names. The row is changed, to save memory."""
         if len(row) > LEAF_SIZE and depth < DEPTH_MAX:
-            low, high = halves(row, 31 - depth)
-            row.clear()
-            return await self._leaves(directory, low, depth + 1, heads) + await self._leaves(
-                directory, high, depth + 1, heads
-            )
+            high = split_off(row, 31 - depth)
+            leaves = await self._leaves(directory, row, depth + 1, heads)
+            return leaves + await self._leaves(directory, high, depth + 1, heads)
         borders, counts = [0], [0]
         starts = offsets(row)
         for at, end in zip(starts, [*starts[1:], len(row)], strict=False):

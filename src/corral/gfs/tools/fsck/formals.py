@@ -1,6 +1,7 @@
 """Makes sure that no formal number is in use twice, and that none in use is given out again (GFS-90)."""
 
-from itertools import pairwise
+from array import array
+from collections import Counter
 from typing import Final
 
 from corral.gfs.disk import format as fmt
@@ -9,6 +10,7 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System
 
 UNKNOWN: Final = 1 << 32  # If the record of the numbers is lost, so many may have been given to files that are gone.
+PARTS: Final = 61
 LIMIT: Final = 1 << 60  # No filesystem gives out so many, so a higher number is damage.
 
 
@@ -21,17 +23,19 @@ def first_unused(survey: Survey, system: System) -> int:
     return int(max(highest + 1, *(end for end in ends if end < LIMIT), 0) + margin)
 
 
+def _repeated(formals: "array[int]") -> dict[int, int]:
+    """Returns how often each number occurs that is not unique. It counts in parts, which needs little memory."""
+    parts = [array("Q") for _ in range(PARTS)]
+    for formal in formals:
+        parts[formal % PARTS].append(formal)
+    return {formal: uses for part in parts for formal, uses in Counter(part).items() if uses > 1}
+
+
 async def renumber(survey: Survey, orphans: bytearray) -> None:
     """Gives a new number to each inode that has the one of an earlier inode, or of a system file or a family."""
-    ordered = sorted(survey.formals)
-    doubled = {formal for formal, following in pairwise(ordered) if formal == following}
-    if not doubled and (not ordered or ordered[-1] < LIMIT):
+    uses = _repeated(survey.formals)
+    if not uses and max(survey.formals, default=0) < LIMIT:
         return
-    uses = dict.fromkeys(doubled, 0)
-    for formal in ordered:
-        if formal in uses:
-            uses[formal] += 1
-    del ordered
     new: dict[int, int] = {}
     directories: list[int] = []
     for index in range(len(survey.claims.groups)):

@@ -1,5 +1,6 @@
 """The entries of a directory as a row of dirents, which needs a fifth of the memory of as many objects."""
 
+from array import array
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -11,7 +12,7 @@ from corral.gfs.disk.format import DIRENT
 DIRECTORY: Final = S_IFDIR >> 12
 REGULAR: Final = S_IFREG >> 12
 
-_unpack_number: Final = Struct("<8xQ").unpack_from
+_number_and_length: Final = Struct("<8xQ4xH").unpack_from
 
 
 def directory_fields(formal: int, mode: int, parent: int, parent_formal: int) -> dict[str, int]:
@@ -39,9 +40,8 @@ def name_at(row: bytearray, at: int) -> Name:
     return Name(bytes(row[at + DIRENT.size : at + DIRENT.size + values[4]]), values[0], values[1], values[5])
 
 
-def offsets(row: bytearray) -> list[int]:
-    found: list[int] = []
-    at = 0
+def offsets(row: bytearray) -> "array[int]":
+    found, at = array("Q"), 0
     while at < len(row):
         found.append(at)
         at += row[at + 20] | row[at + 21] << 8
@@ -50,24 +50,30 @@ def offsets(row: bytearray) -> list[int]:
 
 def by_block(row: bytearray) -> list[int]:
     """Returns the offsets in the order of the blocks that the entries name, in which they are read fastest."""
-    keys = offsets(row)
-    size = len(row) + 1
-    for index in range(len(keys)):
-        number: int = _unpack_number(row, keys[index])[0]
-        keys[index] += number * size
+    keys: list[int] = []
+    at, size = 0, len(row)
+    while at < size:
+        fields: tuple[int, int] = _number_and_length(row, at)
+        keys.append(fields[0] * size + at)
+        at += fields[1]
     keys.sort()
     for index in range(len(keys)):
         keys[index] %= size
     return keys
 
 
-def halves(row: bytearray, bit: int) -> tuple[bytearray, bytearray]:
-    """Divides a row by one bit of the hashes."""
-    low, high = bytearray(), bytearray()
-    at = 0
+def split_off(row: bytearray, bit: int) -> bytearray:
+    """Removes the entries whose hashes have this bit from a row, and returns them."""
+    high = bytearray()
+    at = kept = 0
     while at < len(row):
         values = DIRENT.unpack_from(row, at)
-        end: int = at + values[3]
-        (high if values[2] >> bit & 1 else low).extend(row[at:end])
-        at = end
-    return low, high
+        length: int = values[3]
+        if values[2] >> bit & 1:
+            high.extend(row[at : at + length])
+        else:
+            row[kept : kept + length] = row[at : at + length]
+            kept += length
+        at += length
+    del row[kept:]
+    return high
