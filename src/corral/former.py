@@ -27,6 +27,7 @@ MOVED: Final = (
     ("fuse", "fuse.direct", "pump transfers"),
     ("fuse", "fuse.ioctl", "cloning fileflags freezing growing journals quotas trimming"),
     ("fuse", "fuse.restart", "backlog barred ledger standin victims waiting"),
+    ("gfs", "gfs", "restart=admin"),
     ("gfs", "gfs.admin", "discards freezing recovery"),
     ("gfs", "gfs.cache", "data grants groups handovers inodetable kernel room=dirtylimit"),
     ("gfs", "gfs.locking", "changes pace=yielding turns=ioqueue"),
@@ -44,6 +45,7 @@ MOVED: Final = (
     ("gfs.restart", "gfs.admin", "pausing resuming"),
     ("gfs.restart", "gfs.cache", "graces state=restartstate"),
     ("mount", "mount", "again=autoremount"),
+    ("node", "", "revisions=config"),
     ("node", "config", "configtext=text names providertables"),
     ("node", "node.answers", "causes condition measuring=metrics relay relaywire report status votes waitanswers"),
     ("node", "node.answers", "waits"),
@@ -66,7 +68,9 @@ MOVED: Final = (
     ("real", "real.proc", "participants process procstat procstates program resident"),
 )
 _PRESENT: Final = {
-    f"corral.{former}.{module.partition('=')[0]}": f"corral.{present}.{module.rpartition('=')[2]}"
+    f"corral.{former}.{module.partition('=')[0]}": ".".join(
+        filter(None, ("corral", present, module.rpartition("=")[2]))
+    )
     for former, present, modules in MOVED
     for module in modules.split()
 }

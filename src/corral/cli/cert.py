@@ -1,40 +1,41 @@
 """The command `corral cert` shows, renews, revokes and replaces certificates. `corral renew` is the released name of
 `corral cert renew --keep-keys`."""
 
+import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, final
 
 import click
-from click.core import ParameterSource
 
-from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.cli.commands import Commands
-from corral.cli.options import DIRECTORY
+from corral.cli.completion import complete_node
+from corral.cli.lists import ask_with_membership
+from corral.cli.options import Command, ssh_config_option, via_option, with_options
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
-from corral.cli.target import cluster_socket, init_directory_here
+from corral.cli.target import (
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.config.names import find
 from corral.config.schema import ClusterConfig, load
 from corral.config.text import dumps
 from corral.deploy.directory import InitDirectory
-from corral.ipc.answers import MEMBERSHIP
-from corral.ipc.certificates import CertificateState
+from corral.ipc.certificates import CERTIFICATE, CertificateState
 from corral.monitor.snapshot import NotKnown, names_in
 from corral.real.atomic import write_file
 from corral.real.clock import timestamp
-from corral.real.installation import local_node_of
 from corral.real.pki.trust import CertificateFiles
 
 if TYPE_CHECKING:
     from corral.deploy.certificates import Certificates
-
-Command = Callable[..., None]
 
 
 @click.group(cls=Commands)
@@ -50,19 +51,14 @@ def _is_local(directory: Path) -> bool:
 class Place:
     """The directory of a command, and the way to its cluster."""
 
-    def __init__(self, directory: Path, via: str, ssh_config: Path | None) -> None:
-        context = click.get_current_context()
-        self.directory = directory
-        self.is_named: Final = context.get_parameter_source("directory") is not ParameterSource.DEFAULT
-        self._named_socket = context.find_root().get_parameter_source("socket") is ParameterSource.COMMANDLINE
-        self._socket: str = context.obj
+    def __init__(self, target: Target, via: str, ssh_config: Path | None) -> None:
+        self._target: Final = target
         self._via = via
         self._ssh_config = ssh_config
-        if not self.is_named and not via and (self._named_socket or not _is_local(directory)):
-            own = local_node_of(self._socket)
-            self.directory = Path() if own is None else own.cluster
+        self.is_named: Final = target.is_named
+        self.directory = target.directory or target.of_socket() or Path()
         if not self.is_named and (via or not _is_local(self.directory)):
-            found = None if self._named_socket else init_directory_here(self._socket)
+            found = None if target.named_socket else target.init_here()
             self.directory = self.directory if found is None else found.root
         self.is_local: Final = not via and _is_local(self.directory)
         self.pki: Final = self.directory.absolute() / "pki"
@@ -71,16 +67,16 @@ class Place:
     def socket(self) -> Iterator[str]:
         """Gives the socket of a member. With the directory of `corral init`, that may be reached by ssh."""
         init = InitDirectory(self.directory.absolute())
-        if self._named_socket or (self.is_local and not self.is_named and self.directory != DIRECTORY):
-            yield self._socket
+        if self._target.named_socket:
+            yield self._target.socket
         elif self.is_local:
-            yield cluster_socket(self.directory)
+            yield self._target.member()
         else:
             from corral.cli.setup.init import destination_of  # Only this way needs their large libraries.
             from corral.deploy.ssh.site import InstalledSite, Ways
 
             via = self._via and destination_of(0, self._via)[1]
-            ways = Ways(self._socket, init if init.exists else None, self._ssh_config, via)
+            ways = Ways(self._target.socket, init if init.exists else None, self._ssh_config, via)
             with closing(InstalledSite(ways, ask_secret)) as site:
                 yield site.socket()
 
@@ -113,25 +109,11 @@ class Place:
 def place_options(command: Command) -> Command:
     """Adds the options that find the cluster, which the command gets as `place`."""
 
-    @click.option(
-        "--dir",
-        "directory",
-        type=click.Path(file_okay=False, path_type=Path),
-        default=DIRECTORY,
-        help=f"The directory of `corral init` or `corral up`. Default: ./{DIRECTORY}, or the only directory of "
-        "`corral init` here.",
-    )
-    @click.option("--via", default="", metavar="[USER@]HOST", help="Reach the cluster by ssh to this member.")
-    @click.option(
-        "--ssh-config",
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
-        help="The configuration of ssh, if it is not that of `corral init`.",
-    )
     @wraps(command)
-    def call(*, directory: Path, via: str, ssh_config: Path | None, **rest: Any) -> None:
-        command(place=Place(directory, via, ssh_config), **rest)
+    def call(*, target: Target, via: str, ssh_config: Path | None, **rest: Any) -> None:
+        command(place=Place(target, via, ssh_config), **rest)
 
-    return call
+    return with_options(call, pass_target(Prefers.DIRECTORY), via_option, ssh_config_option)
 
 
 def _nodes(config: ClusterConfig, words: Sequence[str]) -> list[NodeId]:
@@ -143,14 +125,14 @@ def _day(seconds: int) -> str:
 
 
 @cert.command()
-@place_options
+@via_option
+@ssh_config_option
 @json_option
-def show(place: Place, as_json: bool) -> None:
+@pass_target()
+def show(target: Target, via: str, ssh_config: Path | None, as_json: bool) -> None:
     """Show the certificate that each node uses, the trusted authorities, and the revocations."""
-    from corral.deploy.certificates import states_at
-
-    with place.socket() as socket:
-        membership, states = answer_to(MEMBERSHIP, socket), states_at(socket)
+    with Place(target, via, ssh_config).socket() as socket:
+        membership, states = asyncio.run(ask_with_membership(socket, CERTIFICATE))
     label = names_in(membership).label
     known = {node: state for node, state in states.items() if isinstance(state, CertificateState)}
     trusted: dict[tuple[str, int], list[NodeId]] = {}
@@ -189,7 +171,7 @@ def _document(node: NodeId, state: CertificateState | NotKnown) -> dict[str, Any
 
 
 @cert.command("renew")
-@click.argument("nodes", nargs=-1, metavar="[NODE]...")
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=complete_node)
 @place_options
 @click.option("--keep-keys", is_flag=True, help="Only extend the files in the directory; the cluster need not run.")
 def renew_nodes(nodes: tuple[str, ...], place: Place, keep_keys: bool) -> None:
@@ -203,7 +185,7 @@ def renew_nodes(nodes: tuple[str, ...], place: Place, keep_keys: bool) -> None:
         certificates.renew(_nodes(certificates.config, nodes))
 
 
-@click.command()
+@click.command(hidden=True)
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 def renew(directory: Path) -> None:
     """Extend the certificate files in DIRECTORY, which is that of `corral init` or `corral up`.
@@ -222,7 +204,7 @@ def _extend_files(directory: Path, nodes: Sequence[str]) -> None:
 
 
 @cert.command()
-@click.argument("node")
+@click.argument("node", shell_complete=complete_node)
 @place_options
 def revoke(node: str, place: Place) -> None:
     """Revoke every certificate that NODE has had, and end the connections that use one.
@@ -243,7 +225,13 @@ def _needs(node: NodeId, directory: Path) -> str:
 
 @cert.command()
 @place_options
-@click.option("--without", multiple=True, metavar="NODE", help="Go on although this node is away, and lock it out.")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NODE",
+    shell_complete=complete_node,
+    help="Go on although this node is away, and lock it out.",
+)
 def rotate(place: Place, without: tuple[str, ...]) -> None:
     """Replace the authority, and with it all keys and certificates. The same command continues after an interruption.
 
@@ -260,7 +248,7 @@ def rotate(place: Place, without: tuple[str, ...]) -> None:
 
 
 @cert.command()
-@click.argument("node")
+@click.argument("node", shell_complete=complete_node)
 @place_options
 def issue(node: str, place: Place) -> None:
     """Make new files for NODE, which is stopped or locked out.

@@ -1,5 +1,6 @@
 """A group of commands that suggests the nearest name for a misspelt command, with every version of click."""
 
+from copy import copy
 from difflib import get_close_matches
 
 import click
@@ -14,3 +15,9 @@ class Commands(click.Group):
         if name not in known and not name.startswith("-") and close and not ctx.resilient_parsing:
             ctx.fail(f"No such command {name!r}. Did you mean {close[0]!r}?")
         return super().resolve_command(ctx, args)
+
+    def add_hidden_alias(self, name: str, command: click.Command) -> None:
+        """Keeps the released name of a command that has a better one now."""
+        alias = copy(command)
+        alias.name, alias.hidden = name, True
+        self.add_command(alias)

@@ -12,17 +12,22 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_TEXT_MAX
-from corral.base.text import quoted, shell_word
+from corral.base.text import quoted, shell_word, shell_words
 from corral.base.troubles import Troubles, lines_of
 from corral.base.world import World
 from corral.cli.commands import Commands
-from corral.cli.options import dir_option
-from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_table, tell
-from corral.cli.target import cluster_socket, init_directory_at
+from corral.cli.completion import complete_key
+from corral.cli.options import dry_run_option
+from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_result, print_table, tell
+from corral.cli.target import (
+    Prefers,
+    Target,
+    acts_on_own_node,
+    pass_target,
+)
 from corral.config import edits
 from corral.config.providers import LOCK_MANAGERS
 from corral.config.redaction import HIDDEN
@@ -35,34 +40,31 @@ from corral.config.versions import PastVersion
 from corral.deploy import changing
 from corral.ipc.changes import RESET
 from corral.real.clock import timestamp
+from corral.real.installation import CONFIGURATION
 from corral.real.proc.users import user_name
 
 HELP: Final = """\
 # Save this file and leave the editor to change the cluster. *** stands for a secret, which stays unless you replace it.
 """
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Have every member check the change, and do not make it.")
 VERSION: Final = click.IntRange(0)
 
 
 @click.group(cls=Commands)
 def config() -> None:
-    """The configuration: show it, and change it while the cluster runs.
-
-    The commands ask a cluster of `corral up` (--dir, or ./corral-local), and otherwise the node on this machine.
-    With the directory of `corral init` as --dir, they reach a member by ssh."""
+    """The configuration: show it, and change it while the cluster runs."""
 
 
 class _Cluster:
     """The cluster of a command, and its configuration when the command began."""
 
-    def __init__(self, directory: Path) -> None:
-        self.socket: Final = cluster_socket(directory)
+    def __init__(self, target: Target, as_json: bool) -> None:
+        self.socket: Final = target.member()
+        self._as_json: Final = as_json
         found = changing.configuration(self.socket)
         self.config: Final = changing.config_in(found)
         self.history: Final = found.history
-        named = click.get_current_context().get_parameter_source("directory") is not ParameterSource.DEFAULT
-        self.init: Final = init_directory_at(directory) if named else None  # The node is then another machine.
+        self.init: Final = target.init  # The node is then another machine.
         self._file: Final = found.file if self.init is None else str(self.init.root / "cluster.toml")
 
     def table(self, version: int | None) -> Table:
@@ -108,16 +110,17 @@ class _Cluster:
                 world, self.socket, checked, summary, author=user_name(), dry_run=dry_run, always=always
             )
         )
-        print_lines(*_lines(_changes(table_of(bases[-1]), table_of(new))))
         for name, settings in new.lockproto.items():
             if settings != bases[-1].lockproto.get(name) and not LOCK_MANAGERS.is_installed(name):
                 tell(f"this machine has no lock manager {quoted(name)}; compare the name with `corral providers`")
+        outcome = f"version {new.version} is in effect"
         if new.version == bases[-1].version:
-            print_lines(f"nothing differs; version {new.version} stays in effect")
+            outcome = f"nothing differs; version {new.version} stays in effect"
         elif dry_run:
-            print_lines("every member accepts this change; nothing was changed")
-        else:
-            print_lines(f"version {new.version} is in effect")
+            outcome = "every member accepts this change; nothing was changed"
+        changes = _changes(table_of(bases[-1]), table_of(new))
+        document = {"version": (bases[-1] if dry_run else new).version, "dry_run": dry_run, "changes": changes}
+        print_result(self._as_json, document, *_lines(changes), outcome)
 
     def require_unchanged(self, present: ClusterConfig) -> None:
         if present.version != self.config.version:
@@ -131,13 +134,13 @@ class _Cluster:
 
 
 @config.command()
-@click.argument("key", required=False)
+@click.argument("key", required=False, shell_complete=complete_key)
 @click.option("--version", type=VERSION, help="An earlier version from the history.")
-@dir_option
 @json_option
-def show(key: str | None, version: int | None, directory: Path, as_json: bool) -> None:
+@pass_target()
+def show(key: str | None, version: int | None, target: Target, as_json: bool) -> None:
     """Print the configuration that is in effect, or the value of KEY. *** stands for a secret."""
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     table = _numbered(cluster.table(version), cluster.config.version if version is None else version)
     value: Any = table
     if key in ("version", "cluster.version"):
@@ -155,11 +158,11 @@ def show(key: str | None, version: int | None, directory: Path, as_json: bool) -
 
 
 @config.command()
-@dir_option
 @json_option
-def history(directory: Path, as_json: bool) -> None:
+@pass_target()
+def history(target: Target, as_json: bool) -> None:
     """List the last versions, each with its time, its author and the keys that it changed."""
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     entries = cluster.history
     if as_json:
         print_json({"version": cluster.config.version, "history": list(map(_entry, entries))})
@@ -174,33 +177,31 @@ def history(directory: Path, as_json: bool) -> None:
 @click.argument("old", type=VERSION, required=False)
 @click.argument("new", type=VERSION, required=False)
 @click.option("--file", type=click.Path(path_type=Path), help="Compare with this file instead of cluster.toml.")
-@dir_option
 @json_option
-def diff(old: int | None, new: int | None, file: Path | None, directory: Path, as_json: bool) -> None:
+@pass_target()
+def diff(old: int | None, new: int | None, file: Path | None, target: Target, as_json: bool) -> None:
     """Show what the cluster.toml of this node would change, or what has changed from version OLD to NEW (default: the
     present one). The history has no secrets, so a changed secret shows only for a file."""
     if old is not None and file is not None:
         raise click.UsageError("Give either versions or --file.")
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     if old is None:
         edited = edits.from_document(_read(cluster.file(file)), cluster.config)
         changes = _changes(table_of(cluster.config), table_of(edited))
     else:
         changes = _changes(cluster.table(old), cluster.table(new))
-    if as_json:
-        print_json(changes)
-    else:
-        print_lines(*_lines(changes))
+    print_result(as_json, changes, *_lines(changes))
 
 
 # --- changing --------------------------------------------------------------------------------------------------------
 
 
 @config.command("set")
-@click.argument("assignments", metavar="KEY=VALUE...", nargs=-1, required=True)
+@click.argument("assignments", metavar="KEY=VALUE...", nargs=-1, required=True, shell_complete=complete_key)
 @dry_run_option
-@dir_option
-def set_(assignments: Sequence[str], dry_run: bool, directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def set_(assignments: Sequence[str], dry_run: bool, target: Target, as_json: bool) -> None:
     """Change values, all in one step. A parameter of a fence agent or a setting of a provider without =VALUE is asked
     for, so that a password stays out of the shell's history. Without a terminal it is the next line of the standard
     input.
@@ -212,7 +213,7 @@ def set_(assignments: Sequence[str], dry_run: bool, directory: Path) -> None:
     for word in assignments:
         if "=" not in word and not any(part in word for part in (".parameters.", ".settings.", "lockproto.")):
             raise click.UsageError("Each argument has the form KEY=VALUE, without spaces around the =.")
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     words = (word.partition("=") for word in assignments)
     pairs = [(key, value if equals else _secret(key)) for key, equals, value in words]
     cluster.change("set", lambda old: edits.assigned(old, pairs), dry_run=dry_run)
@@ -227,19 +228,21 @@ def _secret(key: str) -> str:
 
 
 @config.command()
-@click.argument("keys", metavar="KEY...", nargs=-1, required=True)
+@click.argument("keys", metavar="KEY...", nargs=-1, required=True, shell_complete=complete_key)
 @dry_run_option
-@dir_option
-def unset(keys: Sequence[str], dry_run: bool, directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def unset(keys: Sequence[str], dry_run: bool, target: Target, as_json: bool) -> None:
     """Remove values, so that they have their defaults."""
-    _Cluster(directory).change("unset", lambda old: edits.without(old, keys), dry_run=dry_run)
+    _Cluster(target, as_json).change("unset", lambda old: edits.without(old, keys), dry_run=dry_run)
 
 
 @config.command()
 @click.argument("assignments", metavar="KEY=VALUE...", nargs=-1, required=True)
-@click.option("--file", type=click.Path(path_type=Path), default="/etc/corral/cluster.toml", show_default=True)
-@click.pass_obj
-def move(socket: str, assignments: Sequence[str], file: Path) -> None:
+@click.option("--file", type=click.Path(path_type=Path), default=CONFIGURATION, show_default=True)
+@json_option
+@acts_on_own_node
+def move(socket: str, assignments: Sequence[str], file: Path, as_json: bool) -> None:
     """Change the transport in the file of a stopped cluster, or addresses that no longer work. Then copy the file to
     all nodes.
 
@@ -250,23 +253,28 @@ def move(socket: str, assignments: Sequence[str], file: Path) -> None:
     if any("=" not in word for word in assignments):
         raise click.UsageError("Each argument has the form KEY=VALUE, without spaces around the =.")
     old, new = moving.move(file, [word.partition("=")[::2] for word in assignments], str(socket))
-    print_lines(*_lines(_changes(table_of(old), table_of(new))))
-    print_lines(f"copy {file} to all other nodes, and then start corrald on each")
+    changes, step = (
+        _changes(table_of(old), table_of(new)),
+        f"copy {file} to all other nodes, and then start corrald on each",
+    )
+    print_result(as_json, {"file": str(file), "changes": changes}, *_lines(changes), step)
 
 
 @config.command()
 @dry_run_option
-@dir_option
-def edit(dry_run: bool, directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def edit(dry_run: bool, target: Target, as_json: bool) -> None:
     """Change the configuration in $VISUAL or $EDITOR. Your text is kept in a file unless it takes effect."""
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     shown = HELP + text_of(_numbered(cluster.table(None), cluster.config.version))
     editor = shlex.join(_editor())
     descriptor, name = tempfile.mkstemp(prefix="corral-", suffix=".toml")
     with open(descriptor, "w", encoding="utf-8") as file:
         file.write(shown)
     path, applied = Path(name), False
-    again = f"your text is kept; continue with `{editor} {shell_word(name)}` and `{_apply(name)}`"
+    applying = shell_words(["corral", "config", "apply", name, *target.words()])
+    again = f"your text is kept; continue with `{editor} {shell_word(name)}` and `{applying}`"
     try:
         _run_editor(path)
         document = _read(path)
@@ -294,12 +302,13 @@ def _from_editor(cluster: _Cluster, document: Document, present: ClusterConfig) 
 @click.option("--merge", is_flag=True, help="For a file of an older version: apply only your edits of it.")
 @click.option("--force", is_flag=True, help="For a file of an older version: undo the newer changes.")
 @dry_run_option
-@dir_option
-def apply(file: Path | None, merge: bool, force: bool, dry_run: bool, directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def apply(file: Path | None, merge: bool, force: bool, dry_run: bool, target: Target, as_json: bool) -> None:
     """Make FILE the configuration of the cluster. The default is the cluster.toml of this node. *** keeps a secret."""
     if merge and force:
         raise click.UsageError("Give either --merge or --force.")
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     path = cluster.file(file)
     document = _read(path)
     new = edits.from_document(document, cluster.config)
@@ -322,11 +331,12 @@ def apply(file: Path | None, merge: bool, force: bool, dry_run: bool, directory:
 @config.command()
 @click.argument("version", type=VERSION, required=False)
 @dry_run_option
-@dir_option
-def rollback(version: int | None, dry_run: bool, directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def rollback(version: int | None, dry_run: bool, target: Target, as_json: bool) -> None:
     """Restore the settings of VERSION (default: the one before the present one), as a new version. Secrets keep their
     present values, and no node is added or removed."""
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     if not cluster.config.version and version is None:
         raise ClusterError("the configuration was never changed, so there is no earlier version")
     version = cluster.config.version - 1 if version is None else version
@@ -341,13 +351,15 @@ def rollback(version: int | None, dry_run: bool, directory: Path) -> None:
 
 
 @config.command()
-@dir_option
-def reset(directory: Path) -> None:
+@json_option
+@pass_target(Prefers.DIRECTORY)
+def reset(target: Target, as_json: bool) -> None:
     """Discard an edit of this node's cluster.toml. The file gets the configuration that is in effect."""
-    cluster = _Cluster(directory)
+    cluster = _Cluster(target, as_json)
     copy = cluster.reset()
     kept = f"; the former file is kept as {copy}" if copy else ""
-    print_lines(f"{cluster.file(None)} has version {cluster.config.version}{kept}")
+    document = {"file": str(cluster.file(None)), "version": cluster.config.version, "former_file": copy or None}
+    print_result(as_json, document, f"{cluster.file(None)} has version {cluster.config.version}{kept}")
 
 
 def _read(path: Path) -> Document:
@@ -393,16 +405,6 @@ def _run_editor(path: Path) -> None:
 
 def _differs(path: Path, shown: str) -> bool:
     return path.exists() and path.read_bytes() != shown.encode()
-
-
-def _apply(name: str) -> str:
-    """Returns the command that applies a file to the same cluster."""
-    context = click.get_current_context()
-    root, default = context.find_root(), click.core.ParameterSource.DEFAULT
-    given = root.get_parameter_source("socket") is click.core.ParameterSource.COMMANDLINE
-    socket = ["--socket", root.params["socket"]] if given else []
-    directory = [] if context.get_parameter_source("directory") is default else ["--dir", context.params["directory"]]
-    return " ".join(shell_word(str(word)) for word in ("corral", *socket, "config", "apply", name, *directory))
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

@@ -29,7 +29,13 @@ from corral.base.text import quoted
 from corral.base.words import yes
 from corral.cli import nodenames
 from corral.cli.commands import Commands
+from corral.cli.completion import complete_node
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import (
+    acts_on_own_node,
+    acts_through_member_here,
+    asks_member_here,
+)
 from corral.cluster import connect
 from corral.dlm.modes import ENOTCONN
 from corral.dlm.replay import Malformed, Mismatch, Parting, replay, runs
@@ -142,15 +148,15 @@ def _mode(mode: int, span: tuple[int, int] | None) -> str:
 @click.argument("resource")
 @size_option
 @json_option
-@click.pass_context
-def query(context: click.Context, space: str, resource: str, value_size: int, as_json: bool) -> None:
+@asks_member_here
+def query(socket: str, space: str, resource: str, value_size: int, as_json: bool) -> None:
     """Show the locks on a resource. Lists the locks on RESOURCE of lockspace SPACE, and the requests that wait. Exit
     status 1 if the name is not in use."""
     name = os.fsencode(resource)
     if not 0 < len(name) <= NAME_MAX:
         raise ClusterError(f"{quoted(resource)} is not the name of a resource: a name has 1 to {NAME_MAX} bytes")
     request = Request("query", name, flags=QUERY_ALL | QUERY_QUEUES)
-    info = asyncio.run(_submitted(context.obj, space, value_size, request)).report
+    info = asyncio.run(_submitted(socket, space, value_size, request)).report
     locks = [] if info is None else info.locks
     if info is not None and len(locks) < info.granted + info.converting + info.waiting:
         tell(f"there are more locks than these {len(locks)}")
@@ -173,21 +179,21 @@ def query(context: click.Context, space: str, resource: str, value_size: int, as
     elif info is None:
         print_lines(f"{resource!r} is not in use in lockspace {space}")
     else:
-        names = nodenames.names_at(context.obj)
+        names = nodenames.names_at(socket)
         decides = "no node" if info.master is None else f"node {names.label(info.master.node)}"
         title = f"{resource!r} in lockspace {space}: mastered by {decides}, value valid {yes(info.value_valid)}"
         for row in rows:
             row["node"] = names.label(row["node"])
         print_table(title, tuple(rows[0]) if rows else ("node",), [tuple(row.values()) for row in rows])
     if info is None:
-        context.exit(1)
+        raise SystemExit(1)
 
 
 @dlm.command()
 @click.argument("space")
 @click.option("--force", is_flag=True, help="Also if programs have locks there, which they lose.")
 @size_option
-@click.pass_obj
+@acts_on_own_node
 def release(socket: str, space: str, force: bool, value_size: int) -> None:
     """Have this node leave a lockspace. Otherwise the node keeps lockspace SPACE after its programs have ended."""
     asyncio.run(_release(socket, space, value_size, 2 if force else 0))
@@ -209,16 +215,14 @@ async def _release(socket: str, name: str, value_size: int, force: int) -> None:
 
 @dlm.command()
 @click.argument("space")
-@click.option(
-    "--node", shell_complete=nodenames.complete, help="The node on which the clients died; default: this node."
-)
+@click.option("--node", shell_complete=complete_node, help="The node on which the clients died; default: this node.")
 @click.option("--client", default=0, help="Unlock only the orphans of this client.")
 @size_option
-@click.pass_context
-def purge(context: click.Context, space: str, node: str | None, client: int, value_size: int) -> None:
+@acts_through_member_here
+def purge(socket: str, space: str, node: str | None, client: int, value_size: int) -> None:
     """Unlock orphans. These are the persistent locks of lockspace SPACE whose clients died."""
-    number = 0 if node in (None, "0") else nodenames.ask_for(context.obj, node)
-    done = asyncio.run(_submitted(context.obj, space, value_size, Request("purge", lock=number, owner=client)))
+    number = 0 if node in (None, "0") else nodenames.ask_for(socket, node)
+    done = asyncio.run(_submitted(socket, space, value_size, Request("purge", lock=number, owner=client)))
     if done.status == -errno.EPERM:
         raise ClusterError(f"the orphans of other users stay in lockspace {quoted(space)}; use sudo to purge them")
     if done.status:

@@ -14,6 +14,7 @@ from corral.api.event import CLUSTER_CHANNEL, DATA_MAX, NORMAL, PRIORITIES, RETA
 from corral.asking import answer_to
 from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
+from corral.cli.options import Time
 from corral.cli.output import (
     follow,
     json_lines_option,
@@ -23,6 +24,11 @@ from corral.cli.output import (
     print_lines,
     print_payload,
     print_table,
+)
+from corral.cli.target import (
+    acts_through_member_here,
+    asks_member,
+    asks_member_here,
 )
 from corral.cluster import connect
 from corral.ipc.answers import CHANNELS
@@ -41,7 +47,7 @@ def event() -> None:
 @click.option(
     "--retain",
     default=0.0,
-    type=click.FloatRange(0, RETAIN_MAX),
+    type=Time(click.FloatRange(0, RETAIN_MAX)),
     help="Seconds during which new subscribers still receive the event.",
 )
 @click.option(
@@ -52,7 +58,7 @@ def event() -> None:
     help="0 is delivered first.",
 )
 @json_option
-@click.pass_obj
+@acts_through_member_here
 def publish_command(
     socket: str, channel: str, topic: str, data: str | None, retain: float, priority: int, as_json: bool
 ) -> None:
@@ -80,7 +86,7 @@ def publish_command(
 )
 @click.option("--exact", is_flag=True, help="Take PATTERNS as topics, in which *, ? and [ ] are no wildcards.")
 @json_lines_option
-@click.pass_obj
+@asks_member_here
 def subscribe_command(
     socket: str, channel: str, patterns: tuple[str, ...], after: int | None, exact: bool, as_json: bool
 ) -> None:
@@ -123,7 +129,7 @@ def _print(item: Event | Lost, as_json: bool) -> None:
 
 @event.command("channels")
 @json_option
-@click.pass_obj
+@asks_member
 def channels_command(socket: str, as_json: bool) -> None:
     """List the channels. Shows the newest event, retained events, and subscribers on this node."""
     answer = answer_to(CHANNELS, socket)
@@ -142,7 +148,7 @@ def channels_command(socket: str, as_json: bool) -> None:
     "--all", "everything", is_flag=True, help="Begin with the events of the last day instead of with new ones."
 )
 @json_lines_option
-@click.pass_obj
+@asks_member_here
 def watch(socket: str, everything: bool, as_json: bool) -> None:
     """Print events of the cluster. These are views, fencings, recoveries, evictions and long waits. Ends with Ctrl-C.
 

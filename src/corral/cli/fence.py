@@ -12,8 +12,13 @@ from corral.base.text import encodable
 from corral.base.words import yes
 from corral.cli import nodenames
 from corral.cli.commands import Commands
+from corral.cli.completion import complete_node
 from corral.cli.gfs import disks
-from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.output import json_option, print_json, print_lines, print_result, print_table, tell
+from corral.cli.target import (
+    acts_through_member,
+    asks_member,
+)
 from corral.ipc.answers import FENCE_CHECK, FENCING, FenceSetup, plain
 from corral.real.clock import timestamp
 from corral.real.proc.users import user_name
@@ -30,7 +35,7 @@ fence.add_command(disks.clear)
 
 @fence.command()
 @json_option
-@click.pass_obj
+@asks_member
 def status(socket: str, as_json: bool) -> None:
     """List victims and latest fencings. Each victim has the cause for which it waits."""
     answer = answer_to(FENCING, socket)
@@ -61,7 +66,7 @@ def status(socket: str, as_json: bool) -> None:
 
 @fence.command()
 @json_option
-@click.pass_obj
+@asks_member
 def check(socket: str, as_json: bool) -> None:
     """List the fence methods of every node. First asks the agents' programs whether they accept the parameters, and
     Pacemaker for its devices. Fails if fencing may fail, or if the members have different [fence] tables."""
@@ -75,21 +80,23 @@ def check(socket: str, as_json: bool) -> None:
 
 
 @fence.command()
-@click.argument("node", shell_complete=nodenames.complete)
+@click.argument("node", shell_complete=complete_node)
 @click.option("--reason", default="", help="How you know that it is off, for the history.")
-@click.pass_obj
-def ack(socket: str, node: str, reason: str) -> None:
+@json_option
+@acts_through_member
+def ack(socket: str, node: str, reason: str, as_json: bool) -> None:
     """Confirm that NODE is off. corral does not check this. A node that still runs will corrupt the shared data."""
     operator = f"{user_name()}: {reason}" if reason else user_name()
     asyncio.run(ask(socket, "fence.ack", node=nodenames.ask_for(socket, node), operator=_fitted(operator)))
-    print_lines(f"node {node} counts as fenced")
+    print_result(as_json, {"node": node, "fenced": True}, f"node {node} counts as fenced")
 
 
 @fence.command("node")
-@click.argument("node", shell_complete=nodenames.complete)
+@click.argument("node", shell_complete=complete_node)
 @click.option("--reason", default="", help="The reason, for the log of every member.")
-@click.pass_obj
-def fence_node(socket: str, node: str, reason: str) -> None:
+@json_option
+@acts_through_member
+def fence_node(socket: str, node: str, reason: str, as_json: bool) -> None:
     """Fence NODE now. A member is first left out of the cluster; a failed node is fenced without its delay."""
     asyncio.run(
         ask(
@@ -99,7 +106,11 @@ def fence_node(socket: str, node: str, reason: str) -> None:
             reason=_fitted(f"{user_name()}: {reason or 'on request'}"),
         )
     )
-    print_lines(f"node {node} will be fenced; `corral fence status` shows the progress")
+    print_result(
+        as_json,
+        {"node": node, "fenced": False},
+        f"node {node} will be fenced; `corral fence status` shows the progress",
+    )
 
 
 def _fitted(reason: str) -> str:

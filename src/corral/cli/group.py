@@ -24,6 +24,10 @@ from corral.cli.output import (
     print_table,
     tell,
 )
+from corral.cli.target import (
+    acts_through_member_here,
+    asks_member_here,
+)
 from corral.client.groups.group import Group
 from corral.cluster import Cluster, connect
 from corral.ipc.answers import MEMBERSHIP
@@ -44,7 +48,7 @@ def group() -> None:
 @click.argument("name")
 @click.option("--quiet", is_flag=True, help="Print only messages, without joins and departures.")
 @json_lines_option
-@click.pass_obj
+@acts_through_member_here
 def join_command(socket: str, name: str, quiet: bool, as_json: bool) -> None:
     """Join the group NAME. Sends each line of standard input, and prints the messages that the group receives.
 
@@ -121,7 +125,7 @@ async def _lines() -> AsyncIterator[bytes]:
 @safe_option
 @click.option("--quorum", is_flag=True, help="Send the message only if the present nodes are a quorum.")
 @json_option
-@click.pass_obj
+@acts_through_member_here
 def send_command(socket: str, name: str, message: tuple[str, ...], safe: bool, quorum: bool, as_json: bool) -> None:
     """Send MESSAGE to the group NAME. Without MESSAGE, sends each line of standard input."""
 
@@ -147,7 +151,7 @@ def send_command(socket: str, name: str, message: tuple[str, ...], safe: bool, q
 @group.command("members")
 @click.argument("name", required=False)
 @json_option
-@click.pass_obj
+@asks_member_here
 def members_command(socket: str, name: str | None, as_json: bool) -> None:
     """List all groups, or the members of one. The members of the group NAME are listed by age, the oldest first."""
 
@@ -177,7 +181,7 @@ def members_command(socket: str, name: str | None, as_json: bool) -> None:
 @click.option("--count", default=20_000, show_default=True, type=click.IntRange(1), help="Number of messages.")
 @safe_option
 @json_option
-@click.pass_obj
+@acts_through_member_here
 def bench_command(socket: str, size: int, count: int, safe: bool, as_json: bool) -> None:
     """Measure the speed of messages. Sends from this node to all nodes and itself, first one at a time, then as many as
     the window allows."""

@@ -1,4 +1,4 @@
-"""corral: the command line. It has one sub-command per package; each file beside this one has one group of commands.
+"""corral: the command line. Each file or folder beside this one has one group of commands.
 
 Exit status: 0 done, 1 the cluster refused or failed, 2 wrong usage, 3 wrong configuration.
 """
@@ -9,7 +9,9 @@ import gc
 import os
 import sys
 from importlib import import_module
-from typing import Any, Final
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, Final, NoReturn
 
 import click
 
@@ -17,52 +19,49 @@ import corral
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.troubles import lines_of
 from corral.cli.commands import Commands
-from corral.cli.output import escaped_usage_errors, tell
+from corral.cli.output import escaped_usage_errors, print_json_error, tell
+from corral.real.installation import DEFAULT_SOCKET
 from corral.real.systemd import escape_last_resorts
 
 ENGINES = "compiled engines" if corral.compiled() else "engines in pure Python"
-# These modules are imported when they are used. So a command starts quickly, and Ctrl-C does not meet a half-imported
-# module.
-COMMANDS: Final = {
-    "cert": "corral.cli.cert",
-    "cman": "corral.cli.cman",
-    "config": "corral.cli.config",
-    "demo": "corral.cli.setup.demo",
-    "dlm": "corral.cli.dlm",
-    "down": "corral.cli.setup.local",
-    "event": "corral.cli.event",
-    "explain": "corral.cli.monitor.explain",
-    "fence": "corral.cli.fence",
-    "gfs": "corral.cli.gfs.commands",
-    "group": "corral.cli.group",
-    "health": "corral.cli.monitor.health",
-    "init": "corral.cli.setup.init",
-    "init-step": "corral.cli.setup.initstep",
-    "install-mount-helper": "corral.cli.gfs.mounthelper",
-    "link": "corral.cli.link",
-    "join": "corral.cli.node.join",
-    "metrics": "corral.cli.monitor.metrics",
-    "node": "corral.cli.node.commands",
-    "node-step": "corral.cli.node.step",
-    "providers": "corral.cli.setup.providers",
-    "renew": "corral.cli.cert",
-    "report": "corral.cli.monitor.report",
-    "status": "corral.cli.setup.local",
-    "top": "corral.cli.monitor.top",
-    "up": "corral.cli.setup.local",
-    "upgrade": "corral.cli.setup.upgrade",
-    "watch": "corral.cli.event",
-    "web": "corral.cli.monitor.web",
+# Each task has its commands, with their modules below `corral.cli`. A module is imported when its command is used.
+TASKS: Final = {
+    "Try it on this machine": {"demo": "setup.demo", "up": "setup.local", "down": "setup.local"},
+    "Install and upgrade": {
+        "init": "setup.init",
+        "join": "node.join",
+        "upgrade": "setup.upgrade",
+        "install-mount-helper": "gfs.mounthelper",
+    },
+    "See the state": {
+        "status": "monitor.status",
+        "health": "monitor.health",
+        "top": "monitor.top",
+        "watch": "event",
+        "web": "monitor.web",
+        "metrics": "monitor.metrics",
+    },
+    "Find a cause": {"explain": "monitor.explain", "report": "monitor.report"},
+    "Filesystems and LUNs": {"gfs": "gfs.commands"},
+    "Change the cluster": {"node": "node.commands", "config": "config", "link": "link", "cert": "cert"},
+    "Quorum and fencing": {"cman": "cman", "fence": "fence"},
+    "Locks and messages": {"dlm": "dlm", "group": "group", "event": "event", "providers": "setup.providers"},
 }
+HIDDEN: Final = {"renew": "cert", "init-step": "setup.initstep", "node-step": "node.step"}
+COMMANDS: Final = {name: module for commands in (*TASKS.values(), HIDDEN) for name, module in commands.items()}
 # The messages of the kernel and of click end so if the user lacks a right.
 DENIALS: Final = (os.strerror(errno.EACCES), os.strerror(errno.EPERM), "is not readable.", "is not writable.")
+WANTS_JSON: Final = "the command line has --json"
 
 
-def _refuse(first: str, *more: str) -> None:
-    """Prints an error. A denial that names no next step gets one."""
+def _refuse(context: click.Context, status: int, first: str, *more: str) -> NoReturn:
+    """Prints an error, and ends the command. A denial that names no next step gets one."""
     if first.endswith(DENIALS) and os.geteuid() != 0:
         first = f"{first.removesuffix('.')}; use sudo, or run this as a user who has access"
     tell(f"corral: {first}", *more)
+    if context.meta[WANTS_JSON]:
+        print_json_error(context, "\n".join((first, *more)), status)
+    context.exit(status)
 
 
 class Sentences(Commands):
@@ -80,11 +79,16 @@ class Sentences(Commands):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command = getattr(import_module(COMMANDS[cmd_name]), cmd_name.replace("-", "_"))
+        command = getattr(import_module(f"corral.cli.{COMMANDS[cmd_name]}"), cmd_name.replace("-", "_"))
         assert isinstance(command, click.Command)
         return command
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands (`corral COMMAND --help` describes each)"):
+            formatter.write_dl([(task, ", ".join(commands)) for task, commands in TASKS.items()])
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[WANTS_JSON] = "--json" in takewhile("--".__ne__, args)
         with escaped_usage_errors():
             return super().parse_args(ctx, args)
 
@@ -95,22 +99,14 @@ class Sentences(Commands):
     def _invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except click.NoSuchOption as error:
-            if error.ctx is not None and any(error.option_name in option.opts for option in self.params):
-                rest = error.ctx.command_path.removeprefix(ctx.command_path).strip()
-                error.ctx.fail(f"{error.option_name} goes before the command: corral {error.option_name} ... {rest}")
+        except click.ClickException as error:
+            if isinstance(error, click.BadParameter) and error.message.endswith(DENIALS):
+                _refuse(ctx, 1, error.message)
+            if ctx.meta[WANTS_JSON]:
+                print_json_error(ctx, error.format_message(), error.exit_code)
             raise
-        except click.BadParameter as error:
-            if not error.message.endswith(DENIALS):
-                raise
-            _refuse(error.message)
-            ctx.exit(1)
-        except ConfigurationError as error:
-            _refuse(*lines_of(error))
-            ctx.exit(3)
         except ClusterError as error:
-            _refuse(*lines_of(error))
-            ctx.exit(1)
+            _refuse(ctx, 3 if isinstance(error, ConfigurationError) else 1, *lines_of(error))
         except BrokenPipeError:
             # The reader of our output has ended, as `head` does, so there is nothing to report and no reader for it.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -118,25 +114,28 @@ class Sentences(Commands):
         except OSError as error:
             # Errors that were not expected where they occurred, such as a full disk or a directory of another user.
             where = f"{error.filename}: " if error.filename is not None else ""
-            _refuse(f"{where}{error.strerror or error}")
-            ctx.exit(1)
-        return None
+            _refuse(ctx, 1, f"{where}{error.strerror or error}")
 
 
 @click.group(cls=Sentences, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
+    "--dir",
+    "directory",
+    envvar="CORRAL_DIR",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="PATH",
+    help="The cluster, by the directory of `corral init` or `corral up`. Default: $CORRAL_DIR, or ./corral-local.",
+)
+@click.option(
     "--socket",
     envvar="CORRAL_SOCKET",
-    default="/run/corral/corrald.sock",
-    show_default=True,
-    show_envvar=True,
-    help="Unix socket of the corrald that receives the command.",
+    default=DEFAULT_SOCKET,
+    metavar="PATH",
+    help="The cluster, by the socket of one of its nodes. Default: $CORRAL_SOCKET, or the node on this machine.",
 )
 @click.version_option(package_name="corral", message=f"%(prog)s %(version)s, {ENGINES}")
-@click.pass_context
-def main(context: click.Context, socket: str) -> None:
-    """Cluster services for Linux: membership, fencing, locks and a shared-disk filesystem."""
-    context.obj = socket
+def main(directory: Path | None, socket: str) -> None:
+    """A cluster filesystem for a shared LUN, with quorum, fencing and locks."""
     escape_last_resorts()
 
 

@@ -1,39 +1,59 @@
-"""Options that many commands have. This file imports nothing of corral, so that it does not delay their start."""
+"""The types of options that many commands have."""
 
-import re
-from fractions import Fraction
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
-DIRECTORY: Final = Path("corral-local")
-dir_option = click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=DIRECTORY,
-    show_default=True,
-    help="Directory of the local cluster.",
-)
-UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-
+from corral.base.units import read_seconds, read_size
 
 if TYPE_CHECKING:
-    IntType = click.ParamType[int]
+    ParamType = click.ParamType[Any]
 else:
-    IntType = click.ParamType  # a generic class only since click 8.4
+    ParamType = click.ParamType  # a generic class only since click 8.4
+
+Command = Callable[..., None]
 
 
-class Size(IntType):
-    """Bytes with an optional unit: 512M, 1.5G."""
+def with_options(command: Command, *options: Callable[[Command], Command]) -> Command:
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+class Size(ParamType):
+    """Bytes with an optional unit: 512M, 1.5 GiB."""
 
     name = "size"
 
     def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> int:
-        if isinstance(value, int):
-            return value
-        match = re.fullmatch(r"(\d{1,30}(?:\.\d{1,9}(?=[KMGT]))?)([KMGT]?)i?B?", str(value), re.IGNORECASE)
-        if match is None:
+        if (size := read_size(str(value))) is None:
             self.fail(f"{value!r} is not a size such as 512M or 1G", param, context)
-        return int(Fraction(match[1]) * UNITS[match[2].upper()])
+        return size
+
+
+class Time(ParamType):
+    """Seconds with an optional unit: 90, 1.5s, 15m. `number` is the type that checks them."""
+
+    name = "time"
+
+    def __init__(self, number: ParamType = click.FLOAT) -> None:
+        self._number = number
+
+    def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> Any:
+        if (seconds := read_seconds(str(value))) is not None:
+            return self._number.convert(repr(seconds).removesuffix(".0"), param, context)
+        try:
+            return self._number.convert(value, param, context)
+        except click.BadParameter:
+            self.fail(f"{value!r} is not a time such as 90, 90s, 15m or 1h", param, context)
+
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Have every member check the change, and do not make it.")
+via_option = click.option("--via", default="", metavar="[USER@]HOST", help="Reach the cluster by ssh to this member.")
+ssh_config_option = click.option(
+    "--ssh-config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The configuration of ssh, if it is not that of `corral init`.",
+)

@@ -4,7 +4,6 @@ Commands write only through this module; ruff enforces that. Its functions take 
 (base/text.py), so a caller formats names, reasons and paths as they are, and passes several lines as several arguments.
 """
 
-import asyncio
 import json
 import sys
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 WIDTH: Final = 10_000  # of lines for programs: a table row is never wrapped
+_HAS_JSON: Final = "corral has printed JSON"
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
 json_lines_option = click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
@@ -42,7 +42,27 @@ def print_payload(label: str, data: bytes) -> None:
 
 def print_json(document: Any) -> None:
     """The document may contain Structs."""
-    click.echo(json.dumps(document, indent=2, sort_keys=True, default=msgspec.to_builtins))
+    _echo_json(json.dumps(document, indent=2, sort_keys=True, default=msgspec.to_builtins))
+
+
+def print_result(as_json: bool, document: Any, *lines: str) -> None:
+    """Prints the document for programs, or the lines for people."""
+    if as_json:
+        print_json(document)
+    else:
+        print_lines(*lines)
+
+
+def print_json_error(context: click.Context, message: str, status: int) -> None:
+    """Prints the document of an error, unless the command has printed one of its own."""
+    if not context.meta.get(_HAS_JSON):
+        print_json({"error": message, "exit_status": status})
+
+
+def _echo_json(text: str, *, ends_line: bool = True) -> None:
+    if (context := click.get_current_context(silent=True)) is not None:
+        context.meta[_HAS_JSON] = True
+    click.echo(text, nl=ends_line)
 
 
 class JsonStream:
@@ -54,7 +74,7 @@ class JsonStream:
 
     def add(self, item: Any) -> None:
         start = ",\n" if self._has_begun else f'{{\n  "{self._key}": [\n'
-        click.echo(f"{start}    {json.dumps(msgspec.to_builtins(item), sort_keys=True)}", nl=False)
+        _echo_json(f"{start}    {json.dumps(msgspec.to_builtins(item), sort_keys=True)}", ends_line=False)
         self._has_begun = True
 
     def end(self, document: dict[str, Any]) -> None:
@@ -67,7 +87,7 @@ class JsonStream:
 
 def print_json_line(document: Any) -> None:
     """Prints one document per line, which the next program in a pipe can read at once."""
-    click.echo(json.dumps(document, sort_keys=True))
+    _echo_json(json.dumps(document, sort_keys=True))
 
 
 def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
@@ -117,6 +137,8 @@ def _console(width: int | None) -> "Console":
 
 def follow(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Runs a command that continues until Ctrl-C. That is its normal end, so nothing is printed about it."""
+    import asyncio  # `corral --help` need not load it.
+
     try:
         asyncio.run(coroutine)
     except KeyboardInterrupt:

@@ -6,7 +6,7 @@ from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.cli.output import print_json, print_lines
-from corral.cli.target import cluster_socket
+from corral.cli.target import Target
 from corral.config.names import NodeNames
 from corral.config.schema import load
 from corral.ipc.answers import MEMBERSHIP, VOTING_RULES
@@ -17,8 +17,8 @@ from corral.node.answers.votes import rules_of
 from corral.node.membership.record import record_of
 
 
-def show(directory: Path, story: str, config: Path | None, *, as_json: bool) -> None:
-    rules, members = _of_cluster(cluster_socket(directory)) if config is None else _of_file(config)
+def show(target: Target, story: str, config: Path | None, *, as_json: bool) -> None:
+    rules, members = _of_cluster(target.member()) if config is None else _of_file(config)
     found = forecasts(rules, parse_story(story, rules.names), members)
     if as_json:
         print_json({"steps": found})

@@ -6,14 +6,15 @@ config/tables.py describes the keys.
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, get_type_hints
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_DEPTH_MAX
 from corral.base.text import quoted
-from corral.config.fence import FenceConfig
+from corral.base.units import read_boolean, read_seconds
+from corral.config.fence import Device, FenceConfig, NodeFencing
 from corral.config.names import NodeNames, find
-from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, of_table
+from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, NodeConfig, of_table
 from corral.config.secrets import masked, redactor_for, secrets_of, unmasked
 from corral.config.settings import dotted as header_of
 from corral.config.tables import STAMP, Key, Table, differences, dotted, merged, table_of
@@ -160,12 +161,25 @@ def _label(element: object) -> str:
     return element if isinstance(element, str) else ""
 
 
+def _typed(key: str, text: str) -> float | bool | None:
+    """Returns the value of a time such as 5s, or of a boolean such as yes, if the key takes one."""
+    if key.startswith(("cman.settings.", "comm.settings.", "lockproto.")):
+        return None
+    tables = (ClusterTable, NodeConfig, CmanTable, FenceConfig, Device, NodeFencing)
+    kinds = [get_type_hints(table).get(key.rpartition(".")[2]) for table in tables]
+    if float in kinds or float | None in kinds:
+        return read_seconds(text)
+    return read_boolean(text) if bool in kinds or bool | None in kinds else None
+
+
 def _value(key: str, text: str) -> Any:
     """A parameter of an agent is taken as it is, because a password may look like anything."""
     if not text.replace("\n", "").replace("\t", "").isprintable():
         raise ConfigurationError(f"the value of {quoted(key)} has a control character or is not UTF-8")
     if ".parameters." in key:
         return text
+    if (typed := _typed(key, text)) is not None:
+        return typed
     try:
         table = parse_toml(f"value = {text}", key).table
     except ConfigurationError:

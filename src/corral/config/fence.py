@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from corral.base import limits
+from corral.base import limits, units
 from corral.base.ids import NAME_MAX, NodeId
 from corral.base.machine import WATCHDOG_DEVICE
 from corral.base.proofs import KEYED, KILLED, MANUAL, NONE, POWERED, PROOF_NAMES, WAITED
@@ -47,7 +47,7 @@ KEY_AGENTS: Final = (RESERVATIONS, "fence_scsi", "fence_mpath")
 # use that network.
 NETWORK_PROGRAMS: Final = ("fence_aws_vpc_net",)
 NETWORK_SWITCH: Final = "network_fencing"  # of fence_azure_arm
-FALSE: Final = frozenset(("", "0", "no", "false", "off"))  # values of a switch
+FALSE: Final = units.FALSE | {""}  # values of a switch
 
 PARAMETER_MAX: Final = limits.PARAMETER_MAX  # bytes in one parameter value
 DEVICES_MAX: Final = 256

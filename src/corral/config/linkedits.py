@@ -83,7 +83,7 @@ def without_link(config: ClusterConfig, number: int) -> ClusterConfig:
 
 def _require_link(config: ClusterConfig, number: int) -> None:
     if not 0 <= number < link_count(config):
-        raise ConfigurationError(f"there is no link {number}; `corral cman links` lists the links")
+        raise ConfigurationError(f"there is no link {number}; `corral link list` lists the links")
 
 
 def _with_hosts(config: ClusterConfig, number: int, hosts: Mapping[NodeId, str], priority: int) -> ClusterConfig:

@@ -12,6 +12,7 @@ from typing import Final, final
 from urllib.parse import quote
 
 from corral.base.text import printable
+from corral.base.units import TRUE
 from corral.config.fence import FALSE, parameter_name
 
 SHORT_NUMBER: Final = re.compile(r"[0-9.]{1,3}")  # Such a value stands in too many texts to be hidden.
@@ -22,7 +23,7 @@ _PUBLIC_NAMES: Final = """
     ssl_insecure ssl_secure status_file use_sudo verbose
 """
 PUBLIC: Final = frozenset(_PUBLIC_NAMES.split())
-SWITCHES: Final = FALSE | {"1", "yes", "true", "on"}  # a text keeps these words, whichever parameter has them
+SWITCHES: Final = FALSE | TRUE  # a text keeps these words, whichever parameter has them
 WORD_MAX: Final = 3  # a value of at most this length is removed only where it is a whole word
 PART_MIN: Final = 6
 

@@ -5,13 +5,14 @@ is named by its id or name: `node.2.address`, `node.beta.address`, `fence.device
 """
 
 import copy
-from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias, get_type_hints
 
 import msgspec
 
 from corral.base.time import from_seconds
-from corral.config.schema import ClusterConfig, CmanTable
+from corral.config.fence import FenceConfig
+from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig
 from corral.config.text import tables_in_file
 
 Table: TypeAlias = dict[str, Any]
@@ -100,3 +101,11 @@ def _values(table: Table, above: Key = ()) -> Iterator[tuple[Key, Any]]:
             yield from _values(value, (*above, name))
         else:
             yield (*above, name), value
+
+
+def keys_for(nodes: Sequence[str]) -> dict[str, object]:
+    """Returns the keys of single values in a cluster with these nodes, each with its type."""
+    tables: dict[str, type[msgspec.Struct]] = {"": ClusterTable, "cman.": CmanTable, "comm.": CommTable}
+    tables |= {"fence.": FenceConfig} | {f"node.{node}.": NodeConfig for node in nodes}
+    hints = {prefix: get_type_hints(kind) for prefix, kind in tables.items()}
+    return {prefix + key: kind for prefix in tables for key, kind in hints[prefix].items() if key not in (*STAMP, "id")}

@@ -30,6 +30,7 @@ from tooz.coordination import Characteristics, CoordAsyncResult
 from corral.api.dlm import EX, PR, Lock, SpaceState
 from corral.base.errors import ClusterError, LockLost, NotMember, TimedOut, WouldBlock
 from corral.base.limits import TOOZ_GROUP_MAX
+from corral.base.units import read_boolean
 from corral.client.link import RECONNECT_MAX
 from corral.client.space import ConnectedSpace
 from corral.integrations.roster import Groups, Kind, Member, Outcome, Roster
@@ -254,7 +255,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     @property
     def _reconnects(self) -> bool:
-        return str(self._options["reconnect"]).lower() == "true"
+        return bool(read_boolean(str(self._options["reconnect"])))
 
     def _roster(self) -> Roster:
         """Returns the groups. After a restart of corrald this joins the other coordinators again, as a member of no
@@ -292,7 +293,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
             raise tooz.ToozError(f"a member id has 1 to {IDENTITY_MAX} bytes, not {len(self._member_id)}")
         for name in self._options.keys() - OPTIONS.keys():
             log.warning("the option %s has no effect with corral; there are %s", name, ", ".join(OPTIONS))
-        if str(self._options["reconnect"]).lower() not in ("true", "false"):
+        if read_boolean(str(self._options["reconnect"])) is None:
             raise tooz.ToozError(f"reconnect is true or false, not {self._options['reconnect']!r}")
         try:
             timeout = float(self._options["timeout"])

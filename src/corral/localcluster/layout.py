@@ -41,6 +41,7 @@ from corral.config.text import write
 from corral.deploy.firststate import first_states
 from corral.localcluster.underlay import KINDS, Underlay
 from corral.mount import processes
+from corral.real.installation import local_nodes_in
 from corral.real.proc.process import machine_id
 
 # Below Linux's ephemeral ports, so that the kernel does not give one to another program.
@@ -130,8 +131,7 @@ class Layout(NamedTuple):
 
     def node_directories(self) -> list[NodeId]:
         """Returns the nodes that have a directory, whether the configuration has them or not."""
-        names = (path.name.removeprefix("node") for path in self.root.glob("node*"))
-        return sorted(int(name) for name in names if name.isdecimal())
+        return [each.node for each in local_nodes_in(self.root)]
 
     def load(self) -> ClusterConfig:
         if not self.config.exists():

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from corral.api.lockproto import DEFAULT, NAME_MAX
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import NO_RETURN
+from corral.base.units import read_seconds
 
 GRACE: Final = 120  # These two are seconds.
 GRACE_MAX: Final = 3600
@@ -124,6 +125,7 @@ def _lockproto(text: str) -> str:
 
 
 def _seconds(text: str) -> int:
-    if not (text.isascii() and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= GRACE_MAX):
+    seconds = read_seconds(text) or 0.0
+    if not (seconds.is_integer() and 1 <= seconds <= GRACE_MAX):
         raise ClusterError(f"the mount option grace= takes a number of seconds from 1 to {GRACE_MAX}, not {text!r}")
-    return int(text)
+    return int(seconds)

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from corral.base.ids import NodeId
 
 DEFAULT_SOCKET: Final = "/run/corral/corrald.sock"
+CONFIGURATION: Final = "/etc/corral/cluster.toml"
 
 
 class LocalNode(NamedTuple):
@@ -29,6 +30,12 @@ def local_node_of(socket: str) -> LocalNode | None:
     number = re.fullmatch(r"node([0-9]{1,4})", path.parent.name)
     found = None if number is None else LocalNode.of(path.parent.parent, int(number[1]))
     return found if found and found.socket == path and os.path.exists(found.cluster / "cluster.toml") else None
+
+
+def local_nodes_in(cluster: Path) -> list[LocalNode]:
+    """Returns the nodes that have a directory there, whether the configuration has them or not."""
+    numbers = (path.name.removeprefix("node") for path in cluster.glob("node*"))
+    return [LocalNode.of(cluster.absolute(), node) for node in sorted(map(int, filter(str.isdecimal, numbers)))]
 
 
 def has_filesystem(cluster: str) -> bool:

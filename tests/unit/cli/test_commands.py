@@ -136,14 +136,6 @@ def test_a_mistyped_command_gets_a_suggestion():
     assert re.search("Did you mean '?--mount'?", corral("up", "--moutn").output)  # the quotes came with click 8.4
 
 
-def test_an_option_of_corral_after_the_command_is_refused_with_its_place():
-    done = corral("cman", "status", "--socket", "/x")
-    assert (done.exit_code, "--socket goes before the command: corral --socket ... cman status" in done.output) == (
-        2,
-        True,
-    )
-
-
 @pytest.mark.parametrize(
     ("shell", "words", "expected"),
     [
@@ -176,9 +168,14 @@ def test_shells_complete_names_of_nodes(made, monkeypatch):
     assert completed("node", "kill", "--dir", str(made.root), "no") == ["node1"]
     assert completed("node", "kill", "--dir", str(made.root / "none"), "") == []
     assert completed("--socket", str(made.root / "none"), "fence", "ack", "") == []
-    monkeypatch.setattr(nodenames, "ask", answer)
+    monkeypatch.setattr("corral.cli.target.ask", answer)
     assert completed("--socket", "/s", "fence", "ack", "") == ["alpha", "2", "gamma"]
     assert completed("--socket", "/s", "dlm", "purge", "orders", "--node", "g") == ["gamma"]
+    assert completed("--dir", str(made.root), "cert", "revoke", "") == ["node1"]
+    assert completed("config", "set", "--socket", "/s", "node.g") == [
+        f"node.gamma.{key}" for key in ("address", "name", "votes", "witness", "standby", "links")
+    ]
+    assert completed("--socket", "/s", "config", "show", "d") == ["detect", "disk_timeout"]
 
 
 def test_bash_completes_with_the_line_of_the_guide():
@@ -580,7 +577,7 @@ def test_a_new_cluster_has_the_chosen_provider(tmp_path, arguments, provider, pr
 @pytest.mark.parametrize(("word", "head"), [("", "node  name   state"), ("READY", "node  name   state  program")])
 def test_the_words_of_the_other_cluster_have_a_column_if_there_are_any(monkeypatch, word, head):
     node = ConfiguredNode(id=1, name="alpha", address="", member=True, link="self", state="UP", reported=word)
-    monkeypatch.setattr("corral.cli.cman.answer_to", lambda *_: membership(provider="program", nodes=[node]))
+    monkeypatch.setattr("corral.cli.lists.answer_to", lambda *_: membership(provider="program", nodes=[node]))
     first, second = corral("cman", "nodes").output.splitlines()
     assert (first.rstrip(), second.split()) == (head, ["1", "alpha", "UP", *word.split()])
 

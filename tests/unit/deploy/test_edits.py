@@ -77,7 +77,7 @@ def test_assignments_add_a_device_and_use_it():
         ("node=1", "expected an array"),
         ("fence=1", "expected a table"),
         ("fence.devices.pdv.parameters.ip=x", "no element 'pdv'; it has .*pdu.*a new device also needs its `agent`"),
-        ("detect=1.5s", r"expected a number \(0.1 to 120\), such as 1.5$"),
+        ("detect=1.5x", r"expected a number \(0.1 to 120\), such as 1.5$"),
         ("link_priorities=1,2", r"from 0 to 255, such as \[0, 10\]$"),
         ("node.3.votes=-1", "^node 3: node.votes: expected 0 to 1000"),
         ("node.3.id=7", "a node keeps its id"),

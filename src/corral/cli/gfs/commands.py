@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from uuid import UUID
 
 import click
 
@@ -22,7 +23,12 @@ from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.gfs.trim import trim
 from corral.cli.gfs.tune import tune
 from corral.cli.options import Size
-from corral.cli.output import confirm, print_lines, tell
+from corral.cli.output import confirm, json_option, print_lines, print_result, tell
+from corral.cli.target import (
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.fuse.mounting import remount
 from corral.gfs.disk.superblock import lock_table
 from corral.ipc.answers import SETTINGS
@@ -69,7 +75,10 @@ gfs.add_command(thaw)
     help="Keep resource groups at 62 MiB or less, so that earlier releases can mount it.",
 )
 @click.option("--yes", is_flag=True, help="Overwrite the data on DEVICE without a question. A blank one needs none.")
-def mkfs(device: Path, table: str, journals: int, size: int | None, *, small_groups: bool, yes: bool) -> None:
+@json_option
+def mkfs(
+    device: Path, table: str, journals: int, size: int | None, *, small_groups: bool, yes: bool, as_json: bool
+) -> None:
     """Create a filesystem on DEVICE, a block device or an image file."""
     from corral.mount import images
 
@@ -80,7 +89,8 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, *, small_gro
     made = images.mkfs(
         device, size, cluster=cluster, name=name, journals=journals, tell=tell, small_groups=small_groups
     )
-    print_lines(f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals")
+    line = f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals"
+    print_result(as_json, made._asdict() | {"uuid": str(UUID(bytes=made.uuid))}, line)
     if made.large_groups:
         tell("The resource groups are large. If a node of an earlier release must mount it, repeat with --small-groups")
     if made.partitions:
@@ -101,9 +111,9 @@ def mkfs(device: Path, table: str, journals: int, size: int | None, *, small_gro
 @helper_option("-v", "verbose", is_flag=True)
 @namespace_and_type
 @click.option("--await-confirmation", is_flag=True, hidden=True)  # for `mounts.start_mount`
-@click.pass_obj
+@pass_target(Prefers.SOCKET)
 def mount(
-    socket: str,
+    target: Target,
     device: Path,
     mountpoint: Path,
     options: tuple[str, ...],
@@ -124,7 +134,8 @@ def mount(
     from corral.mount import remounting, standalone
 
     chosen = parse(options, sloppy=sloppy)
-    socket = chosen.socket or socket
+    needs_node = target.is_named and not chosen.socket and not standalone.is_standalone(str(device), chosen)
+    socket = target.own_node() if needs_node else chosen.socket or target.socket
     where = os.path.join(os.path.realpath(mountpoint.parent), mountpoint.name)
     if verbose:
         print_lines(f"{'not ' * fake}{'re' * chosen.remount}mounting {device} on {where} with the options {chosen}")
@@ -182,9 +193,11 @@ def umount(mountpoint: Path, lazy: bool, force: bool, read_only: bool, verbose: 
 @click.option(
     "-j", "--journals", type=click.IntRange(1, 128), default=1, show_default=True, help="The number of journals to add."
 )
-def jadd(path: Path, journals: int) -> None:
+@json_option
+def jadd(path: Path, journals: int, as_json: bool) -> None:
     """Add journals to the filesystem on PATH. As many more nodes or programs can then use it at the same time."""
     from corral.fuse.ioctl.journals import add
 
     with killed_by_ctrl_c():
-        print_lines(f"{path}: {add(path, journals)} journals")
+        journals = add(path, journals)
+    print_result(as_json, {"journals": journals}, f"{path}: {journals} journals")

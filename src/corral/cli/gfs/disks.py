@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from corral.base.words import yes as yes_or_no
+from corral.cli.options import Time
 from corral.cli.output import confirm, json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import (
+    acts_on_own_node,
+)
 
 if TYPE_CHECKING:
     from corral.deploy.disks.check import Report
@@ -37,12 +41,11 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
 @click.option("--trial", is_flag=True, help="Try a fence with a second host that runs this command at the same time.")
 @click.option(
     "--disk-timeout",
-    type=click.IntRange(1, 86_400),
-    metavar="SECONDS",
+    type=Time(click.IntRange(1, 86_400)),
     help="Compare the settings with this disk_timeout, not with that of the running cluster or the default.",
 )
 @json_option
-@click.pass_obj
+@acts_on_own_node
 def check_device(socket: str, device: str, trial: bool, disk_timeout: int | None, as_json: bool) -> None:
     """Check whether DEVICE suits a cluster. No data is changed. Exit status 1 when a finding is an error."""
     from corral.deploy.disks.check import Request, check
@@ -91,7 +94,7 @@ def _print_keys(found: "UnitKeys") -> None:
 @click.command()
 @click.argument("device", type=click.Path())
 @json_option
-@click.pass_obj
+@acts_on_own_node
 def keys(socket: str, device: str, as_json: bool) -> None:
     """List the reservation keys on the disks below DEVICE."""
     found = _run(_keys(device, socket))
@@ -105,7 +108,7 @@ def keys(socket: str, device: str, as_json: bool) -> None:
 @click.command()
 @click.argument("device", type=click.Path())
 @click.option("--yes", is_flag=True, help="Remove the keys without a question.")
-@click.pass_obj
+@acts_on_own_node
 def clear(socket: str, device: str, yes: bool) -> None:
     """Remove all keys and the reservation from the disks below DEVICE. Their cluster must be off on EVERY node: a
     fenced node that still runs could write again, and would corrupt the shared data."""

@@ -9,11 +9,16 @@ from pathlib import Path
 import click
 
 from corral.base.errors import ClusterError
+from corral.cli.options import Time
 from corral.cli.output import json_option, print_json, print_lines, tell
+from corral.cli.target import (
+    Prefers,
+    Target,
+)
 from corral.ipc.freezes import LIMIT_MAX, NAME_MAX, FreezeReply, FreezeRequest, ThawRequest
 from corral.mount.freezing import FreezeControl, asking_program, asking_user
 
-SECONDS = click.IntRange(1, LIMIT_MAX)
+SECONDS = Time(click.IntRange(1, LIMIT_MAX))
 THAW_SECONDS = 60  # This is the default of `thaw --wait`, and the limit of the thaw after COMMAND.
 COMMAND_FAILED = 3
 
@@ -37,7 +42,7 @@ def freeze(path: str, command: tuple[str, ...], timeout: int, wait: int, as_json
         if control.is_waiting:
             from corral.cli.monitor.explain import own_waits
 
-            tell(*own_waits(click.get_current_context().obj))
+            tell(*own_waits(Target(click.get_current_context(), Prefers.SOCKET).socket))
         if reply.error or reply.freeze is None or not command:
             _report(reply, f"{path} cannot be frozen", f"{path} is {reply.freeze}", as_json=as_json)
             return

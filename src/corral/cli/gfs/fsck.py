@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from corral.base.text import shell_words
-from corral.cli.output import JsonStream, json_option, print_lines, tell, time_left
+from corral.cli.output import JsonStream, json_option, print_lines, print_result, tell, time_left
 
 if TYPE_CHECKING:
     from corral.gfs.tools.fsck.findings import Finding, Report
@@ -103,12 +103,13 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
 @click.command("undo-repair")
 @device_argument
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def undo_repair(device: Path, file: Path) -> None:
+@json_option
+def undo_repair(device: Path, file: Path, as_json: bool) -> None:
     """Restore DEVICE from the undo FILE of `fsck --repair`, if nothing has written to it since."""
     from corral.mount import repairs
 
     count = repairs.undo_repair(device, file, tell=tell)
-    print_lines(f"{device} is as it was before the repair; {count} blocks are restored")
+    print_result(as_json, {"blocks": count}, f"{device} is as it was before the repair; {count} blocks are restored")
 
 
 @click.command()
@@ -117,10 +118,12 @@ def undo_repair(device: Path, file: Path) -> None:
 @click.option("--keep-names", is_flag=True, help="Keep names, link targets and extended attributes as they are.")
 @superblock_option
 @table_option
-def dump(device: Path, file: Path, keep_names: bool, superblock: int | None, table: str) -> None:
+@json_option
+def dump(device: Path, file: Path, keep_names: bool, superblock: int | None, table: str, as_json: bool) -> None:
     """Copy the metadata of DEVICE to a new FILE, for a bug report. It contains no data, and fsck can check it."""
     from corral.mount import repairs
 
     choice = repairs.choose(superblock, table)
     count = repairs.dump(device, file, tell=tell, progress=Stages(), keeps_names=keep_names, choice=choice)
-    print_lines(f"{file}: {count} blocks of metadata in {file.stat().st_size} bytes")
+    size = file.stat().st_size
+    print_result(as_json, {"blocks": count, "bytes": size}, f"{file}: {count} blocks of metadata in {size} bytes")

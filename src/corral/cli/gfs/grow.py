@@ -11,7 +11,7 @@ import msgspec
 from corral.api.gfs import Growth
 from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
-from corral.cli.output import json_option, print_json, print_lines, tell
+from corral.cli.output import json_option, print_result, tell
 from corral.fuse.ioctl import growing
 from corral.fuse.mounttable import SUBTYPE, is_mounted, mounts
 
@@ -42,10 +42,7 @@ def grow(path: Path, size: int | None, dry_run: bool, as_json: bool) -> None:
         finally:
             notice.cancel()
             notice.join()
-    if as_json:
-        print_json(msgspec.to_builtins(growth))
-    else:
-        print_lines(f"{path} {_describe(growth)}")
+    print_result(as_json, msgspec.to_builtins(growth), f"{path} {_describe(growth)}")
 
 
 def _mountpoint_of(device: Path) -> Path | None:

@@ -2,29 +2,26 @@
 
 import asyncio
 import os
-from pathlib import Path
 
 import click
 
-from corral.cli.options import dir_option
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import (
+    asks_member_here,
+)
 
 
 @click.command()
 @click.argument("path")
-@dir_option
 @json_option
-@click.pass_context
-def openers(context: click.Context, path: str, directory: Path, as_json: bool) -> None:
+@asks_member_here
+def openers(socket: str, path: str, as_json: bool) -> None:
     """Show the processes of all nodes that have the file PATH open, such as the QEMU that runs an image.
     Loop devices and the NFS server are shown too.
 
     It needs root, and shows at most 16 processes for each mount. Exit status 1 if no process is known."""
-    from corral.cli.monitor.explain import best_socket, local_cluster
     from corral.monitor.explain.openers import find_openers
 
-    local = local_cluster(context, directory)
-    socket = context.obj if local is None else asyncio.run(best_socket(local))
     found, not_known = asyncio.run(find_openers(socket, os.path.abspath(path)))
     if as_json:
         print_json({"path": path, "openers": [each._asdict() for each in found], "not_known": not_known})
@@ -36,4 +33,4 @@ def openers(context: click.Context, path: str, directory: Path, as_json: bool) -
     for note in not_known:
         tell(note)
     if not found:
-        context.exit(1)
+        raise SystemExit(1)

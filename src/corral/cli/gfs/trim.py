@@ -8,7 +8,7 @@ import click
 from corral.base.errors import ClusterError
 from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
-from corral.cli.output import json_option, print_json, print_lines
+from corral.cli.output import json_option, print_result
 from corral.fuse.ioctl import trimming
 from corral.fuse.mounttable import SUBTYPE, mounts
 
@@ -25,7 +25,6 @@ def trim(path: Path, minimum: int | None, as_json: bool) -> None:
         if path.stat().st_dev not in {os.makedev(0, each.device) for each in mounts() if each.type == SUBTYPE}:
             raise ClusterError(f"{path} is on no filesystem of corral; `findmnt -t {SUBTYPE}` lists them")
         discarded = trimming.trim(path, minimum or 0)
-    if as_json:
-        print_json({"discarded_bytes": discarded})
-    else:
-        print_lines(f"{path}: {discarded >> 20:,} MiB of free space were discarded")
+    print_result(
+        as_json, {"discarded_bytes": discarded}, f"{path}: {discarded >> 20:,} MiB of free space were discarded"
+    )

@@ -9,6 +9,11 @@ import click
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
 from corral.cli.output import print_lines, tell
+from corral.cli.target import (
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.real.net.address import parse
 
 
@@ -25,10 +30,10 @@ from corral.real.net.address import parse
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write the metrics to this file once, for the textfile collector of node_exporter, and end.",
 )
-@click.pass_context
-def metrics(context: click.Context, listen: str, textfile: Path | None) -> None:
+@pass_target(Prefers.SOCKET)
+def metrics(target: Target, listen: str, textfile: Path | None) -> None:
     """Serve Prometheus metrics of this node, and the verdict, mounts and waits of the whole cluster."""
-    if context.invoked_subcommand is not None:
+    if click.get_current_context().invoked_subcommand is not None:
         return
     try:
         from corral.monitor.metrics import serving
@@ -38,18 +43,18 @@ def metrics(context: click.Context, listen: str, textfile: Path | None) -> None:
         pip = f"{sys.prefix}/bin/pip install prometheus-client"
         raise ClusterError(f"the library prometheus-client is missing; install it with: {pip}") from None
     if textfile is not None:
-        serving.write(context.obj, str(textfile))
+        serving.write(target.member_here(), str(textfile))
         return
     try:
         host, port = parse(listen)
     except ValueError as error:
         raise click.UsageError(f"--listen: {error}") from None
-    with serving.serve(context.obj, host, port) as server:
+    with serving.serve(target.member_here(), host, port) as server:
         tell(f"metrics are at http://{listen}/metrics")
         try:
             server.serve_forever()
         except KeyboardInterrupt:
-            context.exit(130)
+            raise SystemExit(130) from None
 
 
 @metrics.command()

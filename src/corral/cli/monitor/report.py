@@ -1,26 +1,26 @@
 """The command `corral report` writes an archive for a bug report. monitor/report.py collects it."""
 
 import asyncio
-import os
 import time
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
-from corral.cli.options import dir_option
-from corral.cli.output import print_lines, tell
+from corral.cli.output import json_option, print_result, tell
+from corral.cli.target import (
+    Target,
+    pass_target,
+)
 from corral.localcluster.layout import Layout
 from corral.monitor.report import CONTENTS, HERE, BugReport, NodePlace, new_archive
-from corral.real.installation import local_node_of
+from corral.real.installation import CONFIGURATION, local_node_of
 
 
 def places_in(layout: Layout) -> dict[NodeId, NodePlace]:
     """Finds the nodes of a local cluster by their directories, because its configuration may be the fault."""
-    found = (local_node_of(str(path / "corrald.sock")) for path in layout.root.glob("node*"))
-    nodes = sorted(each.node for each in found if each is not None)
+    nodes = layout.node_directories()
     if not nodes:
         layout.load()  # its error names the cause
         raise ClusterError(f"{layout.root} has no directory of a node; name the directory of `corral up`")
@@ -28,7 +28,6 @@ def places_in(layout: Layout) -> dict[NodeId, NodePlace]:
 
 
 @click.command()
-@dir_option
 @click.option(
     "-o",
     "--output",
@@ -38,7 +37,7 @@ def places_in(layout: Layout) -> dict[NodeId, NodePlace]:
 @click.option(
     "--config",
     type=click.Path(path_type=Path, readable=False),
-    default="/etc/corral/cluster.toml",
+    default=CONFIGURATION,
     show_default=True,
     help="The configuration of this machine, for the case that corrald does not answer.",
 )
@@ -49,22 +48,20 @@ def places_in(layout: Layout) -> dict[NodeId, NodePlace]:
     show_default=True,
     help="The state directory of this machine, for the same case.",
 )
-@click.pass_context
-def report(context: click.Context, directory: Path, output: Path | None, config: Path, state: Path) -> None:
+@json_option
+@pass_target()
+def report(target: Target, as_json: bool, output: Path | None, config: Path, state: Path) -> None:
     """Collect the state, configuration and logs of all nodes into one archive for a bug report, without secrets.
 
-    It asks a cluster of `corral up` (--dir, or ./corral-local), and otherwise the node on this machine. Only root and
-    the user of corrald get the answers. Parts that are missing are listed; the exit status is 0 even then."""
-    layout = Layout(directory.absolute())
-    named_socket = context.find_root().get_parameter_source("socket") is ParameterSource.COMMANDLINE
-    named_directory = context.get_parameter_source("directory") is not ParameterSource.DEFAULT
-    if named_directory or (not named_socket and os.path.exists(layout.config)):
-        places = places_in(layout)
-    elif local := local_node_of(context.obj):
+    Only root and the user of corrald get the answers. Parts that are missing are listed; the exit
+    status is 0 even then."""
+    if target.local is not None:
+        places = places_in(Layout(target.local.absolute()))
+    elif local := local_node_of(target.socket):
         nodes = places_in(Layout(local.cluster))
         places = dict(sorted(nodes.items(), key=lambda entry: entry[0] != local.node))
     else:
-        places = {HERE: NodePlace(context.obj, config, state)}
+        places = {HERE: NodePlace(target.member(), config, state)}
     path = output or Path(time.strftime("corral-report-%Y%m%d-%H%M%S.tar.gz"))
     found = BugReport(places)
     with new_archive(path) as file:
@@ -72,4 +69,4 @@ def report(context: click.Context, directory: Path, output: Path | None, config:
         found.write(file)
     for line in (*found.gaps, CONTENTS):
         tell(line)
-    print_lines(str(path))
+    print_result(as_json, {"path": str(path), "missing": list(found.gaps)}, str(path))

@@ -1,16 +1,22 @@
-"""The command `corral status` on a node of a cluster of machines shows the members, mounts and waits of all nodes, and
-the verdict."""
+"""The command `corral status` shows the members, mounts and waits of all nodes, and the verdict."""
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import click
 
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
 from corral.cli import nodenames
-from corral.cli.output import print_json, print_lines, print_table, tell
+from corral.cli.nodenames import vote_lines
+from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.target import (
+    Target,
+    pass_target,
+)
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.ipc.answers import NodeState, plain
@@ -21,9 +27,68 @@ from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for, wait_lines
 from corral.monitor.top.text import size
 from corral.mount import servers
+from corral.real.installation import LocalNode
+
+if TYPE_CHECKING:
+    from corral.localcluster.status import LocalStatus
 
 
-def show(socket: str, *, as_json: bool) -> None:
+@click.command()
+@json_option
+@pass_target()
+def status(target: Target, as_json: bool) -> None:
+    """Show the state of the cluster. Lists the members, the mounts and waits of all nodes, and the failed checks of
+    `corral health` with their next steps.
+
+    Exit status 1 when there is no active view."""
+    if target.local is None:
+        _show(target.member(), as_json=as_json)
+        return
+    from corral.cli.setup.local import existing  # A node of a real cluster need not load this.
+
+    found = existing(target.local).survey()
+    if as_json:
+        print_json(found.document)
+    else:
+        _print_local(found)
+    if found.snapshot is None or not found.snapshot.membership.active:
+        raise SystemExit(1)
+
+
+def _print_local(found: "LocalStatus") -> None:
+    document, snapshot = found.document, found.snapshot
+    known = {} if snapshot is None else snapshot.known
+    remarks = {} if snapshot is None else {node.id: node.remarks() for node in snapshot.membership.nodes}
+    rows = []
+    for number, entry in document["nodes"].items():
+        mounted = "waiting" if entry["waiting_mount"] else "dead" if entry["dead_mount"] else yes(entry["mounted"])
+        if (state := known.get(int(number))) is not None:
+            view = state.membership
+            cells = f"{view.epoch}.{view.coordinator}", ",".join(map(str, view.members)) or "-", yes(view.quorate)
+            waiting = view.waits_for and f"waiting for {view.waits_for}"
+            remark = "; ".join(filter(None, (*remarks.get(int(number), ()), waiting)))
+            rows.append((number, "yes", *cells, yes(view.active), mounted, remark))
+        elif entry["running"]:
+            rows.append((number, "yes", "?", "?", "?", "?", mounted, f"not known: {entry['error']}"))
+        else:
+            rows.append((number, "no", "-", "-", "no", "no", mounted, "; ".join(remarks.get(int(number), ()))))
+    print_table(
+        f"cluster {document['cluster']} in {document['directory']}",
+        ("node", "running", "view", "members", "quorate", "active", "mounted", ""),
+        rows,
+    )
+    print_lines(
+        *(f"node {number}: {entry['remedy']}" for number, entry in document["nodes"].items() if entry["remedy"])
+    )
+    for number in map(int, document["nodes"]):
+        if number not in known:
+            print_lines(*waiting_lines(str(LocalNode.of(document["directory"], number).socket)))
+    if snapshot is not None:
+        print_lines(*vote_lines(snapshot.membership))
+        _print_details(snapshot, {node: mounts_in(state) for node, state in snapshot.nodes.items()})
+
+
+def _show(socket: str, *, as_json: bool) -> None:
     """Exits with status 1 when this node is not in an active view."""
     try:
         snapshot = asyncio.run(snapshot_at(socket))
@@ -38,7 +103,7 @@ def show(socket: str, *, as_json: bool) -> None:
         print_json(_document(snapshot, own))
     else:
         _print_nodes(snapshot)
-        print_details(snapshot, mounted)
+        _print_details(snapshot, mounted)
     if not snapshot.membership.active:
         raise SystemExit(1)
 
@@ -87,7 +152,7 @@ def _print_nodes(snapshot: Snapshot) -> None:
         print_lines(f"what to do: {remedy}")
 
 
-def print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition, ...] | None]) -> None:
+def _print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition, ...] | None]) -> None:
     """Prints the mounts, the waits and the verdict. In `mounted`, None stands for mounts that are not known."""
     names = snapshot.names
     rows: list[tuple[str, ...]] = []

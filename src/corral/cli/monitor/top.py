@@ -9,7 +9,11 @@ import msgspec
 
 from corral.base.errors import ClusterError
 from corral.cli.monitor.terminal import Terminal
+from corral.cli.options import Time
 from corral.cli.output import has_screen, print_json_line, print_styled, tell, terminal_width
+from corral.cli.target import (
+    asks_member,
+)
 from corral.monitor.activity import Activity
 from corral.monitor.observing import Observation
 from corral.monitor.top import screen
@@ -126,10 +130,9 @@ def _rounded(value: Any) -> Any:
 @click.option("--filter", "wanted", default="", metavar="TEXT", help="Show only rows that contain TEXT.")
 @click.option(
     "--interval",
-    type=click.FloatRange(0.2, 3600),
+    type=Time(click.FloatRange(0.2, 3600)),
     default=2,
     show_default=True,
-    metavar="SECONDS",
     help="Time between refreshes of the tables. A change of the health shows at once.",
 )
 @click.option(
@@ -138,9 +141,9 @@ def _rounded(value: Any) -> Any:
     metavar="ROWS",
     help=f"Rows of a table.  [default: what fits; {ROWS} with --once and --json]",
 )
-@click.pass_context
+@asks_member
 def top(
-    context: click.Context,
+    socket: str,
     table: str,
     once: bool,
     as_json: bool,
@@ -156,11 +159,11 @@ def top(
     view = screen.Choices(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)
     interactive = not once and not as_json and has_screen()
     if interactive:
-        context.exit(asyncio.run(_run(context.obj, view, interval)))
+        raise SystemExit(asyncio.run(_run(socket, view, interval)))
     try:
-        asyncio.run(_print(context.obj, view, interval, once=once or not as_json, as_json=as_json))
+        asyncio.run(_print(socket, view, interval, once=once or not as_json, as_json=as_json))
     except KeyboardInterrupt:
-        context.exit(130)
+        raise SystemExit(130) from None
 
 
 async def _run(socket: str, view: screen.Choices, interval: float) -> int:

@@ -2,14 +2,17 @@
 
 import asyncio
 import ipaddress
-import socket
 import sys
 from pathlib import Path
+from socket import gethostname
 
 import click
 
 from corral.base.errors import ClusterError
 from corral.cli.output import print_lines, tell
+from corral.cli.target import (
+    asks_member_here,
+)
 from corral.real.net.address import parse, unparse
 
 
@@ -26,8 +29,8 @@ from corral.real.net.address import parse, unparse
     type=click.Path(dir_okay=False, path_type=Path),
     help="The file that keeps the token; default: web-token beside the socket of corrald.",
 )
-@click.pass_context
-def web(context: click.Context, listen: str, token_file: Path | None) -> None:
+@asks_member_here
+def web(socket: str, listen: str, token_file: Path | None) -> None:
     """Serve a page for browsers: nodes, locks, mounts and recoveries, live and of the last day.
 
     Prints the address of the page. This has a token, without which the page shows nothing."""
@@ -43,16 +46,16 @@ def web(context: click.Context, listen: str, token_file: Path | None) -> None:
     except ValueError as error:
         raise click.UsageError(f"--listen: {error}") from None
     with serving.listen(host, port) as listener:
-        token = access.token_in(token_file or Path(context.obj).with_name("web-token"))
+        token = access.token_in(token_file or Path(socket).with_name("web-token"))
         name = listener.getsockname()
         address = ipaddress.ip_address(name[0])
         if not address.is_loopback:
             tell("other machines can reach this page; token and data are sent to them without encryption")
         if address.is_unspecified:
-            name = (socket.gethostname(), name[1])
+            name = (gethostname(), name[1])
         tell("open this address in a browser; its token is a secret:")
         print_lines(f"http://{unparse(name)}/?token={token}")
         try:
-            asyncio.run(serving.serve(context.obj, listener, token))
+            asyncio.run(serving.serve(socket, listener, token))
         except KeyboardInterrupt:
-            context.exit(130)
+            raise SystemExit(130) from None

@@ -1,9 +1,6 @@
 """The commands `corral node token` and `corral join` add a node without ssh."""
 
-import re
 import sys
-from pathlib import Path
-from typing import Final
 
 import click
 
@@ -13,8 +10,10 @@ from corral.base.errors import ConfigurationError
 from corral.base.words import count
 from corral.cli.cert import Place, place_options
 from corral.cli.node.options import new_node_options
-from corral.cli.output import ask_secret, json_option, print_json, print_lines, tell
+from corral.cli.options import Time
+from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_result, tell
 from corral.cli.setup.local import existing
+from corral.cli.target import Prefers, Target, pass_target
 from corral.deploy import tokens
 from corral.deploy.nodelist import Wanted
 from corral.ipc.answers import MEMBERSHIP
@@ -22,15 +21,6 @@ from corral.ipc.joining import LIFE_MAX_S, WITHDRAW
 from corral.localcluster.layout import free_port
 from corral.monitor.snapshot import names_in
 from corral.real.clock import local_time, timestamp
-
-UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-def _seconds(_context: click.Context, _parameter: click.Parameter, text: str) -> int:
-    found = re.fullmatch(r"([0-9]{1,7}) ?([smhd]?)", text.strip().lower())
-    if found is None or not 1 <= (seconds := int(found[1]) * UNITS[found[2]]) <= LIFE_MAX_S:
-        raise click.BadParameter("expected a time of at most 7 days, such as 90s, 15m, 1h or 2d")
-    return seconds
 
 
 @click.command()
@@ -41,7 +31,14 @@ def _seconds(_context: click.Context, _parameter: click.Parameter, text: str) ->
     metavar="HOST[:PORT]",
     help="The address at which other nodes reach it; default: the one from which it calls.",
 )
-@click.option("--valid", "seconds", default="1h", show_default=True, callback=_seconds, help="The life of the token.")
+@click.option(
+    "--valid",
+    "seconds",
+    default="1h",
+    callback=lambda context, option, text: Time(click.IntRange(1, LIFE_MAX_S)).convert(text, option, context),
+    show_default=True,
+    help="The life of the token.",
+)
 @click.option("--withdraw", is_flag=True, help="Make the token for NAME useless, instead of making one.")
 @new_node_options
 @place_options
@@ -61,7 +58,9 @@ def token(name: str, address: str, seconds: int, withdraw: bool, wanted: Wanted,
         maker = names_in(status).label(status.node)
         if withdraw:
             gone = answer_to(WITHDRAW, socket, name=name)
-            print_lines(f"node {maker} has withdrawn {count(gone, 'unused token')} for {name}")
+            print_result(
+                as_json, {"withdrawn": gone}, f"node {maker} has withdrawn {count(gone, 'unused token')} for {name}"
+            )
             return
         ports = [port_of(entry.address) for entry in status.nodes]
         usual = f"127.0.0.1:{free_port(set(ports))}" if place.is_local else f":{ports[0]}" * bool(address)
@@ -76,25 +75,20 @@ def token(name: str, address: str, seconds: int, withdraw: bool, wanted: Wanted,
 @click.command()
 @click.argument("words", nargs=-1, metavar="[TOKEN]")
 @click.option("--no-mount", is_flag=True, help="Mount nothing here.")
-@click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Start the node in this cluster of `corral up`, instead of installing it on this machine.",
-)
-def join(words: tuple[str, ...], no_mount: bool, directory: Path | None) -> None:
+@pass_target(Prefers.SOCKET, default=None)
+def join(words: tuple[str, ...], no_mount: bool, target: Target) -> None:
     """Make this machine a node, with a token of `corral node token`. The same command continues after an error.
 
     Without TOKEN, or with -, the token is read from standard input. So it stays out of the history of the shell, and
-    other users do not see it in the list of processes."""
+    other users do not see it in the list of processes. With --dir, the node starts in that cluster of `corral up`."""
     from corral.deploy import join as joining  # they load a large library
     from corral.localcluster.join import LocalDestination
 
     given = tokens.parse(" ".join(words) if words not in ((), ("-",)) else _read_token())
-    if directory is None:
+    if not target.is_named or target.directory is None:
         print_lines(joining.join(given, joining.ThisMachine(tell, mount=not no_mount), tell))
     else:
-        print_lines(joining.join(given, LocalDestination(existing(directory), mount=not no_mount), tell))
+        print_lines(joining.join(given, LocalDestination(existing(target.directory), mount=not no_mount), tell))
 
 
 def _read_token() -> str:

@@ -1,32 +1,31 @@
 """The options of `corral node add`, `remove`, `replace`, `standby` and `resume`, and how these find their cluster."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final, final
 
 import click
-from click.core import ParameterSource
 from msgspec.structs import replace
 
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import VOTES_MAX
 from corral.base.text import shell_word
-from corral.cli.options import DIRECTORY
+from corral.cli.options import Command, Time, ssh_config_option, via_option, with_options
 from corral.cli.output import ask_secret, tell
 from corral.cli.setup.local import existing
-from corral.cli.target import init_directory_at, init_directory_here
-from corral.deploy.directory import InitDirectory
+from corral.cli.target import (
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.deploy.member import Task, perform
 from corral.deploy.nodelist import Wanted
 from corral.deploy.nodes import WAIT_SECONDS, Newcomer, Nodes, Site
 from corral.localcluster.layout import Layout
 from corral.localcluster.site import LocalNewcomer, LocalSite
-from corral.real.installation import local_node_of
-
-Command = Callable[..., None]
 
 force_option: Final = click.option(
     "--force", is_flag=True, help="Unmount even while programs use the filesystems there. They get errors."
@@ -36,15 +35,9 @@ ssh_option: Final = click.option(
 )
 
 
-def _with(command: Command, *options: Callable[[Command], Command]) -> Command:
-    for option in reversed(options):
-        command = option(command)
-    return command
-
-
 def machine_options(command: Command) -> Command:
     """Adds the options for the arguments of `Reached.newcomer`."""
-    return _with(
+    return with_options(
         command,
         click.option(
             "--ssh",
@@ -75,7 +68,7 @@ def new_node_options(command: Command) -> Command:
         parameters = dict(text.split("=", 1) for text in fence)
         command(wanted=Wanted(votes=votes, witness=witness or None, links=link, fence=parameters), **rest)
 
-    return _with(
+    return with_options(
         call,
         click.option(
             "--votes", type=click.IntRange(0, VOTES_MAX), help="Its votes; a client has 0. The default is one."
@@ -95,29 +88,17 @@ def reach_options(command: Command) -> Command:
     """Adds the options that find the cluster, which the command gets as `reached`."""
 
     @wraps(command)
-    def call(*, directory: Path, via: str, ssh_config: Path | None, timeout: float, **rest: Any) -> None:
-        is_named = click.get_current_context().get_parameter_source("directory") is not ParameterSource.DEFAULT
-        command(reached=Reached(directory if is_named else None, via, ssh_config, timeout), **rest)
+    def call(*, target: Target, via: str, ssh_config: Path | None, timeout: float, **rest: Any) -> None:
+        command(reached=Reached(target, via, ssh_config, timeout), **rest)
 
-    return _with(
+    return with_options(
         call,
-        click.option(
-            "--dir",
-            "directory",
-            type=click.Path(file_okay=False, path_type=Path),
-            default=DIRECTORY,
-            help=f"The directory of `corral up` or `corral init`. Default: ./{DIRECTORY}, the node on this machine, or "
-            "the only directory of `corral init` here.",
-        ),
-        click.option("--via", default="", metavar="[USER@]HOST", help="Reach the cluster by ssh to this member."),
-        click.option(
-            "--ssh-config",
-            type=click.Path(exists=True, dir_okay=False, path_type=Path),
-            help="The configuration of ssh, if it is not that of `corral init`.",
-        ),
+        pass_target(Prefers.DIRECTORY),
+        via_option,
+        ssh_config_option,
         click.option(
             "--timeout",
-            type=click.IntRange(1, 86400),
+            type=Time(click.IntRange(1, 86400)),
             default=round(WAIT_SECONDS),
             show_default=True,
             help="Seconds for each wait: for a fence, or until a node has joined or left.",
@@ -129,22 +110,13 @@ def reach_options(command: Command) -> Command:
 class Reached:
     """The cluster of a command. `local` is its directory if it is a cluster of `corral up`."""
 
-    def __init__(self, directory: Path | None, via: str, ssh_config: Path | None, seconds: float) -> None:
-        context = click.get_current_context()
-        self._socket: str = context.obj
-        self._directory = directory
+    def __init__(self, target: Target, via: str, ssh_config: Path | None, seconds: float) -> None:
+        self._target = target
         self._via = via
         self._ssh_config = ssh_config
         self._seconds = seconds
         self._site: Site | None = None
-        named_socket = context.find_root().get_parameter_source("socket") is ParameterSource.COMMANDLINE
-        self.local: Path | None = None
-        if directory is not None:
-            self.local = directory if init_directory_at(directory) is None else None
-        elif not via and not named_socket and _is_local(DIRECTORY):
-            self.local = DIRECTORY
-        elif not via and (node := local_node_of(self._socket)) is not None:
-            self.local = node.cluster
+        self.local = target.local if target.is_named else None if via else target.local or target.of_socket()
 
     @contextmanager
     def nodes(self, node: str = "", destination: str | None = None) -> Iterator[Nodes]:
@@ -160,9 +132,9 @@ class Reached:
             else:
                 given = {} if destination is None else {node: destination_of(0, destination)[1]}
                 via = self._via and destination_of(0, self._via)[1]
-                self._site = site = InstalledSite(
-                    Ways(self._socket, self._init_directory(), self._ssh_config, via, given), ask_secret
-                )
+                init = self._target.init if self._target.is_named else self._target.init_here()
+                ways = Ways(self._target.socket, init, self._ssh_config, via, given)
+                self._site = site = InstalledSite(ways, ask_secret)
                 stack.callback(site.close)
             try:
                 yield Nodes(self._site, tell, self._seconds)
@@ -172,14 +144,9 @@ class Reached:
 
     def here(self, task: Task) -> list[str]:
         """Runs a task beside the corrald of `--socket`, for a command that names no node."""
-        if self._directory is not None or self._via or self.local == DIRECTORY:
+        if self._target.directory is not None or self._via:
             raise click.UsageError("name the node, such as: corral node restart 2")
-        return perform(self._socket, replace(task, seconds=self._seconds))
-
-    def _init_directory(self) -> InitDirectory | None:
-        if self._directory is not None:
-            return InitDirectory(self._directory.absolute())
-        return init_directory_here(self._socket)
+        return perform(self._target.socket, replace(task, seconds=self._seconds))
 
     def newcomer(
         self, wanted: Wanted, *, ssh: str | None, name: str, address: str, no_mount: bool, prefix: str
@@ -204,11 +171,6 @@ class Reached:
             raise ConfigurationError(f"--ssh {ssh}: an address gives the node no name; write NAME={ssh}")
         wanted = wanted._replace(name=name or usual)
         return SshNewcomer(self._site, wanted, destination, tell, prefix, mount=not no_mount)
-
-
-def _is_local(directory: Path) -> bool:
-    layout = Layout(directory)
-    return os.path.exists(layout.config) and bool(layout.node_directories())
 
 
 def _refuse_lost(directory: Path) -> None:

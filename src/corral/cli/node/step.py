@@ -4,12 +4,15 @@ import click
 import msgspec
 
 from corral.cli.output import print_lines
+from corral.cli.target import (
+    acts_on_own_node,
+)
 from corral.deploy.member import Said, Task, perform
 
 
 @click.command(hidden=True)
 @click.argument("task")
-@click.pass_obj
+@acts_on_own_node
 def node_step(socket: str, task: str) -> None:
     """Do TASK, a JSON object, for `corral node` on another machine."""
     try:

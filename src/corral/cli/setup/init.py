@@ -18,6 +18,7 @@ from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds
 from corral.base.words import count
+from corral.cli.options import Time
 from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.setup.over import Installed, set_option, transport_option
 from corral.config import edits
@@ -79,10 +80,10 @@ PATH: Final = re.compile(r"/[\w./:@%+,=-]+", re.ASCII)
     help="With --ssh: the configuration of ssh, if it is not ~/.ssh/config.",
 )
 @click.option("--name", help="The cluster's name; default: the name of the directory.")
-@click.option("--detect", type=float, default=2.0, show_default=True, help="Seconds until a silent node has failed.")
+@click.option("--detect", type=Time(), default=2.0, show_default=True, help="Seconds until a silent node has failed.")
 @click.option(
     "--disk-timeout",
-    type=click.IntRange(1, 86400),
+    type=Time(click.IntRange(1, 86400)),
     help="Seconds until a mount is removed whose disk answers only other nodes.  [default: 60]",
 )
 @click.option(

@@ -1,4 +1,4 @@
-"""The commands `corral up`, `down` and `status` manage a whole cluster on this machine, for first steps and tests."""
+"""The commands `corral up` and `down` manage a whole cluster on this machine, for first steps and tests."""
 
 import os
 from contextlib import nullcontext
@@ -10,19 +10,19 @@ from click.core import ParameterSource
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import shell_word
 from corral.base.time import from_seconds, to_seconds
-from corral.base.words import count, yes
-from corral.cli.monitor import status as nodestatus
-from corral.cli.nodenames import vote_lines
-from corral.cli.options import Size, dir_option
-from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.base.words import count
+from corral.cli.options import Size, Time
+from corral.cli.output import print_lines, tell
 from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
+from corral.cli.target import (
+    DIRECTORY,
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.config.schema import ClusterConfig, read_fencing
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
-from corral.localcluster.status import LocalStatus
-from corral.monitor.health import waiting_lines
-from corral.monitor.status import mounts_in
-from corral.real.installation import LocalNode
 
 
 def existing(directory: Path) -> LocalCluster:
@@ -35,8 +35,7 @@ def _local_config(layout: Layout) -> ClusterConfig:
     config = layout.load()
     if not layout.node_directories() and any(entry.host != "127.0.0.1" for entry in config.nodes):
         raise ConfigurationError(
-            f"{layout.root} is a directory of `corral init`, and not of `corral up`; run `corral status` or "
-            "`systemctl` on one of its machines"
+            f"{layout.root} is a directory of `corral init`, and not of `corral up`; use `systemctl` on its machines"
         )
     return config
 
@@ -45,18 +44,17 @@ def _local_config(layout: Layout) -> ClusterConfig:
 @click.option(
     "--nodes", type=click.IntRange(1, 32), default=3, show_default=True, help="The number of nodes of a new cluster."
 )
-@dir_option
 @click.option("--mount", is_flag=True, help="Create a filesystem on DIR/disk.img and mount it on every node.")
 @click.option("--size", type=Size(), default="1G", show_default=True, help="Size of the shared disk image.")
 @click.option(
     "--detect",
-    type=float,
+    type=Time(),
     default=0.5,
     help="Seconds until a silent node has failed.  [default: 0.5, and more for many nodes on few processors]",
 )
 @click.option(
     "--disk-timeout",
-    type=float,
+    type=Time(),
     help="Seconds until a mount is removed whose disk answers only other nodes.  [default: 60]",
 )
 @over_option
@@ -68,9 +66,10 @@ def _local_config(layout: Layout) -> ClusterConfig:
     help="A TOML file with the [fence] tables. Without it, a node is fenced by killing its processes.",
 )
 @set_option
+@pass_target(Prefers.DIRECTORY)
 def up(
+    target: Target,
     nodes: int,
-    directory: Path,
     mount: bool,
     size: int,
     detect: float,
@@ -82,6 +81,7 @@ def up(
     assignments: list[tuple[str, str]],
 ) -> None:
     """Start a cluster on this machine in the background. Returns when its services run. May be called again."""
+    directory = target.directory or DIRECTORY
     layout = Layout(directory.absolute())
     named = shell_word(str(directory))
     source = click.get_current_context().get_parameter_source
@@ -145,10 +145,10 @@ def _report_unused_options(layout: Layout, config: ClusterConfig, size: int, det
 
 
 @click.command()
-@dir_option
-def down(directory: Path) -> None:
+@pass_target(Prefers.DIRECTORY)
+def down(target: Target) -> None:
     """End the cluster of `corral up`. Ends and unmounts everything that it started, also after crashes."""
-    cluster = existing(directory)
+    cluster = existing(directory := target.local_directory())
     cluster.down()
     refuse_lost(cluster)
     print_lines(f"cluster {cluster.config.name} is down; its files stay in {directory}")
@@ -158,60 +158,3 @@ def refuse_lost(cluster: LocalCluster) -> None:
     """Raises ClusterError if a mount that this command ended could not write everything."""
     if cluster.mounts.lost:
         raise ClusterError("it has ended, but " + "; ".join(cluster.mounts.lost))
-
-
-@click.command()
-@dir_option
-@json_option
-@click.pass_context
-def status(context: click.Context, directory: Path, as_json: bool) -> None:
-    """Show the state of the cluster. Lists the members, the mounts and waits of all nodes, and the failed checks of
-    `corral health` with their next steps.
-
-    It asks every node of a cluster of `corral up` (--dir, or ./corral-local), and otherwise the node on this machine,
-    which asks the others. Exit status 1 when there is no active view."""
-    named_socket = context.find_root().get_parameter_source("socket") is ParameterSource.COMMANDLINE
-    named_directory = context.get_parameter_source("directory") is not ParameterSource.DEFAULT
-    if not named_directory and (named_socket or not Layout(directory).config.exists()):
-        nodestatus.show(context.obj, as_json=as_json)
-        return
-    found = existing(directory).survey()
-    if as_json:
-        print_json(found.document)
-    else:
-        _print_status(found)
-    if found.snapshot is None or not found.snapshot.membership.active:
-        raise SystemExit(1)
-
-
-def _print_status(found: LocalStatus) -> None:
-    document, snapshot = found.document, found.snapshot
-    known = {} if snapshot is None else snapshot.known
-    remarks = {} if snapshot is None else {node.id: node.remarks() for node in snapshot.membership.nodes}
-    rows = []
-    for number, entry in document["nodes"].items():
-        mounted = "waiting" if entry["waiting_mount"] else "dead" if entry["dead_mount"] else yes(entry["mounted"])
-        if (state := known.get(int(number))) is not None:
-            view = state.membership
-            cells = f"{view.epoch}.{view.coordinator}", ",".join(map(str, view.members)) or "-", yes(view.quorate)
-            waiting = view.waits_for and f"waiting for {view.waits_for}"
-            remark = "; ".join(filter(None, (*remarks.get(int(number), ()), waiting)))
-            rows.append((number, "yes", *cells, yes(view.active), mounted, remark))
-        elif entry["running"]:
-            rows.append((number, "yes", "?", "?", "?", "?", mounted, f"not known: {entry['error']}"))
-        else:
-            rows.append((number, "no", "-", "-", "no", "no", mounted, "; ".join(remarks.get(int(number), ()))))
-    print_table(
-        f"cluster {document['cluster']} in {document['directory']}",
-        ("node", "running", "view", "members", "quorate", "active", "mounted", ""),
-        rows,
-    )
-    print_lines(
-        *(f"node {number}: {entry['remedy']}" for number, entry in document["nodes"].items() if entry["remedy"])
-    )
-    for number in map(int, document["nodes"]):
-        if number not in known:
-            print_lines(*waiting_lines(str(LocalNode.of(document["directory"], number).socket)))
-    if snapshot is not None:
-        print_lines(*vote_lines(snapshot.membership))
-        nodestatus.print_details(snapshot, {node: mounts_in(state) for node, state in snapshot.nodes.items()})

@@ -5,9 +5,14 @@ from pathlib import Path
 
 import click
 
+from corral.cli.options import Time, ssh_config_option
 from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.setup.init import destination_of
-from corral.cli.target import init_directory_at, init_directory_here
+from corral.cli.target import (
+    Prefers,
+    Target,
+    pass_target,
+)
 from corral.deploy.nodes import WAIT_SECONDS
 from corral.deploy.ssh.site import InstalledSite, Ways
 from corral.deploy.ssh.upgrade import Upgrade, check_package
@@ -23,27 +28,20 @@ FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     metavar="[NAME=][USER@]HOST",
     help="A machine; repeat it for each one, in the wanted order. Default: all nodes of --dir.",
 )
-@click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="The directory of `corral init`. Default: the only one here.",
-)
-@click.option("--ssh-config", type=FILE, help="The configuration of ssh, if it is not that of `corral init`.")
+@ssh_config_option
 @click.option("--unmount", is_flag=True, help="Unmount on nodes whose version cannot keep its mounts, and mount again.")
 @click.option(
     "--timeout",
-    type=click.IntRange(1, 600),
+    type=Time(click.IntRange(1, 600)),
     default=round(WAIT_SECONDS),
     show_default=True,
     help="Seconds in which each node must become healthy.",
 )
-@click.pass_obj
+@pass_target(Prefers.SOCKET, default=None)
 def upgrade(
-    socket: str,
+    target: Target,
     package: Path | None,
     ssh: tuple[str, ...],
-    directory: Path | None,
     ssh_config: Path | None,
     unmount: bool,
     timeout: int,
@@ -55,12 +53,12 @@ def upgrade(
     if package is not None:
         check_package(package)
     named = [destination_of(number, text) for number, text in enumerate(ssh, 1)]
-    found = init_directory_here(socket) if directory is None else init_directory_at(directory)
-    if found is None and directory is not None:
-        raise click.BadParameter(f"{directory} is no directory of `corral init`", param_hint="--dir")
+    found = target.init if target.is_named else target.init_here()
+    if found is None and target.is_named:
+        raise click.BadParameter(f"{target.directory} is no directory of `corral init`", param_hint="--dir")
     if found is None and not named:
         raise click.UsageError("name the machines with --ssh, or the directory of `corral init` with --dir")
-    with closing(InstalledSite(Ways(socket, found, ssh_config), ask_secret)) as site:
+    with closing(InstalledSite(Ways(target.socket, found, ssh_config), ask_secret)) as site:
         try:
             shells = [site.log_in(*each) for each in named] or site.log_in_everywhere()
             print_lines(*Upgrade(package, tell, prefix=site.prefix, unmount=unmount, seconds=timeout).run(shells))

@@ -102,7 +102,7 @@ class Relay:
         _check(request.question, request.arguments)
         nodes = sorted(self._nodes() if request.nodes is None else set(request.nodes))
         if unknown := [node for node in nodes if node not in self._nodes()]:
-            raise ClusterError(f"there is no node {unknown[0]} in this cluster; `corral cman nodes` lists its nodes")
+            raise ClusterError(f"there is no node {unknown[0]} in this cluster; `corral node list` lists its nodes")
         encoded = ARGUMENTS.encode(request.arguments)
         asked = [self._ask_node(node, request.question, encoded, request.limit_ns) for node in nodes]
         found, size = [], 0

@@ -12,14 +12,13 @@ from xml.parsers import expat
 
 from corral.base.errors import ConfigurationError
 from corral.base.text import excerpt
+from corral.base.units import FALSE, TRUE
 
 SIZE_MAX: Final = 256 << 10
 DEPTH_MAX: Final = 8
 ELEMENTS_MAX: Final = 8192
 TEXT_MAX: Final = 400  # characters of a document that may appear in one of our messages
 
-BOOLEANS: Final = frozenset(("0", "1", "yes", "no", "true", "false", "on", "off"))
-TRUE: Final = frozenset(("1", "yes", "true", "on"))
 NAMING_VICTIM: Final = ("plug", "port")  # set to the node's name when the configuration has neither
 KEY: Final = "key"  # a node's registration key, for agents with `registers`
 MISSING_AS_OFF: Final = "missing_as_off"  # a switch: a plug that does not exist counts as off
@@ -93,7 +92,7 @@ class Metadata(NamedTuple):
         elif kind == "second":
             legal, accepted = value.replace(".", "", 1).rstrip("s").isdecimal(), "a number of seconds"
         elif kind == "boolean":
-            legal, accepted = value.lower() in BOOLEANS, f"one of {', '.join(sorted(BOOLEANS))}"
+            legal, accepted = value.lower() in TRUE | FALSE, f"one of {', '.join(sorted(TRUE | FALSE))}"
         elif kind == "select":
             legal, accepted = value in parameter.options, f"one of {plain(', '.join(parameter.options))}"
         else:
