@@ -108,7 +108,7 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             Seconds,
             setting(
-                "seconds until a mount is removed whose [disk is silent](disk-outages.md) while it answers other nodes",
+                "seconds until a mount is removed whose [disk is silent](../recover/disk-outages.md) while it answers other nodes",
                 f"2 x `recover` to {DISK_TIMEOUT_MAX:g}",
                 lambda seconds: 0 < seconds <= DISK_TIMEOUT_MAX,
                 example=120.0,
@@ -121,7 +121,7 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             bool,
             setting(
-                "busy mounts and lock services [poll](timing.md#polling) for the next request instead of sleeping",
+                "busy mounts and lock services [poll](../operate/timing.md#polling) for the next request instead of sleeping",
                 "`true`, `false`",
                 lambda value: True,
                 example=False,
@@ -135,7 +135,7 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             int,
             setting(
                 "the number of TCP ports after that of each node at which its mounts and its lock service listen "
-                "([firewall](firewall.md)); `corral init` sets 16",
+                "([firewall](../install/firewall.md)); `corral init` sets 16",
                 f"2 to {PORTS_MAX}",
                 lambda number: 2 <= number <= PORTS_MAX,
                 example=16,
@@ -148,7 +148,7 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             list[int],
             setting(
-                "the priorities of the [links](second-network.md), from link 0 on; traffic uses the working link with "
+                "the priorities of the [links](../install/second-network.md), from link 0 on; traffic uses the working link with "
                 "the highest, and among equals that with the lowest number",
                 f"an array of at most {LINKS_MAX} numbers from 0 to {PRIORITY_MAX}",
                 lambda numbers: len(numbers) <= LINKS_MAX and all(0 <= each <= PRIORITY_MAX for each in numbers),
@@ -233,7 +233,7 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     links: Annotated[
         list[str],
         setting(
-            "the node's hosts on [further networks](second-network.md), from link 1 on; `address` is link 0, and has "
+            "the node's hosts on [further networks](../install/second-network.md), from link 1 on; `address` is link 0, and has "
             "the port of all links",
             f"an array of at most {LINKS_MAX - 1} hosts, an IPv6 address in `[]`, an empty text for a link that the "
             "node is not on",
@@ -268,8 +268,9 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     provider: Annotated[
         str,
         setting(
-            "the source of the membership; `native` is corral's own heartbeats ([the others](membership.md))",
-            ", ".join(f"`{name}`" for name in PROVIDERS) + ", or [that of an installed package](providers.md)",
+            "the source of the membership; `native` is corral's own heartbeats ([the others](../operate/membership.md))",
+            ", ".join(f"`{name}`" for name in PROVIDERS)
+            + ", or [that of an installed package](../python/providers.md)",
             lambda name: name.isprintable() and 0 < len(name.encode()) <= NODE_NAME_MAX,
             example="program",
         ),
@@ -287,7 +288,7 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     two_node: Annotated[
         bool,
         setting(
-            "of two nodes, one may continue alone after it has fenced the other ([two nodes](two-nodes.md))",
+            "of two nodes, one may continue alone after it has fenced the other ([two nodes](../install/two-nodes.md))",
             "`true` with exactly two nodes that have a deciding disk or a power switch",
             lambda value: True,
             example=True,

@@ -106,7 +106,7 @@ class CertificateKeeper:
             return ""
         if undone := undoes(old.certificates, new.certificates):
             return undone
-        if older := [each.process.pid for each in self._node.supervisor.locals.values() if not each.follows]:
+        if older := [each.process.pid for each in self._node.parts.supervisor.locals.values() if not each.follows]:
             return f"its process {older[0]} has an earlier version, which reads certificates only once; restart it"
         promise = trust_of(new), self._world.now() + PROMISE_NS
         self._promises = [*self._valid_promises(), promise]

@@ -49,10 +49,10 @@ class StateRoom:
         """Stops the node as an operator would, before its writes begin to fail."""
         while True:
             await asyncio.sleep(LOOK_S)
-            if (reason := await self._lack(LAST)) and not node.is_leaving:
+            if (reason := await self._lack(LAST)) and not node.departure.has_begun:
                 break
         log.error("%s; it leaves the cluster", reason)
-        await node.announce_failure(reason)
+        await node.departure.announce_failure(reason)
         await restarting.stop_mount_units()
         await node.leave()
 

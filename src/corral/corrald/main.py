@@ -228,11 +228,11 @@ async def serve(
             await asyncio.shield(node.close())
             if presence is not None:
                 await asyncio.shield(presence.close())
-        if node.failure or node.restarts or not ended.again:
+        if node.departure.failure or node.departure.restarts or not ended.again:
             await room.close()
             await config_file.close()
-            if node.failure:
-                raise StateNotKept(node.failure)
+            if node.departure.failure:
+                raise StateNotKept(node.departure.failure)
             return ended
         config = node.config
         await world.sleep_until(world.now() + config.detect_ns)
@@ -283,7 +283,7 @@ async def _run_incarnation(
     await node.start()
     endnote.write(node.paths.socket, "")
     watching = node.world.spawn(room.leave_when_full(node), "watch the free space for the state")
-    node.control.guest_questions.viewers = viewers()
+    node.parts.control.guest_questions.viewers = viewers()
     for service in services:
         service.attach(node)
     restart = Restart(node, ask_to_end, restarting.try_installed)
@@ -291,15 +291,18 @@ async def _run_incarnation(
     loop.add_signal_handler(signal.SIGHUP, lambda: node.world.spawn(_on_hangup(restart), "restart after SIGHUP"))
     extend_watchdog(node.config)
     node.roster.watch(lambda _, new: extend_watchdog(new))
-    if node.condition is not None:
-        node.condition.bring_mounts_back(node.roles.return_delay, again)
+    if node.parts.condition is not None:
+        node.parts.condition.bring_mounts_back(node.parts.roles.return_delay, again)
     supervisor = asyncio.ensure_future(_supervise(lock_service, node)) if lock_service else None
     reporting = None
     if systemd.is_notified():
         reporting = node.world.spawn(report(node, restart, lock_socket if lock_service else None), "report to systemd")
     try:
         ended = await asyncio.shield(node.ended)
-        return ended._replace(again=ended.again or node.restarts, stopped=node.is_leaving and not node.restarts)
+        return ended._replace(
+            again=ended.again or node.departure.restarts,
+            stopped=node.departure.has_begun and not node.departure.restarts,
+        )
     except asyncio.CancelledError:
         return (await _stop(node, restart))._replace(again=False, stopped=True)
     finally:
@@ -323,7 +326,7 @@ async def _stop(node: Node, restart: Restart) -> NodeExit:
     if await restarting.is_restart_job():
         await _keep_mounts(restart)
     else:
-        if node.supervisor.storage_in_use:
+        if node.parts.supervisor.storage_in_use:
             await restarting.wait_for_other_stops()
         await restarting.stop_mount_units()
     systemd.extend_timeout(systemd.timeouts(node.config.recover_ns).stop)
@@ -350,8 +353,8 @@ async def _supervise(argv: list[str], node: Node) -> None:
     has no lock service."""
     pause, logged = RESTART_SECONDS, -1
     refused = ""
-    while not node.roles.is_witness and not node.supervisor.leaving:
-        if node.supervisor.restarting:
+    while not node.parts.roles.is_witness and not node.parts.supervisor.leaving:
+        if node.parts.supervisor.restarting:
             await asyncio.sleep(RESTART_SECONDS)
             continue
         try:
@@ -370,7 +373,7 @@ async def _supervise(argv: list[str], node: Node) -> None:
         status = await process.wait()
         if asyncio.get_running_loop().time() - started > RESTART_SECONDS_MAX:
             pause, logged = RESTART_SECONDS, -1
-        if status != logged and not (node.supervisor.restarting or node.supervisor.leaving):
+        if status != logged and not (node.parts.supervisor.restarting or node.parts.supervisor.leaving):
             log.info("the lock service ended with status %d; it is started again", status)
             logged = status
         await asyncio.sleep(pause)

@@ -60,7 +60,7 @@ async def report(node: Node, restart: Restart, lock_socket: str | None) -> None:
             systemd.notify("STATUS=" + printable(summary))
             reported = summary
         if not ready:
-            served = lock_socket is None or node.roles.is_witness or await answers(node.world, lock_socket)
+            served = lock_socket is None or node.parts.roles.is_witness or await answers(node.world, lock_socket)
             ready = (node.view is not None and served) or node.world.now() >= deadline
             if ready:
                 systemd.notify("READY=1")

@@ -74,7 +74,7 @@ async def _starts(_lock_managers: list[str]) -> None:
 class Restart:
     """Restarts one incarnation. `try_installed` gets the lock managers of the mounts, without the default one, and
     raises NoSuccessor. The program around the node starts the installed version when the node has ended with
-    `Node.restarts`."""
+    `Departure.restarts`."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Restart:
         self._limit: Instant = 0  # No wait of the restart lasts beyond this time.
         self._node = node
         self._world = node.world
-        self._supervisor = node.supervisor
+        self._supervisor = node.parts.supervisor
         self._ask_to_end = ask_to_end
         self._try_installed = try_installed
         self._running: asyncio.Task[RestartBegun | ClusterError] | None = None
@@ -139,7 +139,7 @@ class Restart:
     def _go_on(self) -> None:
         """Decides RESTART-20."""
         self._supervisor.restarting, self.waits_for = False, ""
-        self._node.programs.resume_services()
+        self._node.parts.ports.resume_services()
         self._leave_queues(self._mounts())
 
     async def _begin(self) -> RestartBegun:
@@ -158,7 +158,7 @@ class Restart:
         self._log("corrald restarts" + "".join(f"; by force, although {each}" for each in objections))
         supervisor.restarting, self.waits_for = True, ""
         mounts, able = self._mounts(), able if takes_mounts else []
-        await self._node.programs.end_services(self._node.timing.recover_ns // 2)
+        await self._node.parts.ports.end_services(self._node.parts.timing.recover_ns // 2)
         await supervisor.end_others(self._ask_to_end, able)
         kept = await self._hand_over_all(able)
         self._leaving = self._world.spawn(self._node.leave(restarts=True), "leave for a restart")
@@ -219,7 +219,7 @@ class Restart:
             self._world.spawn(self._ask(local, LEAVE_QUEUE, {}), "leave the queue of restarts")
 
     def _patience(self) -> Instant:
-        return self._world.now() + self._node.timing.recover_ns
+        return self._world.now() + self._node.parts.timing.recover_ns
 
     def _require_member(self) -> None:
         if self._supervisor.leaving:
@@ -236,7 +236,7 @@ class Restart:
         if not local.restarts:
             return Objection(f"{_name(local)} is served by an earlier version, which cannot keep it: unmount it first")
         try:
-            answer = await self._node.control.inquiries.ask(local, RESTART, what, arguments, limit_ns)
+            answer = await self._node.parts.control.inquiries.ask(local, RESTART, what, arguments, limit_ns)
             delay = None if answer is None else msgspec.convert(answer, Delay)
         except (ClusterError, msgspec.ValidationError) as error:
             return Objection(f"{_name(local)} cannot be kept: {error}", isinstance(error, Unanswered))
@@ -247,11 +247,11 @@ class Restart:
     def _quorum_objection(self) -> Objection | None:
         """Returns why the cluster might not get its quorum back with the next incarnation."""
         node, view = self._node, self._node.view
-        if view is None or not view.quorate or node.agreement.membership.can_spare(node.me):
+        if view is None or not view.quorate or node.parts.agreement.membership.can_spare(node.me):
             return None
-        if silent := node.agreement.membership.not_voting():
+        if silent := node.parts.agreement.membership.not_voting():
             return Objection(
-                f"the quorum needs this node, because node {node.names.label(silent[0])} does not vote yet"
+                f"the quorum needs this node, because node {node.parts.names.label(silent[0])} does not vote yet"
             )
         if len(view.members) < len(node.config.nodes) and node.config.cman.two_node and not node.config.deciding_disk:
             return Objection(

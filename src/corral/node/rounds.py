@@ -1,15 +1,14 @@
 """Runs the recovery engine of a node, and passes its decisions to the parts that carry them out."""
 
 from collections.abc import Callable
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 import msgspec
 
-from corral.api.cman import FENCE_GROUP, LEVEL_GFS
-from corral.base.ids import MemberId, NodeId, NodeIncarnation
+from corral.api.cman import FENCE_GROUP
+from corral.base.ids import MemberId
 from corral.base.view import View
-from corral.base.world import World
-from corral.cman.events import Attach, Recovered
+from corral.cman.events import Active, Attach, Recovered
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.recovery_events import (
     EvictLocal,
@@ -23,41 +22,26 @@ from corral.cman.recovery_events import (
     Stopped,
     ViewActive,
 )
-from corral.cman.recovery_wire import ATTACHMENT_CODEC, CODEC, GROUP_SERVICE, STATE_CODEC, Attachment
+from corral.cman.recovery_wire import ATTACHMENT_CODEC, CODEC, GROUP_SERVICE, STATE_CODEC
+from corral.config.schema import ClusterConfig
 from corral.driver import Driver, each
 from corral.fence.events import Start as FenceStart
 from corral.ipc import log as logged
-from corral.node.membership.roster import Roster
+from corral.ipc.control import ViewNow
 from corral.node.parts import NodeParts
 from corral.node.supervision.incarnations import Stored
-from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_RECOVERY
-
-
-class Receivers(NamedTuple):
-    """The receivers of the decisions. `promise` completes the attachment of this node for the next view."""
-
-    parts: NodeParts
-    promise: Callable[[Attachment], Attachment]
-    view_active: Callable[[View], None]
 
 
 @final
 class Rounds:
     """The rounds of the service groups on one node. `failed` is called if their state cannot be stored."""
 
-    def __init__(
-        self,
-        world: World,
-        me: NodeIncarnation,
-        roster: Roster,
-        comm: NativeComm,
-        stored: Stored,
-        failed: Callable[[OSError], None],
-    ) -> None:
-        self._me: Final = me
+    def __init__(self, parts: NodeParts, stored: Stored, failed: Callable[[OSError], None]) -> None:
+        self._parts: Final = parts
+        world, comm = parts.world, parts.comm
         self.engine: Final = RecoveryEngine(
-            me, world.process.me, roster.config.node_ids, roster.timing, stored.recovery_state
+            parts.me, world.process.me, parts.config.node_ids, parts.timing, stored.recovery_state
         )
         self.driver: Final[Driver[RecoveryEvent]] = Driver(
             world,
@@ -70,18 +54,11 @@ class Rounds:
             compact=lambda: (self.engine.state,),
             failed=failed,
         )
-        self.receivers: Receivers  # The node sets this before any of its engines starts.
         comm.listen(PORT_RECOVERY, self._received)
+        parts.roster.watch(self._reconfigured)
 
-    def storage_users(self, view: View | None) -> set[NodeId]:
-        """Returns the other members with a mount, or with a process that has the filesystem open."""
-        users = {
-            NodeIncarnation(entry.member.node, entry.member.incarnation)
-            for group in self.engine.groups.values()
-            if group.level == LEVEL_GFS
-            for entry in group.members
-        }
-        return {user.node for user in users & set(() if view is None else view.members) - {self._me}}
+    def _reconfigured(self, _old: ClusterConfig, new: ClusterConfig) -> None:
+        self.engine.configured = new.node_ids
 
     def _received(self, peer: MemberId, _round_id: int, payloads: list[bytes]) -> None:
         messages, undecodable = CODEC.received(peer, payloads)
@@ -90,10 +67,10 @@ class Rounds:
             self.driver.feed(message)
 
     def _decided(self, event: object) -> None:
-        parts, promise, view_active = self.receivers
-        parts.programs.members.happened(event)
+        parts = self._parts
+        parts.ports.members.happened(event)
         if isinstance(event, Stopped):
-            attachment = promise(msgspec.structs.replace(event.attachment, services=GROUP_SERVICE))
+            attachment = parts.fence_changes.promise(msgspec.structs.replace(event.attachment, services=GROUP_SERVICE))
             parts.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(attachment)))
         elif isinstance(event, StopAll):
             groups = [(group.name, group.level) for group in self.engine.groups.values()]
@@ -109,11 +86,11 @@ class Rounds:
         elif isinstance(event, FinishGroup):
             self._finish_group(parts, event)
         elif isinstance(event, ViewActive):
-            view_active(event.view)
+            self._view_active(event.view)
         elif isinstance(event, LocalLeft):
             parts.supervisor.left(event)
         elif isinstance(event, LocalRefused):
-            parts.ports.refused(event)
+            parts.port_tests.refused(event)
         elif isinstance(event, EvictLocal):
             parts.supervisor.evict_local(event)
 
@@ -129,3 +106,17 @@ class Rounds:
         parts.event_log.add(logged.RoundFinished(event.group, event.round.id))
         if self.engine.recovered and self.engine.view is not None:
             parts.agreement.recovered(Recovered(self.engine.view.id))
+
+    def _view_active(self, view: View) -> None:
+        parts = self._parts
+        parts.active = parts.settled_view() == view  # On a slow disk a promise may have overtaken this event.
+        parts.recovery_times.finish(FENCE_GROUP, parts.world.now())
+        parts.recovery_times.keep(parts.recovery.groups)
+        parts.event_log.add(logged.ViewActivated(view.id, view.nodes))
+        parts.agreement.active(Active(view.id, services=not parts.recovery.recovered))
+        parts.port_tests.view_active()
+        parts.control.view_changed(ViewNow(view, True))
+        if parts.active:
+            parts.fence_changes.activated()
+        if parts.keys is not None:
+            parts.keys.changed()

@@ -139,7 +139,7 @@ def test_a_snapshot_is_refused_beside_its_original(read_only: tuple[int, ...]) -
         await cluster.work(3, b"goes on")
         assert sorted(cluster.mounted) == [1, 3]
         assert not cluster.replayed()
-        assert cluster.oracle.nodes[2].supervisor.evictions == 0
+        assert cluster.oracle.nodes[2].parts.supervisor.evictions == 0
 
     run(body)
 

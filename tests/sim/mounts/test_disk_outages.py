@@ -58,7 +58,7 @@ def test_no_limit_ends_while_the_disk_is_silent_for_all(event: str) -> None:
             closing = process.spawn(cluster.members[2].close(), "unmount")
         if event == "leave":
             closing.add_done_callback(lambda _: process.exit(0))
-            node._ask_to_end = lambda _process: None
+            node.parts.machine = node.parts.machine._replace(ask_to_end=lambda _process: None)
             node.world.spawn(node.leave(), "leave")
         await cluster.sleep(2 * DISK_TIMEOUT)
         assert undisturbed(cluster, evictions=event == "kill"), "DISK-5"

@@ -193,7 +193,7 @@ def test_a_failed_journal_that_no_mount_can_replay_keeps_the_gate_shut_and_is_re
             assert 2 in cluster.mounted[number].recovery.failed
             assert cluster.mounted[number].recovery.damage.startswith("journal 2")
             node = cluster.oracle.nodes[number]
-            causes = [cause_of_participant(node, local) for local in node.supervisor.locals.values()]
+            causes = [cause_of_participant(node.parts, local) for local in node.parts.supervisor.locals.values()]
             assert any("copy the LUN" in remedy_of(cause) for cause in causes)
             assert cluster.mounted[number].volume.locks.table.gate_closed
             assert "waits to recover gfs:home" in cluster.told(number)
@@ -258,9 +258,9 @@ def test_a_killed_mount_that_does_not_end_never_counts_as_gone_and_costs_its_nod
         process = await cluster.hang_in_a_write(3)
         node = cluster.oracle.nodes[3]
         cluster.kill(3)
-        (local,) = (one for one in node.supervisor.locals.values() if one.process == process.identity)
+        (local,) = (one for one in node.parts.supervisor.locals.values() if one.process == process.identity)
         await cluster.until(lambda: f"killed process {process.pid} to end" in cluster.told(3), "it to say so")
-        assert cause_of_participant(node, local) == KilledProcess(process.pid)
+        assert cause_of_participant(node.parts, local) == KilledProcess(process.pid)
         assert not process.gone
         assert not any(slot == 2 for slot in cluster.replayed())
         await cluster.until(node.ended.done, "node 3 to give up")
@@ -343,7 +343,7 @@ def test_a_program_that_gives_up_opening_its_files_lives_on_and_delays_no_other_
             await cluster.work(1, b"%d" % cluster.sim.now)
         await cluster.until(lambda: 2 in cluster.mounted, "the program to mount")
         assert cluster.sim.machines["n2"].running("worker") is program
-        assert cluster.oracle.nodes[2].supervisor.evictions == 0
+        assert cluster.oracle.nodes[2].parts.supervisor.evictions == 0
         assert not cluster.replayed()
 
     run(body)
@@ -364,6 +364,6 @@ def test_a_program_that_gives_up_opening_its_files_without_a_quorum_lives_on() -
         cluster.relaunch()
         await cluster.until(lambda: 2 in cluster.mounted, "the program to mount")
         assert cluster.sim.machines["n2"].running("worker") is program
-        assert cluster.oracle.nodes[2].supervisor.evictions == 0
+        assert cluster.oracle.nodes[2].parts.supervisor.evictions == 0
 
     run(body)

@@ -139,7 +139,7 @@ def test_an_earlier_version_waits_for_a_claim_while_the_others_work() -> None:
         await cluster.mount(2)
         cluster.earlier.add(3)
         cluster.begin_mount(3)
-        await cluster.sleep(2 * cluster.oracle.nodes[1].timing.recover_ns)
+        await cluster.sleep(2 * cluster.oracle.nodes[1].parts.timing.recover_ns)
         assert 3 not in cluster.mounted, "GFS-35"
         assert not cluster.members[3]._wrote, "GFS-35"
         assert "the end of the freeze, because an earlier version of corral mounts on node 3" in cluster.waits(1)

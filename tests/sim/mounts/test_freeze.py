@@ -83,7 +83,7 @@ def test_writers_wait_readers_go_on_and_the_copy_is_clean() -> None:
         await cluster.on(2, two.release(removed, handle, None))
         cluster.sim.machines["n2"].running("worker").loop.call_soon(two.forget, removed, 1)
         assert [await cluster.on(1, read(one, b"two")), await cluster.on(2, read(two, b"one"))] == [2, 1]
-        await cluster.sleep(2 * cluster.oracle.nodes[1].timing.recover_ns)
+        await cluster.sleep(2 * cluster.oracle.nodes[1].parts.timing.recover_ns)
         cancelled.cancel()
         assert "is frozen until" in (await cluster.on(1, freezing(cluster, 1))).error
         assert "by alice (backup) on node 3" in str(cluster.members[2].answers.waits().freeze)

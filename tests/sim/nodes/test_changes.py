@@ -20,7 +20,7 @@ from tests.simulator import harness
 from tests.support.nodes import changes, every_step
 from tests.support.nodes.changing import ChangingCluster, with_node, with_two_node
 from tests.support.nodes.configfile import SimConfigFile
-from tests.support.nodes.nodes import PATHS, lock_worker
+from tests.support.nodes.nodes import PATHS, lock_worker, rounds_of
 from tests.support.plants.beside import caught_by
 
 pytestmark = pytest.mark.slow
@@ -141,13 +141,13 @@ def test_a_node_with_a_slow_state_disk_is_not_active_after_its_next_promise():
 
     async def story(cluster):
         node, wrong = cluster.oracle.nodes[3], []
-        activated = node._view_active
+        activated = rounds_of(node)._view_active
 
         def watched(view):
             activated(view)
-            wrong.append(node.active and node.agreement.membership.stopped)
+            wrong.append(node.active and node.parts.agreement.membership.stopped)
 
-        node._view_active = watched
+        rounds_of(node)._view_active = watched
         cluster.sim.machines["n3"].slownesses.append(20)
         for count in (2, 1, 2, 1):
             await cluster.change(lambda config, count=count: with_node(config, 2, votes=count))
@@ -166,10 +166,10 @@ def test_a_record_without_the_second_vote_ends_the_fence_that_was_to_gain_it():
         await cluster.change(lambda config: replace(config, poll=False))
         await cluster.keep_running(sim.now + SECOND)
         sim.machines["n1"].running("corrald").pause()
-        assert await cluster.wait_for(lambda: node.claim.running, 3 * SECOND)
+        assert await cluster.wait_for(lambda: node.parts.claim.running, 3 * SECOND)
         version, votes = ViewId(node.view.id.epoch, 1), ((1, 2), (2, 1))
         newer = replace(node.roster.record, version=version, voters=votes, expected=3, two_node=False)
-        local = node.agreement.membership._local
+        local = node.parts.agreement.membership._local
 
         async def learn():
             local.catch_up(newer)
@@ -177,7 +177,7 @@ def test_a_record_without_the_second_vote_ends_the_fence_that_was_to_gain_it():
         sim.machines["n2"].running("corrald").spawn(learn(), "learn of a record")
         await cluster.keep_running(sim.now + 2 * cluster.config.recover_ns)
         assert node.roster.record == newer
-        assert not node.claim.running
+        assert not node.parts.claim.running
         assert not cluster.oracle.fenced
 
     play(story, 2)
@@ -203,7 +203,7 @@ def test_one_of_two_nodes_claims_no_vote_when_its_file_has_other_nodes():
         await cluster.keep_running(cluster.sim.now + 12 * SECOND)
         node = cluster.oracle.living()[2]
         assert node.view.nodes == (2,)
-        assert not node.claim.running
+        assert not node.parts.claim.running
 
     play(story, 2)
 

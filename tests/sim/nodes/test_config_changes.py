@@ -227,7 +227,7 @@ def test_a_file_that_cannot_be_written_is_reported_and_written_later():
     async def body(cluster):
         cluster.files[1].error = OSError(errno.ENOSPC, "No space left on device")
         new = await cluster.change(1, count)
-        condition = await cluster.node(1).changes.file.condition()
+        condition = await cluster.node(1).parts.changes.file.condition()
         assert (condition.state, condition.error) == (FileState.FAILED, "No space left on device")
         cluster.files[1].error = None
         await cluster.sleep(6 * SECOND)

@@ -58,7 +58,7 @@ def story(body):
 
 
 def last_fact(cluster, number=1):
-    return cluster.node(number).fencing.status().history[-1]
+    return cluster.node(number).parts.fencing.status().history[-1]
 
 
 async def refusal(cluster, edit):
@@ -122,7 +122,7 @@ async def test_an_operator_is_replaced_by_a_switch(sim):
     assert "keys of another cluster" in await refusal(cluster, fenced_by(MANUAL, KEYS))
     await cluster.change(fenced_by(POWER))
     await cluster.settle()
-    assert not cluster.node(1).fencing.watch.problems
+    assert not cluster.node(1).parts.fencing.watch.problems
     cut(cluster, "n3")
     await cluster.work(1, 2)
     assert (last_fact(cluster).proof, cluster.mounted) == (POWERED, 3)
@@ -170,10 +170,10 @@ async def test_a_mount_that_began_after_the_check_is_reported(sim):
     cluster = await started(sim, 1, fenced_by(MANUAL))
     await cluster.change(fenced_by(KEYS), checks=False)
     await cluster.settle()
-    assert "no fence method is known to cover" in cluster.node(1).fencing.watch.problems[0]
+    assert "no fence method is known to cover" in cluster.node(1).parts.fencing.watch.problems[0]
     await cluster.change(lambda config: replace(config, poll=False))
     await cluster.settle()
-    assert not cluster.node(1).fencing.watch.problems
+    assert not cluster.node(1).parts.fencing.watch.problems
 
 
 @story
@@ -184,13 +184,13 @@ async def test_the_watchdog_gets_another_time_and_is_given_up(sim):
         await cluster.settle()
         await run_for(cluster, 0.5)
         assert cluster.node(3).watchdog._timeout_ns == seconds * SECOND
-        assert all(entry.limit_ns >= 3 * seconds * SECOND for entry in cluster.node(1).recovery.state.watchdogs)
+        assert all(entry.limit_ns >= 3 * seconds * SECOND for entry in cluster.node(1).parts.recovery.state.watchdogs)
     await cluster.change(fenced_by(POWER))
     await cluster.settle()
     for name in ("n1", "n2"):
         cut(cluster, name)
     await run_for(cluster, 8)
-    assert [cluster.node(number).supervisor.evictions for number in (1, 2, 3)] == [0, 0, 0]
+    assert [cluster.node(number).parts.supervisor.evictions for number in (1, 2, 3)] == [0, 0, 0]
     assert [each.resets for each in cluster.watchdogs.values()] == [0, 0, 0]
 
 
@@ -303,7 +303,7 @@ async def test_a_witness_coordinates_and_leaves_the_fence_to_a_node_with_the_dis
     cluster = await started(sim, 3, first_is_witness)
     cut(cluster, "n3")
     await cluster.work(1, 2)
-    assert (last_fact(cluster).by, cluster.node(1).fencing.failures, cluster.owners()) == (2, 0, ["n2"])
+    assert (last_fact(cluster).by, cluster.node(1).parts.fencing.failures, cluster.owners()) == (2, 0, ["n2"])
 
 
 @story
@@ -325,4 +325,4 @@ async def test_a_node_that_never_ran_does_not_delay_a_start(sim):
         sim.machines[f"n{number}"].power_cut()
         sim.machines[f"n{number}"].boot()
     await cluster.work(1, 2, 3)
-    assert all(fact.victim.node != 4 for fact in cluster.node(1).fencing.status().history)
+    assert all(fact.victim.node != 4 for fact in cluster.node(1).parts.fencing.status().history)

@@ -17,7 +17,7 @@ class Edited(Cluster):
         return msgspec.structs.replace(self.config, fence=fence) if number in self.edited else self.config
 
     def problems(self):
-        return {number: "".join(node.fencing.watch.problems) for number, node in self.oracle.living().items()}
+        return {number: "".join(node.parts.fencing.watch.problems) for number, node in self.oracle.living().items()}
 
 
 async def idle(_cluster, world, _participant):

@@ -82,7 +82,9 @@ def test_a_stalled_member_is_no_closed_port():
         sim.machines["n1"].running("worker").pause()
         for _ in range(8):
             await cluster.keep_running(sim.now + DETECT)
-            assert not isinstance(cluster.oracle.nodes[3].ports.cause_of(cluster_member(cluster, 3)), ClosedPort)
+            assert not isinstance(
+                cluster.oracle.nodes[3].parts.port_tests.cause_of(cluster_member(cluster, 3)), ClosedPort
+            )
         assert 3 in cluster.members()
         assert not cluster.refusals
 
@@ -90,7 +92,7 @@ def test_a_stalled_member_is_no_closed_port():
 
 
 def cluster_member(cluster, number):
-    return min(cluster.oracle.nodes[number].supervisor.locals)
+    return min(cluster.oracle.nodes[number].parts.supervisor.locals)
 
 
 def test_a_full_range_is_an_error_and_keeps_a_port_for_the_lock_service():

@@ -103,10 +103,10 @@ async def refusal_of(call: Awaitable[object]) -> str:
 def test_a_guest_cannot_open_the_lockspace_of_a_mounted_filesystem() -> None:
     async def body(cluster: Shared) -> None:
         await cluster.mount(1)
-        before = cluster.oracle.nodes[1].recovery.state.round
+        before = cluster.oracle.nodes[1].parts.recovery.state.round
         for node, size in ((1, 4096), (2, 4096), (2, 32)):
             assert "belongs to the filesystem" in await refusal_of(cluster.space(WEB, node, "home", size))
-        assert cluster.oracle.nodes[1].recovery.state.round == before, "The mount has not paused for a round."
+        assert cluster.oracle.nodes[1].parts.recovery.state.round == before, "The mount has not paused for a round."
         await cluster.space(ROOT_USER, 2, "home", 4096)
         assert "belongs to the filesystem" in await refusal_of(cluster.space(WEB, 2, "home", 4096))
         await cluster.work(1, b"one")
@@ -356,7 +356,7 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
             inode = filesystem.volume.inodes.by_number[filesystem.volume.kernel.number_of(file)]
             await cluster.on(1, lose_pages(inode))
             assert text.endswith(lost.file), "ACCESS-6 in health"
-        cluster.oracle.nodes[1].control.guest_questions.viewers = frozenset({WEB})
+        cluster.oracle.nodes[1].parts.control.guest_questions.viewers = frozenset({WEB})
         assert await paths(WEB, 1) == await paths(ROOT_USER, 1)
 
     run(body)

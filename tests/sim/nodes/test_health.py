@@ -145,7 +145,7 @@ class Returning(Mounting):
 
         def started(number, node):
             listen(number, node)
-            node.condition.bring_mounts_back(node.roles.return_delay, self.mount_again)
+            node.parts.condition.bring_mounts_back(node.parts.roles.return_delay, self.mount_again)
 
         self.oracle.listen = started
 
@@ -170,8 +170,8 @@ class Returning(Mounting):
         return self.error
 
     def remove(self, removal=Removal.DISK):
-        (local,) = self.node.supervisor.locals.values()
-        self.node.supervisor.evict(local, "a test", removal)
+        (local,) = self.node.parts.supervisor.locals.values()
+        self.node.parts.supervisor.evict(local, "a test", removal)
 
     async def returns(self):
         return (await self.condition()).mounts[0].returns
@@ -314,7 +314,7 @@ async def test_tables_that_hang_delay_nothing_and_hide_no_death(cluster):
     assert condition.mounts_error
     await cluster.passes(10)
     assert cluster.settled()
-    assert cluster.oracle.nodes[2].lapses == 0
+    assert cluster.oracle.nodes[2].parts.lapses == 0
 
 
 @story
@@ -383,7 +383,7 @@ def test_a_node_that_was_left_out_reports_its_probation_and_gets_its_mount_back(
             await cluster.passes(0.1)
         returns = await cluster.returns()
         assert (returns.removal, returns.waits_for) == ("node", "view")
-        cause = cause_of_node(cluster.node._parts())
+        cause = cause_of_node(cluster.node.parts)
         assert cause.code == "probation"
         assert 0 < cause.seconds <= cluster.node.config.recover_ns / SECOND
         await cluster.passes(30)

@@ -38,7 +38,7 @@ def test_a_missing_key_cuts_no_mount_off_while_the_abort_has_no_answer(monkeypat
         cluster = await started(sim, 3)
         monkeypatch.setattr(SimUnit, "preempt", preempt)
         await queue_writes(cluster, "n3")
-        (mount,) = (local for local in cluster.node(3).supervisor.locals.values() if local.has_files)
+        (mount,) = (local for local in cluster.node(3).parts.supervisor.locals.values() if local.has_files)
         sim.machines["n3"].processes[mount.process.pid].kill()
         await run_for(cluster, 5)
         assert mount.dying

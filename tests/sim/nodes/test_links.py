@@ -36,7 +36,7 @@ def story(body: Callable[[Linked], Any], edit: links.Edit, seed: int = 1) -> Non
 
 
 def states(cluster: Linked, node: int, peer: int) -> list[tuple[str, bool]]:
-    return [(link.state, link.used) for link in cluster.nodes[node].network.describe(peer, True)]
+    return [(link.state, link.used) for link in cluster.nodes[node].parts.network.describe(peer, True)]
 
 
 @pytest.mark.slow
@@ -53,8 +53,8 @@ def test_a_cut_link_costs_a_short_pause_and_traffic_returns_later() -> None:
         await cluster.work(3 * DETECT)
         assert cluster.networks_in_use() == {"a"}, "COMM-12"
         for node in cluster.nodes.values():
-            assert not node.lapses
-            assert "datagram replayed" not in dict(node.comm.statistics().rejects)
+            assert not node.parts.lapses
+            assert "datagram replayed" not in dict(node.parts.comm.statistics().rejects)
 
     story(body, on("ab"))
 
@@ -71,7 +71,7 @@ def test_running_participants_use_a_link_that_is_added_later() -> None:
         assert "no working link to node n2: no datagram from n1a:7400 to n2a:7400" in refusals[0]
         await cluster.change(on("b"))
         await cluster.work(2 * RECOVER)
-        assert cluster.nodes[1].comm.listeners.addresses == ["n1b:7400"]
+        assert cluster.nodes[1].parts.comm.listeners.addresses == ["n1b:7400"]
 
     story(body, on("a"))
 
@@ -147,7 +147,7 @@ def test_a_node_starts_again_when_a_version_with_another_transport_takes_effect(
 @pytest.mark.slow
 def test_an_earlier_participant_keeps_every_address_from_going_away() -> None:
     async def body(cluster: Linked) -> None:
-        (local,) = cluster.nodes[2].supervisor.locals.values()
+        (local,) = cluster.nodes[2].parts.supervisor.locals.values()
         local.follows = False
         for number in (2, 3):
             refusal = " ".join(await cluster.objections(moved("b:7400", number)))
@@ -183,7 +183,7 @@ def test_a_cluster_forms_without_its_first_link_and_without_one_address() -> Non
         cluster.lay(Cut(), "a")
         await cluster.begin()
         assert states(cluster, 1, 2) == [("down", False), ("down", False), ("up", True)]
-        assert "absent:7400 is not an address" in cluster.nodes[1].network.describe(2, True)[1].error
+        assert "absent:7400 is not an address" in cluster.nodes[1].parts.network.describe(2, True)[1].error
         assert set(cluster.oracle.acts) == {1, 2, 3}
         return {}
 
@@ -197,8 +197,8 @@ def test_a_removed_node_is_refused_with_the_reason() -> None:
         await cluster.change(lambda old: replace(old, nodes=(*old.nodes[:2], replace(old.nodes[2], votes=0))))
         await cluster.change(lambda old: replace(old, nodes=old.nodes[:2], fence=without_node(old.fence, 3)))
         await cluster.keep_running(cluster.sim.now + 3 * SECOND)
-        assert cluster.nodes[3].comm.why_down(1).startswith("node 3 was removed from this cluster"), "COMM-13"
-        assert cluster.nodes[3].agreement.links.why_down(1).code == "removed_node"
+        assert cluster.nodes[3].parts.comm.why_down(1).startswith("node 3 was removed from this cluster"), "COMM-13"
+        assert cluster.nodes[3].parts.agreement.links.why_down(1).code == "removed_node"
 
     story(body, on("a"))
 
@@ -210,7 +210,7 @@ def test_a_loss_of_a_tenth_causes_no_new_view(networks: str) -> None:
         for net in networks:
             cluster.lay(Loss(0.1), net, both=False)
         await cluster.work(60 * SECOND)
-        assert 0.05 < cluster.nodes[1].network.describe(2, True)[0].loss < 0.4
+        assert 0.05 < cluster.nodes[1].parts.network.describe(2, True)[0].loss < 0.4
 
     story(body, on(networks))
 

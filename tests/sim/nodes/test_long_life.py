@@ -26,7 +26,7 @@ async def lockspaces_come_and_go(sim: Simulation) -> None:
     cluster = Cluster(sim, 3, opener)
     await sim.wait_until(8 * SECOND)
     assert cluster.settled()
-    rounds = cluster.oracle.nodes[1].recovery.state.round
+    rounds = cluster.oracle.nodes[1].parts.recovery.state.round
     assert rounds > 2 * LOG_MAX
     for number in cluster.numbers:
         records = sim.machines[f"n{number}"].state("corrald").records("lift")
@@ -36,7 +36,7 @@ async def lockspaces_come_and_go(sim: Simulation) -> None:
     sim.machines["n2"].boot()
     await sim.wait_until(sim.now + 10 * SECOND)
     assert cluster.settled()
-    assert cluster.oracle.nodes[2].recovery.state.round > rounds
+    assert cluster.oracle.nodes[2].parts.recovery.state.round > rounds
 
 
 def test_logs_stay_short_however_many_rounds_there_are() -> None:

@@ -43,7 +43,7 @@ class OneKernel(Cluster):
         return process
 
     def killed(self) -> list[NodeIncarnation]:
-        return [fact.victim for fact in self.oracle.nodes[1].fencing.status().history if fact.method]
+        return [fact.victim for fact in self.oracle.nodes[1].parts.fencing.status().history if fact.method]
 
     async def leave_it_out(self) -> NodeIncarnation:
         """For so short a time that it learns of it before it is fenced."""

@@ -76,8 +76,8 @@ async def the_last_one_starts_again(sim: Simulation) -> None:
     await pair.keep_running(sim.now + 60 * SECOND)
     node = pair.oracle.living()[2]
     assert not node.active
-    assert not node.fencing.status().history
-    assert "node 1 to join" in node.fencing.status().waits_for
+    assert not node.parts.fencing.status().history
+    assert "node 1 to join" in node.parts.fencing.status().waits_for
     sim.machines["n1"].boot()
     pair.numbers = (1, 2)
     await pair.keep_running(sim.now + 20 * SECOND)
@@ -93,9 +93,9 @@ async def both_lose_power(sim: Simulation) -> None:
     await sim.wait_until(sim.now + 60 * SECOND)
     node = pair.oracle.living()[2]
     assert not node.active
-    assert not node.fencing.status().history
-    assert "node 1 to join" in node.fencing.status().waits_for
-    node.fencing.acknowledge(1, "it is off")
+    assert not node.parts.fencing.status().history
+    assert "node 1 to join" in node.parts.fencing.status().waits_for
+    node.parts.fencing.acknowledge(1, "it is off")
     await sim.wait_until(sim.now + 10 * SECOND)
     assert serves_alone(pair, 2)
 
@@ -167,7 +167,7 @@ async def cut_before_a_view_of_both_is_active(sim: Simulation) -> None:
     pair.numbers = (2,)
     await pair.keep_running(sim.now + 20 * SECOND)
     node = pair.oracle.living()[2]
-    node.fencing.acknowledge(1, "it is off")
+    node.parts.fencing.acknowledge(1, "it is off")
     await pair.keep_running(sim.now + 10 * SECOND)
     assert serves_alone(pair, 2)
     sim.machines["n1"].boot()

@@ -193,7 +193,7 @@ def test_a_refused_restart_leaves_the_node_as_it_was(question):
         node, cluster.objections[question] = cluster.oracle.nodes[1], "it is frozen"
         assert "the mount /srv cannot be kept: it is frozen" in await cluster.restart(1)
         assert (cluster.asked_to_end, node.ended.done()) == ([], False), "RESTART-20"
-        cluster.ask_to_end(*(local.process for local in node.supervisor.living()))
+        cluster.ask_to_end(*(local.process for local in node.parts.supervisor.living()))
         await cluster.pause_of(1)
         assert cluster.oracle.nodes[1] is node
 

@@ -13,7 +13,7 @@ from corral.ipc import answers
 from corral.ipc.answers import Question
 from corral.locks.space import LockSpace
 from corral.monitor.snapshot import NotKnown, ask_nodes, take_snapshot
-from corral.node import node
+from corral.node import assembly
 from corral.node.answers import relay, relaywire
 from corral.node.answers.relaywire import BODY_MAX, PassedAnswer, PassedQuestion
 from corral.participant.backend import NativeBackend
@@ -63,11 +63,16 @@ class Asked(Cluster):
 
     def send(self, source, target, message):
         payload = message if isinstance(message, bytes) else relaywire.CODEC.encode(message)
-        self.node(source).comm.send(self.node(target).comm.me, PORT_RELAY, 0, payload)
+        self.node(source).parts.comm.send(self.node(target).parts.comm.me, PORT_RELAY, 0, payload)
 
     def disturbances(self):
         return [
-            (each.me, each.views, each.lapses, [session.session for session in each.comm._up.values()])
+            (
+                each.me,
+                each.parts.views,
+                each.parts.lapses,
+                [session.session for session in each.parts.comm._up.values()],
+            )
             for each in self.oracle.nodes.values()
         ]
 
@@ -178,7 +183,7 @@ def test_nodes_without_a_quorum_answer_each_other():
 
 def test_an_older_corrald_is_not_asked_and_still_answers_for_itself(monkeypatch):
     """Node 2 behaves like a released one: it has neither the feature bit, nor the port, nor the questions."""
-    make = node.NativeComm
+    make = assembly.NativeComm
     monkeypatch.setattr(
         node,
         "NativeComm",
@@ -187,7 +192,7 @@ def test_an_older_corrald_is_not_asked_and_still_answers_for_itself(monkeypatch)
 
     async def body(cluster, tool):
         received = []
-        cluster.node(2).comm._ports[PORT_RELAY] = lambda *message: received.append(message)
+        cluster.node(2).parts.comm._ports[PORT_RELAY] = lambda *message: received.append(message)
         del cluster.node(2).answers._table["nodes.ask"], cluster.node(2).answers._table["node.state"]
         codes, took = await cluster.codes(tool)
         assert (codes, received) == (["", answers.OLDER_VERSION, ""], [])
@@ -231,7 +236,7 @@ def test_a_question_that_changes_something_is_refused_by_both_nodes(question):
         before, replies = cluster.disturbances(), []
         with pytest.raises(ClusterError, match="is not passed on"):
             await ask_nodes(tool, Question(question, None), node=3)
-        cluster.node(1).comm._ports[PORT_RELAY] = lambda _peer, _round, payloads: replies.extend(payloads)
+        cluster.node(1).parts.comm._ports[PORT_RELAY] = lambda _peer, _round, payloads: replies.extend(payloads)
         cluster.send(1, 2, PassedQuestion(1, question, msgspec.msgpack.encode({"node": 3})))
         await cluster.sleep(SECOND)
         assert ["is not passed on" in relaywire.CODEC.decode(reply).detail for reply in replies] == [True]
@@ -256,7 +261,7 @@ def test_invalid_arguments_are_refused_with_their_cause():
 def test_a_flood_of_bad_messages_fills_no_queue_and_ends_no_session():
     async def body(cluster, tool):
         cluster.teach_blob()
-        before, victim, peer = cluster.disturbances(), cluster.node(1), cluster.node(2).comm.me
+        before, victim, peer = cluster.disturbances(), cluster.node(1), cluster.node(2).parts.comm.me
         for bad in (
             b"",
             b"\x93\x01\x00\x00",
@@ -269,9 +274,9 @@ def test_a_flood_of_bad_messages_fills_no_queue_and_ends_no_session():
         most = 0
         for _ in range(200):
             await cluster.sleep(MILLISECOND)
-            most = max(most, victim.comm.queued_bytes(peer))
+            most = max(most, victim.parts.comm.queued_bytes(peer))
         assert BODY_MAX // 2 < most < 3 * BODY_MAX
-        assert victim.relay.dropped == 2
+        assert victim.parts.relay.dropped == 2
         assert (await cluster.codes(tool))[0] == ["", "", ""]
         assert cluster.disturbances() == before
 
@@ -288,7 +293,7 @@ def test_a_wrong_answer_makes_only_its_own_node_unknown(code, answer):
             for number in (asked + 1, asked - 1, asked):  # also the numbers of the questions to the other nodes
                 cluster.send(2, 1, PassedAnswer(number, code, "", answer))
 
-        cluster.node(2).comm._ports[PORT_RELAY] = lie
+        cluster.node(2).parts.comm._ports[PORT_RELAY] = lie
         assert (await cluster.codes(tool))[0] == ["", answers.FAILED, ""]
 
     run(body)

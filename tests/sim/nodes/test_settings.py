@@ -58,11 +58,11 @@ def test_the_times_change_by_large_factors_without_an_eviction():
         await cluster.times(200 * MILLISECOND)
         await cluster.keep_running(sim.now + 5 * SECOND)
         assert cluster.settled()
-        assert not any(node.supervisor.evictions for node in cluster.oracle.nodes.values())
+        assert not any(node.parts.supervisor.evictions for node in cluster.oracle.nodes.values())
         assert all(sim.now - at < 3 * SECOND for at in cluster.oracle.last_act.values())
         sim.machines["n2"].running("worker").pause()
         await sim.wait_until(sim.now + 2 * SECOND)
-        assert cluster.oracle.nodes[2].supervisor.evictions == 1, "the new `recover` applies"
+        assert cluster.oracle.nodes[2].parts.supervisor.evictions == 1, "the new `recover` applies"
 
     harness.run(1, body)
 
@@ -81,7 +81,7 @@ def test_a_change_pauses_no_node_for_a_part_of_detect():
         while not changing.done():
             await sim.wait_until(sim.now + MILLISECOND)
             nodes = cluster.oracle.nodes.values()
-            waits = any(not node.active or node.recovery.waiting_for() for node in nodes)
+            waits = any(not node.active or node.parts.recovery.waiting_for() for node in nodes)
             paused += MILLISECOND * (waits or not all(each.may_act() for each in cluster.participants.values()))
         await changing
         assert 0 < paused < 200 * MILLISECOND, "a heartbeat interval has 2 s"
@@ -94,16 +94,16 @@ def test_an_earlier_participant_gets_no_new_message_and_keeps_the_times_from_cha
         cluster = Retimed(sim)
         await cluster.keep_running(3 * SECOND)
         node = cluster.oracle.nodes[2]
-        (local,) = node.supervisor.locals.values()
+        (local,) = node.parts.supervisor.locals.values()
         local.follows = False
-        for caller in node.control.callers:
+        for caller in node.parts.control.callers:
             caller._follows = False
         objections = await node.roster.objections(replace(node.config, recover_ns=9 * SECOND))
         assert any(f"process {local.process.pid} (worker) has an earlier version" in each for each in objections)
         assert not settings.older_participants([local], node.config, replace(node.config, ports=4))
         await cluster.change(ports=4)
         assert [len(each.identity.ports) for _, each in sorted(cluster.participants.items())] == [4, 0, 4]
-        assert [each.pid for each in node.ports.outside()] == [local.process.pid]
+        assert [each.pid for each in node.parts.port_tests.outside()] == [local.process.pid]
 
     harness.run(1, body)
 

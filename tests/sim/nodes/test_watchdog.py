@@ -65,7 +65,7 @@ def test_a_node_that_is_cut_off_ends_its_writers_and_is_not_reset():
         await cluster.run_for(SECONDS)
         assert writer.gone
         for number in (1, 2):
-            cause = cluster.oracle.nodes[number].fencing.cause()
+            cause = cluster.oracle.nodes[number].parts.fencing.cause()
             assert isinstance(cause, FenceWatchdog)
             assert WAIT - SECONDS < cause.seconds < WAIT - SECONDS + 2
         assert WAIT < SECONDS + await until_fenced(sim, cluster) < WAIT + 2
@@ -201,7 +201,7 @@ def test_a_node_without_a_watchdog_is_not_fenced_by_waiting():
         cut(sim)
         await cluster.run_for(WAIT + 5)
         assert not cluster.fenced_at, "FENCE-21"
-        (victim,) = cluster.oracle.nodes[1].fencing.status().victims
+        (victim,) = cluster.oracle.nodes[1].parts.fencing.status().victims
         assert "is not known to have run with a watchdog" in victim.last_error
 
     run(story, tables={3: manual_fencing(ALL)})
@@ -223,9 +223,9 @@ def test_a_node_whose_watchdog_is_unfit_may_not_write(defect, value, sentence):
         assert (3 in cluster.oracle.last_act, cluster.watchdogs[3].running) == (False, False)
         node = cluster.oracle.nodes[3]
         with pytest.raises(ConfigurationError, match=sentence):
-            await corrald(sim).call(node.fencing.check())
-        assert sentence in node.fencing.watch.agent_problems[0]
-        assert not cluster.oracle.nodes[1].fencing.watch.problems
+            await corrald(sim).call(node.parts.fencing.check())
+        assert sentence in node.parts.fencing.watch.agent_problems[0]
+        assert not cluster.oracle.nodes[1].parts.fencing.watch.problems
 
     harness.run(1, body)
 
@@ -233,13 +233,13 @@ def test_a_node_whose_watchdog_is_unfit_may_not_write(defect, value, sentence):
 def test_a_mounted_disk_beyond_the_reset_fails_the_check():
     async def story(sim, cluster):
         node = cluster.oracle.nodes[3]
-        for local in node.supervisor.locals.values():
+        for local in node.parts.supervisor.locals.values():
             local.disks.append(MountedDisk("/dev/vdb", 1))
-        await corrald(sim).call(node.fencing.check())
+        await corrald(sim).call(node.parts.fencing.check())
         cluster.watchdogs[3].beyond_reset = "this is a virtual machine"
         with pytest.raises(ConfigurationError, match="cannot guard /dev/vdb, because this is a virtual machine"):
-            await corrald(sim).call(node.fencing.check())
-        assert node.fencing.watch.problems, "FENCE-29"
+            await corrald(sim).call(node.parts.fencing.check())
+        assert node.parts.fencing.watch.problems, "FENCE-29"
 
     run(story)
 
@@ -252,7 +252,7 @@ def test_a_watchdog_that_cannot_be_stopped_is_fed_on_without_writers():
         await cluster.run_for(2 * SECONDS)
         assert cluster.resets == [0, 0, 0], "FENCE-22"
         with pytest.raises(ConfigurationError, match="nowayout=0"):
-            await corrald(sim).call(cluster.oracle.nodes[3].fencing.check())
+            await corrald(sim).call(cluster.oracle.nodes[3].parts.fencing.check())
 
     run(story)
 

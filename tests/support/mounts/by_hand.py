@@ -234,7 +234,9 @@ class MountsByHand(Cluster):
 
     def waits(self, number: NodeId) -> str:
         node = self.oracle.nodes[number]
-        return "; ".join(phrase(cause_of_participant(node, local)) for local in node.supervisor.locals.values())
+        return "; ".join(
+            phrase(cause_of_participant(node.parts, local)) for local in node.parts.supervisor.locals.values()
+        )
 
 
 def run(body: Body, seed: int = 5) -> None:

@@ -28,7 +28,7 @@ from tests.support.nodes.nodes import DISK_TIMEOUT, RECOVER, Violation
 
 
 def local_of(cluster: MountsByHand, number: NodeId) -> Local:
-    return next(iter(cluster.oracle.nodes[number].supervisor.locals.values()))
+    return next(iter(cluster.oracle.nodes[number].parts.supervisor.locals.values()))
 
 
 def begin_work(cluster: MountsByHand, number: NodeId, name: bytes) -> "asyncio.Task[bool]":
@@ -76,7 +76,7 @@ def require(holds: object, sentence: str) -> None:
 def undisturbed(cluster: MountsByHand, evictions: int = 0) -> bool:
     nodes = cluster.oracle.nodes.values()
     ended = cluster.ended or cluster.oracle.fenced or any(node.ended.done() for node in nodes)
-    return not ended and sum(node.supervisor.evictions for node in nodes) <= evictions
+    return not ended and sum(node.parts.supervisor.evictions for node in nodes) <= evictions
 
 
 async def hold(cluster: MountsByHand, number: NodeId, holder: str = "") -> Writers:
@@ -211,7 +211,7 @@ def _offer_cut(cluster: MountsByHand, number: NodeId, *, succeeds: bool) -> None
             cluster.disk.admits = lambda machine: machine != f"n{number}"
         return succeeds
 
-    cluster.oracle.nodes[number].supervisor.killed.cut_off = cut_off
+    cluster.oracle.nodes[number].parts.supervisor.killed.cut_off = cut_off
 
 
 async def killed_without_paths(cluster: MountsByHand, *, keys: bool = True) -> None:
@@ -258,14 +258,14 @@ async def lost_paths(cluster: MountsByHand, *, keys: bool = False) -> None:
     await cluster.work(1, b"one")
     if keys:
         await cluster.sleep(2 * RECOVER)
-        assert node.supervisor.storage_in_use
+        assert node.parts.supervisor.storage_in_use
         assert not node.ended.done()
         assert not cluster.waits(3)
     written = writes_of(cluster, 3)
     cluster.disk.end_outage(paths)
     await cluster.sleep(SECOND)
     require(not written, "DISK-7 a write has landed after the replay of its journal")
-    assert not node.supervisor.storage_in_use or not keys
+    assert not node.parts.supervisor.storage_in_use or not keys
 
 
 def others_go_on(detect: int, *, keys: bool = False) -> Body:

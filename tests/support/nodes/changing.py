@@ -34,7 +34,7 @@ from corral.node.node import Node
 from tests.simulator.machine import Machine
 from tests.simulator.simulation import Simulation
 from tests.support.nodes.configfile import SimConfigFile
-from tests.support.nodes.nodes import PATHS, Cluster, Violation
+from tests.support.nodes.nodes import PATHS, Cluster, Violation, views_of
 
 Edit = Callable[[ClusterConfig], ClusterConfig]
 STEP_NS = 50 * MILLISECOND  # between two looks of an operator who waits
@@ -145,7 +145,7 @@ class ChangingCluster(Cluster):
 
     def started(self, number: NodeId, node: Node) -> None:
         super().started(number, node)
-        installed = node._installed
+        installed = views_of(node)._installed
 
         def check_view(event: Installed) -> None:
             installed(event)
@@ -153,7 +153,7 @@ class ChangingCluster(Cluster):
             if event.view.quorate and back:
                 self.violate(f"SIM-18 node {number} installs {event.view}, although node {back[0]} was removed")
 
-        node._installed = check_view
+        views_of(node)._installed = check_view
         if node.config.version:  # A crash may have come between the write of its record and the use.
             self.took_effect(node, node.config)
         node.roster.watch(lambda _old, new: self.took_effect(node, new))

@@ -88,7 +88,7 @@ class FencedFiles(FileCluster, ChangingCluster):
 
     def started(self, number: NodeId, node: Node) -> None:
         super().started(number, node)
-        emit = node.fencing._driver._emit
+        emit = node.parts.fencing._driver._emit
 
         def counted(event: object) -> None:
             if isinstance(event, NodeFenced) and event.by == number and event.agent:
@@ -96,7 +96,7 @@ class FencedFiles(FileCluster, ChangingCluster):
                 self.fences[f"fences: {PROOF_NAMES[event.proof]}{rule}"] += 1
             emit(event)
 
-        node.fencing._driver._emit = counted
+        node.parts.fencing._driver._emit = counted
 
     def judge(self) -> None:
         FileCluster.judge(self)

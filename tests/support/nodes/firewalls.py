@@ -58,7 +58,7 @@ class Firewalled(Cluster):
         self.closed |= {(source, target): verdict for source in self.numbers if source != target}
 
     def members(self) -> set[NodeId]:
-        groups = [node.recovery.groups.get(GROUP) for node in self.oracle.living().values()]
+        groups = [node.parts.recovery.groups.get(GROUP) for node in self.oracle.living().values()]
         return {entry.member.node for group in groups if group is not None for entry in group.members}
 
     async def watch(self, span: int) -> None:
@@ -69,7 +69,9 @@ class Firewalled(Cluster):
                 raise Violation(
                     f"RECOVERY-12 the group has members on the nodes {pairs[0]}, with a closed port between"
                 )
-        if evicting := [number for number, node in sorted(self.oracle.nodes.items()) if node.supervisor.evictions]:
+        if evicting := [
+            number for number, node in sorted(self.oracle.nodes.items()) if node.parts.supervisor.evictions
+        ]:
             raise Violation(f"RECOVERY-12 nodes {evicting} have evicted a participant")
 
 

@@ -62,7 +62,7 @@ async def outlast(cluster, fault, *survivors):
     """Lets the held writes land long after their node has lost its key. Returns the survivors' problems before that."""
     await run_for(cluster, 12)
     assert fault.machine not in cluster.owners()
-    problems = [cluster.node(number).fencing.watch.problems for number in survivors]
+    problems = [cluster.node(number).parts.fencing.watch.problems for number in survivors]
     fault.end(cluster.sim)
     await run_for(cluster, 5)
     assert works(cluster, *survivors)
@@ -130,18 +130,18 @@ async def a_taken_key_ends_the_mount(sim):
     node = cluster.node(3)
     await run_for(cluster, 8)
     assert changes(node)[-2:] == ["taken", "registered"]
-    assert (node.supervisor.evictions, cluster.mounted) == (1, 4)
+    assert (node.parts.supervisor.evictions, cluster.mounted) == (1, 4)
 
 
 async def a_foreign_key_is_reported_and_goes_with_a_fence(sim):
     cluster = await started(sim, 3)
     cluster.lun.keys.register(Login("n3", "other"), 0x123)
     await run_for(cluster, 3)
-    assert "foreign key 0x123" in cluster.node(1).fencing.watch.problems[0]
+    assert "foreign key 0x123" in cluster.node(1).parts.fencing.watch.problems[0]
     cut(cluster, "n3")
     await run_for(cluster, 4)
     assert cluster.owners() == ["n1", "n2"]
-    assert not cluster.node(1).fencing.watch.problems
+    assert not cluster.node(1).parts.fencing.watch.problems
 
 
 async def the_key_0_is_reported(sim):
@@ -149,7 +149,7 @@ async def the_key_0_is_reported(sim):
     cluster.lun.keys.register(Login("stranger", "path"), 0)
     cut(cluster, "n3")
     await run_for(cluster, 4)
-    assert "the key 0" in cluster.node(1).fencing.watch.problems[0]
+    assert "the key 0" in cluster.node(1).parts.fencing.watch.problems[0]
 
 
 async def paths_with_different_keys_are_reported(sim):
@@ -164,11 +164,11 @@ async def paths_with_different_keys_are_reported(sim):
     watch._unit.read = read_from_two_controllers
     watch._doubted_at -= DOUBT_NS
     await run_for(cluster, 3)
-    assert "on the paths path0 and path1" in cluster.node(2).fencing.watch.problems[0], "FENCE-30"
+    assert "on the paths path0 and path1" in cluster.node(2).parts.fencing.watch.problems[0], "FENCE-30"
     watch._unit.read = read
     watch._doubted_at -= DOUBT_NS
     await run_for(cluster, 3)
-    assert not cluster.node(2).fencing.watch.problems
+    assert not cluster.node(2).parts.fencing.watch.problems
 
 
 async def a_path_that_refuses_its_key_is_reported(sim):
@@ -183,7 +183,7 @@ async def a_path_that_refuses_its_key_is_reported(sim):
     PathFault(cluster.lun, "n2", "appears").begin(sim)
     await run_for(cluster, 8)
     assert len(attempts) == 2
-    assert "how many registrations" in cluster.node(2).fencing.watch.problems[0]
+    assert "how many registrations" in cluster.node(2).parts.fencing.watch.problems[0]
     # Each write takes the new path by chance, and is then repeated after a pause. So an operator removes that path.
     cluster.lun.paths["n2"].pop()
     await run_for(cluster, 2)
@@ -198,7 +198,7 @@ async def the_disk_of_another_cluster_is_refused(sim):
     cluster = KeyedFiles(sim, 3, luns=[lun])
     await run_for(cluster, 6)
     assert (cluster.owners(), cluster.mounted) == (["stranger"], 0)
-    assert "corral fence clear" in cluster.node(1).fencing.watch.problems[0]
+    assert "corral fence clear" in cluster.node(1).parts.fencing.watch.problems[0]
 
 
 async def a_filesystem_waits_for_its_own_disk(sim):
@@ -223,7 +223,7 @@ async def a_filesystem_waits_for_its_own_disk(sim):
         command.begin()
     await run_for(cluster, 4)
     assert works(cluster, 1, 2)
-    assert not cluster.node(1).supervisor.evictions
+    assert not cluster.node(1).parts.supervisor.evictions
 
 
 async def a_stuck_mount_is_cut_off_by_its_key(sim):
@@ -279,7 +279,7 @@ async def an_earlier_abort_proves_nothing_about_a_new_registration(sim):
     """Node 3 has the same key before and after its mount was cut off."""
     cluster = await started(sim, 3, paths=(2,))
     outage = await queue_writes(cluster, "n3")
-    (mount,) = (local for local in cluster.node(3).supervisor.locals.values() if local.has_files)
+    (mount,) = (local for local in cluster.node(3).parts.supervisor.locals.values() if local.has_files)
     sim.machines["n3"].processes[mount.process.pid].kill()
     await run_for(cluster, 4)
     assert mount.is_cut_off
@@ -298,7 +298,7 @@ async def a_member_that_does_not_name_its_aborts_is_reported(sim):
     cut(cluster, "n3")
     await run_for(cluster, 10)
     assert not cluster.node(1).active
-    assert "node 2 has not answered yet" in cluster.node(1).fencing.watch.problems[0]
+    assert "node 2 has not answered yet" in cluster.node(1).parts.fencing.watch.problems[0]
     rounds._transmit = transmit
     await run_for(cluster, 6)
     assert works(cluster, 1, 2)
@@ -374,7 +374,7 @@ async def only_the_last_node_starts_alone(sim):
     await boot_alone(cluster, 2)
     assert cluster.serves_alone(2)
     await boot_alone(cluster, 1)
-    cluster.node(1).fencing.acknowledge(2, "it is off")
+    cluster.node(1).parts.fencing.acknowledge(2, "it is off")
     await run_for(cluster, 8)
     assert cluster.serves_alone(1)
     assert cluster.owners() == ["n1"]

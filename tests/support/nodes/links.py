@@ -77,8 +77,8 @@ class Linked(Cluster):
             raise Violation("SIM-4 the cluster did not form in 8 s")
         self.ended.clear()
         for number, node in self.nodes.items():
-            node.comm.watch(self.session_changed)
-            self.views[number] = node.views
+            node.parts.comm.watch(self.session_changed)
+            self.views[number] = node.parts.views
 
     @property
     def nodes(self) -> dict[NodeId, Node]:
@@ -97,7 +97,7 @@ class Linked(Cluster):
             self.longest_pause = max(self.longest_pause, self.sim.now - max(self.oracle.last_act.values()))
             if self.ended:
                 raise Violation(f"COMM-11 the session with {self.ended[0].peer} has ended: {self.ended[0].reason}")
-            if {number: node.views for number, node in self.nodes.items()} != self.views:
+            if {number: node.parts.views for number, node in self.nodes.items()} != self.views:
                 raise Violation("COMM-11 there is a new view")
 
     def networks_in_use(self) -> set[str]:
@@ -121,7 +121,7 @@ class Linked(Cluster):
         first = self.nodes[1]
         await self.call(1, first.roster.change(edit(first.config), (), first.view.id))
         await self.sim.wait_until(self.sim.now + 2 * SECOND)
-        self.views = {number: node.views for number, node in self.nodes.items()}
+        self.views = {number: node.parts.views for number, node in self.nodes.items()}
 
     async def call(self, number: NodeId, coroutine: Any) -> Any:
         return await self.sim.machines[f"n{number}"].running("corrald").call(coroutine)

@@ -25,6 +25,7 @@ from corral.node.node import Node
 from tests.simulator import faults
 from tests.simulator.simulation import Simulation
 from tests.support.nodes.fence_kinds import FencedFiles
+from tests.support.nodes.nodes import rounds_of
 from tests.support.nodes.watchdogs import StuckWrite
 
 CHECK, FIRST, BETWEEN, SECOND_VIEW = STEPS = ("check", "first view", "between", "second view")
@@ -93,7 +94,7 @@ class Mishaps:
         return round(longest * 30 ** (self.rng.random() - 1))
 
     def follow(self, node: Node) -> None:
-        follow, activated = node.roster.follow, node._view_active
+        follow, activated = node.roster.follow, rounds_of(node)._view_active
 
         def followed(record: QuorumRecord) -> None:
             follow(record)
@@ -106,7 +107,7 @@ class Mishaps:
             if self.step == FIRST and view.id == self.newest:
                 self.reach(BETWEEN)
 
-        node.roster.follow, node._view_active = followed, noted
+        node.roster.follow, rounds_of(node)._view_active = followed, noted
 
     def proposed(self, record: QuorumRecord) -> None:
         if record.next is None:

@@ -207,7 +207,7 @@ class Nodes(Cluster):
 
     def check_below(self, number: NodeId, round_id: int) -> None:
         """SERVICE-2: the lockspace has no member of a lost node any more, unless a newer view has come."""
-        recovery = self.oracle.nodes[number].recovery
+        recovery = self.oracle.nodes[number].parts.recovery
         locks = recovery.groups.get("dlm:work")
         if locks is not None and recovery.active and recovery.rounds["fence"].id < round_id:
             for member in (each.member for each in (*locks.members, *locks.failed())):

@@ -58,6 +58,16 @@ class Violation(AssertionError):
     """A promise was broken; the message begins with its name."""
 
 
+def rounds_of(node: Node) -> Any:
+    """Returns the receiver of the recovery engine's decisions, so that a checker can watch them."""
+    return node.parts.recovery_driver._emit.__self__
+
+
+def views_of(node: Node) -> Any:
+    """Returns the receiver of cman's decisions."""
+    return node.parts.agreement._report.__self__
+
+
 class Oracle:
     """Sees every act and every node in true time."""
 
@@ -74,7 +84,7 @@ class Oracle:
     def listen(self, number: NodeId, node: Node) -> None:
         """For a corrald that has started: the nodes that it reports as fenced to the services above."""
         self.nodes[number] = node
-        cut_off, view_active, barred = node.fencing._cut_off, node._view_active, set()
+        cut_off, view_active, barred = node.parts.fencing._host.cut_off, rounds_of(node)._view_active, set()
 
         def told(victim: NodeIncarnation, powered: bool) -> None:
             (barred if self.waits_for_leases else self.fenced).add(victim)
@@ -84,7 +94,7 @@ class Oracle:
             self.fenced |= barred
             view_active(view)
 
-        node.fencing._cut_off, node._view_active = told, activated
+        node.parts.fencing._host.cut_off, rounds_of(node)._view_active = told, activated
 
     def act(self, member: MemberId, resource: bytes, token: int) -> None:
         self.operations += 1
@@ -448,9 +458,9 @@ async def visits(sim: Simulation) -> dict[str, int]:
         sim.loop.call_at_ns(when + 5 * SECOND, machine.boot)
     await cluster.keep_running(60 * SECOND)
     for number, node in sorted(cluster.oracle.nodes.items()):
-        if node.supervisor.evictions:
+        if node.parts.supervisor.evictions:
             raise Violation(
-                f"SIM-14 node {number} evicted {node.supervisor.evictions} participants, which had no fault"
+                f"SIM-14 node {number} evicted {node.parts.supervisor.evictions} participants, which had no fault"
             )
     if cluster.oracle.operations < 3 * VISITS:
         raise Violation(f"SIM-4 only {cluster.oracle.operations} of {3 * VISITS} visits have ended")
@@ -472,6 +482,6 @@ async def stalls(sim: Simulation) -> dict[str, int]:
         worker.resume()
         await cluster.keep_running(sim.now + 2 * RECOVER)
     for number, node in sorted(cluster.oracle.nodes.items()):
-        if node.supervisor.evictions:
+        if node.parts.supervisor.evictions:
             raise Violation(f"SIM-14 node {number} evicted a participant that had stalled for less than `recover`")
     return {"operations": cluster.oracle.operations, "faults": len(cluster.numbers)}

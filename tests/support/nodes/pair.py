@@ -63,8 +63,8 @@ class Operated(Pair):
     def confirm(self) -> None:
         for number, node in self.oracle.living().items():
             other = 3 - number
-            if not self.sim.machines[f"n{other}"].powered and "fence ack" in node.fencing.status().waits_for:
-                node.fencing.acknowledge(other, "it is off")
+            if not self.sim.machines[f"n{other}"].powered and "fence ack" in node.parts.fencing.status().waits_for:
+                node.parts.fencing.acknowledge(other, "it is off")
 
 
 async def confirmed(sim: Simulation) -> dict[str, int]:
@@ -75,7 +75,7 @@ async def confirmed(sim: Simulation) -> dict[str, int]:
     pair.calm = True
     await pair.keep_running(sim.now + nodes.QUIET_SECONDS * SECOND)
     if not pair.settled():
-        waits = {number: node.fencing.status().waits_for for number, node in pair.oracle.living().items()}
+        waits = {number: node.parts.fencing.status().waits_for for number, node in pair.oracle.living().items()}
         raise nodes.Violation(f"SIM-4 {nodes.QUIET_SECONDS} s after the last fault the nodes wait: {waits}")
     return {"operations": pair.oracle.operations, "faults": pair.faults}
 

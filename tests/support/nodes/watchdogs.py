@@ -68,13 +68,13 @@ class WatchedCluster(Cluster):
 
         def listen_too(number: NodeId, node: Node) -> None:
             listen(number, node)
-            cut_off = node.fencing._cut_off
+            cut_off = node.parts.fencing._host.cut_off
 
             def told(victim: NodeIncarnation, powered: bool) -> None:
                 self.bar(victim, node)
                 cut_off(victim, powered)
 
-            node.fencing._cut_off = told
+            node.parts.fencing._host.cut_off = told
 
         self.oracle.listen = listen_too
 

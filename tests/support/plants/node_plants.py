@@ -41,9 +41,9 @@ from corral.ipc.control import Deregister, StartRound
 from corral.ipc.page import PageReader
 from corral.locks.handles import HandleTable
 from corral.locks.owners import Unaware
+from corral.node.fencing.host import FencingHost
 from corral.node.fencing.keys.service import KeyService
 from corral.node.membership.roster import Roster
-from corral.node.node import Node
 from corral.node.supervision.participants import Local
 from corral.node.supervision.portcheck import PortTests
 from corral.node.supervision.supervisor import Supervisor
@@ -422,12 +422,13 @@ def keys_of_removed_nodes_stay(patch: pytest.MonkeyPatch) -> None:
 
 def services_rest_during_a_change(patch: pytest.MonkeyPatch) -> None:
     """The first view of a change becomes active three seconds late."""
-    right = Node._fence_done
+    right = FencingHost.round_done
 
-    def fence_done(self: Node, round_id: int) -> None:
-        self.world.call_at(self.world.now() + 3 * SECOND * bool(self.roster.coming), lambda: right(self, round_id))
+    def fence_done(self: FencingHost, round_id: int) -> None:
+        world = self._node.world
+        world.call_at(world.now() + 3 * SECOND * bool(self._node.roster.coming), lambda: right(self, round_id))
 
-    patch.setattr(Node, "_fence_done", fence_done)
+    patch.setattr(FencingHost, "round_done", fence_done)
 
 
 def requests_in_transit_are_repeated(patch: pytest.MonkeyPatch) -> None:

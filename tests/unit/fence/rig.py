@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 from corral.api.fence import PROOF_NAMES, parse_fencing
 from corral.base.errors import ConfigurationError
@@ -10,7 +11,7 @@ from corral.base.view import Round, Slotted, View, ViewId
 from corral.base.world import Completed
 from corral.fence.events import Start
 from corral.node.eventlog import EventLog
-from corral.node.fencing.service import Fencing
+from corral.node.fencing.service import Fencing, FencingSetup
 from tests.support.fence.fake_world import FakeWorld, in_virtual_time
 
 METADATA = Path(__file__).parents[2] / "support" / "fence" / "metadata"
@@ -94,26 +95,21 @@ class Rig:
         return in_virtual_time(main())
 
     def _make(self):
-        return Fencing(
-            self.world,
-            ME,
-            self.config,
-            EventLog(self.world.now, lambda _kind, text: self.log.append(text)),
-            transmit=lambda *_message: None,
+        host = SimpleNamespace(
             view=lambda: self.view,
-            identities=lambda victim: [],
-            done=lambda round_id: None,
-            cut_off=lambda victim, proven: setattr(self, "skips_lease", proven),
-            fencing=lambda nodes: setattr(self, "held", nodes),
-            expel=lambda member: None,
-            in_use=lambda: False,
+            transmit=lambda *_message: None,
+            processes_of=lambda victim: [],
+            storage_in_use=lambda: False,
             storage_users=set,
-            left_behind=False,
-            names={},
-            cluster_uuid=UUID,
-            machine_id="this-machine",
-            files=self.files,
+            witnesses=frozenset,
+            prepared=lambda victim: None,
+            round_done=lambda round_id: None,
+            cut_off=lambda victim, proven: setattr(self, "skips_lease", proven),
+            keep_out=lambda nodes: setattr(self, "held", nodes),
+            expel=lambda member: None,
         )
+        log = EventLog(self.world.now, lambda _kind, text: self.log.append(text))
+        return Fencing(self.world, ME, log, host, FencingSetup(self.config, {}, UUID, "this-machine", files=self.files))
 
     def begin(self, fencing, number, members, failed=()):
         """Begins a round in which only this node takes turns."""

@@ -4,7 +4,6 @@ import subprocess
 import sys
 import tomllib
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,6 +11,7 @@ from corral.config import schema
 from corral.config import text as configtext
 from corral.config.text import dumps, tables_in_file
 from corral.config.tomlwrite import text_of
+from corral.node import config as released
 
 TEXT = """
 node = [{id = 1, address = "192.0.2.1:7400", links = ["198.51.100.1"]}, {id = 2, address = "192.0.2.2:7400", votes = 0}]
@@ -56,8 +56,8 @@ def test_a_change_needs_no_tomlkit_for_a_file_that_corral_has_written():
     """The library tomlkit takes a second for the file of a large cluster."""
     program = """
 import sys
-from corral.node import config, configtext, stored
-from corral.node.revisions import file, history, tables
+from corral.config import history, schema as config, tables, text as configtext
+from corral.node.membership import configfile as file, record as stored
 old = config.parse(sys.argv[1], "")
 new = configtext.stamped(old, 1)
 stored.pack(new, (history.revision_of(tables.table_of(new), 1, 0, "", ""),))
@@ -68,6 +68,9 @@ assert "tomlkit" not in sys.modules
 
 
 def test_the_released_functions_keep_their_module():
-    assert (schema.checked, schema.dumps, schema.write) == (configtext.checked, configtext.dumps, configtext.write)
-    with pytest.raises(AttributeError, match="dump"):
-        _ = schema.dump
+    assert (released.checked, released.dumps, released.write) == (
+        configtext.checked,
+        configtext.dumps,
+        configtext.write,
+    )
+    assert (released.load, released.ClusterConfig) == (schema.load, schema.ClusterConfig)

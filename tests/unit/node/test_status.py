@@ -15,7 +15,7 @@ from corral.config.schema import CmanTable, NodeConfig
 from corral.ipc.log import NodeExpelled
 from corral.node.answers.status import Answers
 from corral.node.eventlog import EventLog
-from corral.node.node import Node
+from corral.node.views import Views
 
 WATCH = SimpleNamespace(checked=True, problems=[], table_of=lambda node: "same")
 
@@ -40,14 +40,13 @@ def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")
         network=SimpleNamespace(describe=lambda node, up: []),
         claim=SimpleNamespace(running=False),
         roster=SimpleNamespace(record=first_record({1: 1, 2: 1, 3: 1}, 1), coming=None),
-        ports=SimpleNamespace(closed=list, outside=list),
+        port_tests=SimpleNamespace(closed=list, outside=list),
         fencing=SimpleNamespace(cause=lambda: fence, watch=WATCH),
         lease_until=lambda: 1,
         world=SimpleNamespace(now=lambda: 0),
         names=NodeNames((entry.id, entry.name) for entry in entries),
     )
-    node.core = node
-    return asyncio.run(Answers(node)("cman.status", {}))
+    return asyncio.run(Answers(node, None)("cman.status", {}))
 
 
 def waits_for(members, quorate=False, fence=None):
@@ -110,19 +109,19 @@ def test_the_log_has_the_return_of_a_lease_as_well_as_its_lapse():
     logged = []
     node = SimpleNamespace(
         lapses=0,
-        _lapsed=False,
         keys=None,
-        _page=SimpleNamespace(publish=lambda *_: None),
+        page=SimpleNamespace(publish=lambda *_: None),
         recovery=SimpleNamespace(state=SimpleNamespace(round=1)),
         event_log=SimpleNamespace(add=lambda event: logged.append(event.sentence())),
     )
+    views = Views(node, None)
     for event in (LeaseExtended(1), LeaseLapsed(1), LeaseExtended(3), LeaseExtended(4)):
-        Node._membership_event(node, event)
+        views.decided(event)
     assert logged == ["the lease has lapsed: services of this node are suspended", "the lease holds again"]
 
 
 def test_a_bug_in_an_answer_is_an_error_for_the_caller_only():
     with pytest.raises(ClusterError, match=r"a bug in corral \(AttributeError"):
-        asyncio.run(Answers(SimpleNamespace(names=NodeNames([])))("cman.status", {}))
+        asyncio.run(Answers(SimpleNamespace(names=NodeNames([])), None)("cman.status", {}))
     with pytest.raises(AttributeError):  # it may have changed a part of the state
-        asyncio.run(Answers(SimpleNamespace(names=NodeNames([])))("fence.ack", {"node": 1}))
+        asyncio.run(Answers(SimpleNamespace(names=NodeNames([])), None)("fence.ack", {"node": 1}))

@@ -12,7 +12,7 @@ from corral.node.supervision.participants import Local
 
 def cause_of_node(node: NodeParts) -> WaitCause | None:
     """The cause in the lowest layer that waits; None when everything runs."""
-    links, view = node.agreement.links, node.core.view
+    links, view = node.agreement.links, node.view
     if links.trouble:
         return causes.ProviderTrouble(links.trouble)
     if (ends := node.agreement.membership.probation_ends) != FOREVER:
@@ -23,9 +23,9 @@ def cause_of_node(node: NodeParts) -> WaitCause | None:
         if node.claim.running:
             return causes.OtherVote(node.fencing.cause(), node.claim.race_trouble)
         return missing_quorum(node.roster.record or record_of(node.config), view.nodes)
-    if not node.core.active:
+    if not node.active:
         return node.fencing.cause() or causes.GuardPending()
-    if node.core.lease_until() <= node.world.now():
+    if node.lease_until() <= node.world.now():
         return links.no_lease
     here = causes.joined([cause for local in node.supervisor.locals.values() for cause in _causes(node, local)])
     # The service of a program delays only itself, and has `service_waits`.
@@ -55,5 +55,5 @@ def _causes(node: NodeParts, local: Local) -> list[ParticipantCause]:
         return [causes.NoStorageAccess()]
     if blocked := sorted((group, start.waits) for group, start in local.starting.items() if start.waits):
         return [causes.RoundBlocked(*each) for each in blocked]
-    join = node.ports.cause_of(local.member) or node.recovery.joins_waiting().get(local.member)
+    join = node.port_tests.cause_of(local.member) or node.recovery.joins_waiting().get(local.member)
     return [] if join is None else [join]

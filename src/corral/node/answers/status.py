@@ -29,7 +29,7 @@ from corral.node.answers.votes import pair_of, rules_of, vote_state
 from corral.node.answers.waitanswers import WaitAnswers
 from corral.node.answers.waits import waits_here
 from corral.node.control import CHANGING
-from corral.node.fencing.keys.answer import without_units
+from corral.node.fencing.keys.answer import describe_unit, without_units
 from corral.node.parts import NodeParts
 from corral.node.supervision.participants import Local
 
@@ -41,8 +41,9 @@ log = logging.getLogger("corral.status")
 
 @final
 class Answers:
-    def __init__(self, node: NodeParts, unit: Callable[[Arguments], Any] = without_units) -> None:
+    def __init__(self, node: NodeParts, leave: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._node = node
+        self._leave_cluster = leave
         self._table: Final[dict[str, Callable[[Arguments], Any]]] = {
             "cman.status": self._cman,
             "config.change": lambda arguments: node.changes.change(arguments),
@@ -73,11 +74,11 @@ class Answers:
             "timing": self._timing,
             "participants": self._participants,
             "paths": self._paths,
-            "reach": lambda arguments: node.ports.answer(arguments),
+            "reach": lambda arguments: node.port_tests.answer(arguments),
             "report.ask": lambda arguments: self._report.redacted(arguments),
             "report.records": lambda _arguments: self._report.records(),
             "statistics": self._statistics,
-            "unit": unit,
+            "unit": self._unit,
             "waits": lambda arguments: self._waits.listed(public=bool(arguments.get(PUBLIC))),
             "waits.details": lambda arguments: self._waits.details(arguments),
         }
@@ -89,7 +90,7 @@ class Answers:
     @property
     def _report(self) -> ReportAnswers:
         """It is made for each question, because a change may have brought new secrets."""
-        return ReportAnswers(self._node.config, self, self._node.records)
+        return ReportAnswers(self._node.config, self, self._node.machine.records)
 
     @cached_property
     def _waits(self) -> WaitAnswers:
@@ -120,7 +121,7 @@ class Answers:
             membership=self._cman({}),
             fencing=msgspec.structs.replace(fencing, history=fencing.history[-FENCES_SHOWN:]),
             participants=self._participants({}),
-            service_waits=node.programs.members.waits(),
+            service_waits=node.ports.members.waits(),
             disks=self._disks({}),
             condition=condition,
             restarts=answers.RESTART_NODE.what in self._table,
@@ -129,6 +130,12 @@ class Answers:
 
     def _disks(self, _arguments: Arguments) -> list[MountDisk]:
         return [local.disk for _, local in sorted(self._node.supervisor.locals.items()) if local.disk is not None]
+
+    def _unit(self, arguments: Arguments) -> Any:
+        node, units = self._node, self._node.machine.units
+        if units is None:
+            return without_units(arguments)
+        return describe_unit(units, node.keys, node.config.uuid, arguments)
 
     def _node_leaves(self, arguments: Arguments) -> None:
         if self._node.condition is not None:
@@ -150,7 +157,7 @@ class Answers:
 
     def _cman(self, _arguments: Arguments) -> answers.MembershipState:
         node = self._node
-        view, links = node.core.view, node.agreement.links
+        view, links = node.view, node.agreement.links
         members = [] if view is None else list(view.nodes)
         up, cause = set(links.engine.up), cause_of_node(node)
         down = {each: links.why_down(each) for each in node.config.node_ids if each not in {*up, node.me.node}}
@@ -163,15 +170,15 @@ class Answers:
             incarnation=node.me.incarnation,
             members=members,
             quorate=quorate,
-            active=node.core.active,
+            active=node.active,
             epoch=0 if view is None else view.id.epoch,
             coordinator=0 if view is None else view.id.coordinator,
-            lease=node.core.lease_until() > node.world.now(),
+            lease=node.lease_until() > node.world.now(),
             waits_for=phrase(cause, node.names.label),
             cause=packed(cause),
             fence_setup=self._fence_setup(),
-            closed_ports=node.ports.closed(),
-            outside_ports=node.ports.outside(),
+            closed_ports=node.port_tests.closed(),
+            outside_ports=node.port_tests.outside(),
             config_version=node.config.version,
             config_coming=None if node.roster.coming is None else node.roster.coming.version,
             votes=None if record is None else vote_state(record, pair_of(node.config), members, quorate=quorate),
@@ -205,7 +212,7 @@ class Answers:
     def summary(self) -> str:
         """The state of this node in one line, as `systemctl status` shows it."""
         waits = phrase(cause_of_node(self._node), self._node.names.label)
-        return f"waiting for {waits}" if waits else f"{self._node.core.view} is active"
+        return f"waiting for {waits}" if waits else f"{self._node.view} is active"
 
     def _fence(self, _arguments: Arguments) -> answers.FencingState:
         fencing, label = self._node.fencing, self._node.names.label
@@ -236,9 +243,7 @@ class Answers:
     def _fence_setup(self) -> answers.FenceSetup:
         node = self._node
         watch = node.fencing.watch
-        tables = [
-            answers.FenceTable(each, watch.table_of(each)) for each in (node.core.view.nodes if node.core.view else ())
-        ]
+        tables = [answers.FenceTable(each, watch.table_of(each)) for each in (node.view.nodes if node.view else ())]
         return answers.FenceSetup(watch.checked, watch.problems, tables)
 
     def _fence_ack(self, arguments: Arguments) -> Any:
@@ -257,7 +262,7 @@ class Answers:
             raise ClusterError("fence node needs the id of a node")
         if not isinstance(reason, str) or len(reason) > REASON_MAX:
             raise ClusterError(f"the reason has at most {REASON_MAX} characters")
-        self._node.core.fence(victim, reason or "an operator asked for it")
+        self._node.fence(victim, reason or "an operator asked for it")
         return None
 
     def _fence_check(self, _arguments: Arguments) -> Any:
@@ -265,7 +270,7 @@ class Answers:
 
     def _groups(self, _arguments: Arguments) -> list[answers.ServiceGroupState]:
         recovery = self._node.recovery
-        programs = {name: self._node.programs.service.switch.pids(name) for name in recovery.groups}
+        programs = {name: self._node.ports.service.switch.pids(name) for name in recovery.groups}
         return [
             answers.ServiceGroupState(
                 name=name,
@@ -336,7 +341,7 @@ class Answers:
         return entries if arguments.get("codes") is True else [[each.at, each.kind, each.text] for each in entries]
 
     def _leave(self, _arguments: Arguments) -> Any:
-        self._node.world.spawn(self._node.core.leave(), "leave the cluster")
+        self._node.world.spawn(self._leave_cluster(), "leave the cluster")
         return None
 
     async def _deadlocks(self, _arguments: Arguments) -> Any:
@@ -388,13 +393,13 @@ class Answers:
         node = self._node
         return {
             "comm": msgspec.to_builtins(node.comm.statistics()),
-            "lapses": node.core.lapses,
-            "lease_seconds": max(0, node.core.lease_until() - node.world.now()) / 1e9,
-            "views": node.core.views,
+            "lapses": node.lapses,
+            "lease_seconds": max(0, node.lease_until() - node.world.now()) / 1e9,
+            "views": node.views,
             "recovery": node.recovery_times.statistics(),
             "fenced": node.fencing.fenced_count,
             "fence_failures": node.fencing.failures,
-            "loop": node.loop_statistics(),
+            "loop": node.machine.loop_statistics(),
             "evictions": node.supervisor.evictions,
             "callers_refused": node.control.refused,
             "dropped": {
@@ -404,7 +409,7 @@ class Answers:
                 "lift": node.recovery.dropped,  # the released name of the same number
                 "fence": node.fencing.dropped,
                 "group": node.groups.engine.dropped,
-                "ports": node.programs.service.switch.dropped,
+                "ports": node.ports.service.switch.dropped,
                 "relay": node.relay.dropped,
                 "keys": 0 if node.keys is None else node.keys.rounds.dropped,
             },

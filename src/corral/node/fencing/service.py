@@ -3,7 +3,7 @@
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, Protocol, final
 
 from corral.api.fence import (
     ANY_INCARNATION,
@@ -53,8 +53,6 @@ from corral.node.fencing.keys.service import KeyService
 from corral.node.fencing.readiness import FenceWatch, digest_of
 from corral.wire.frame import PORT_FENCE
 
-Transmit = Callable[[MemberId, int, bytes], None]
-
 
 @final
 class KnownMembers:
@@ -84,61 +82,62 @@ class KnownMembers:
         return max(0, now - since - set_back)
 
 
+class Host(Protocol):
+    """The node, as its fencing uses it."""
+
+    def view(self) -> View | None: ...
+    def transmit(self, peer: MemberId, port: int, payload: bytes) -> None: ...
+    def processes_of(self, victim: NodeIncarnation) -> list[ProcessId] | None: ...
+    def storage_in_use(self) -> bool: ...
+    def storage_users(self) -> Collection[NodeId]:
+        """Returns the other members that have a filesystem."""
+
+    def witnesses(self) -> frozenset[NodeId]: ...
+    def prepared(self, victim: NodeIncarnation) -> Collection[str] | None:
+        """Returns the last report of that incarnation about its writers."""
+
+    def round_done(self, round_id: int) -> None: ...
+    def cut_off(self, victim: NodeIncarnation, proven: bool) -> None:
+        """Reports that an incarnation can do no more damage. `proven` means that no process on that machine can act,
+        so its lease need not be waited for. The proof KILLED is not enough for that, because light clients outlive
+        their node and rely on their locks until the lease ends."""
+
+    def keep_out(self, nodes: frozenset[NodeId]) -> None:
+        """Keeps the nodes from joining on which agents work, here or on another member."""
+
+    def expel(self, member: NodeIncarnation) -> None:
+        """Leaves a member out of the next view, so that it can be fenced."""
+
+
+class FencingSetup(NamedTuple):
+    """`left_behind` is set if processes of an earlier incarnation still exist. Without `files`, disks are not compared.
+    `keys` serves the agent `reservations`."""
+
+    config: FenceConfig
+    names: Mapping[NodeId, str]
+    cluster_uuid: str
+    machine_id: str = ""
+    left_behind: bool = False
+    files: HostFiles | None = None
+    watchdog: WatchdogAgent | None = None
+    keys: KeyService | None = None
+
+
 @final
 class Fencing:
-    """Implements `api.fence.Fence`.
+    """Implements `api.fence.Fence`."""
 
-    `done(round_id)`: the fence part of this node's start is over. `cut_off(victim, proven)`: that incarnation can do
-    no more damage; `proven` means that no process on that machine can act, so its lease need not be waited for. The
-    proof KILLED is not enough for that, because light clients outlive their node and rely on their locks until the
-    lease ends. `fencing(nodes)`: agents are working on these nodes, here or on another member; none of them may join
-    until that has ended. `expel(member)`: leave that member out of the next view, so that it can be fenced. `in_use`,
-    `storage_users` and `left_behind` are for StorageAccess. Without `files`, disks are not compared. `keys` serves
-    the agent `reservations`. `witnesses()` returns the nodes that only vote, and `prepared(victim)` the last report of
-    that incarnation about its writers."""
-
-    def __init__(
-        self,
-        world: World,
-        me: NodeIncarnation,
-        config: FenceConfig,
-        event_log: EventLog,
-        *,
-        transmit: Transmit,
-        view: Callable[[], View | None],
-        identities: Callable[[NodeIncarnation], list[ProcessId] | None],
-        done: Callable[[int], None],
-        cut_off: Callable[[NodeIncarnation, bool], None],
-        fencing: Callable[[frozenset[NodeId]], None],
-        expel: Callable[[NodeIncarnation], None],
-        in_use: Callable[[], bool],
-        storage_users: Callable[[], Collection[NodeId]],
-        left_behind: bool,
-        names: Mapping[NodeId, str],
-        cluster_uuid: str,
-        machine_id: str = "",
-        files: HostFiles | None = None,
-        watchdog: WatchdogAgent | None = None,
-        keys: KeyService | None = None,
-        witnesses: Callable[[], frozenset[NodeId]] = frozenset,
-        prepared: Callable[[NodeIncarnation], Collection[str] | None] = lambda victim: None,
-    ) -> None:
+    def __init__(self, world: World, me: NodeIncarnation, event_log: EventLog, host: Host, setup: FencingSetup) -> None:
+        config, names, cluster_uuid, machine_id, left_behind, files, watchdog, keys = setup
         self._world = world
         self._me = me
+        self._host = host
         self._key_service = keys
-        self._witnesses = witnesses
-        self._prepared = prepared
-        self._identities = identities
         self._files = files
         self._cluster_uuid = cluster_uuid
         self._names = names
         self._event_log = event_log
-        self._view = view
-        self._done = done
-        self._cut_off = cut_off
-        self._fencing = fencing
-        self._expel = expel
-        self._worked_on: frozenset[NodeId] = frozenset()  # as last reported to `fencing`
+        self._worked_on: frozenset[NodeId] = frozenset()  # as last reported to `keep_out`
         self._last_refusal = ""
         self._closed = False
         self._known: Final = KnownMembers()
@@ -150,7 +149,7 @@ class Fencing:
             world,
             self.engine,
             "fence",
-            transmit=each(lambda peer, message: transmit(peer, PORT_FENCE, CODEC.encode(message))),
+            transmit=each(lambda peer, message: host.transmit(peer, PORT_FENCE, CODEC.encode(message))),
             emit=self._emitted,
         )
         self._config = config
@@ -158,7 +157,7 @@ class Fencing:
             world,
             config,
             self._feed,
-            identities=identities,
+            identities=host.processes_of,
             machine_id=machine_id,
             wanted=self._is_wanted,
             names=names,
@@ -180,15 +179,15 @@ class Fencing:
             event_log,
             self._label,
             self._own_problems,
-            fences=me.node not in witnesses(),
+            fences=me.node not in host.witnesses(),
         )
         self._disks = self._guarded_disks(registry)
         self._storage = StorageAccess(
             config,
             me,
             registry.program_agent,
-            in_use=in_use,
-            others=storage_users,
+            in_use=host.storage_in_use,
+            others=host.storage_users,
             left_behind=left_behind,
         )
         self._joined = asyncio.Event()  # this node has been in a quorate view
@@ -225,7 +224,7 @@ class Fencing:
 
     def _why_unprepared(self, victim: NodeIncarnation, method: Method) -> str:
         fenced = Fenced(self._config, victim.node, self._names.get(victim.node, ""))
-        return why_unprepared(fenced, method, self._prepared(victim))
+        return why_unprepared(fenced, method, self._host.prepared(victim))
 
     def _own_problems(self) -> list[str]:
         """Returns the causes for which the keys, or the other nodes' fence of this one, may fail."""
@@ -242,16 +241,16 @@ class Fencing:
         """Before the first change the files may differ, so a node may have had participants although this file calls
         it a witness."""
         victims = (NodeIncarnation(each.member.node, each.member.incarnation) for each in event.round.failed)
-        return all(len(self._identities(victim) or ()) <= 1 for victim in victims if victim.node == witness)
+        return all(len(self._host.processes_of(victim) or ()) <= 1 for victim in victims if victim.node == witness)
 
     def start(self, event: Start) -> None:
-        witnesses = self._witnesses()
+        witnesses = self._host.witnesses()
         harmless = frozenset(node for node in witnesses if self._is_harmless(node, event))
         event = event._replace(witnesses=witnesses, harmless=harmless)
         if event.quorate and not self._joined.is_set():
             self._joined.set()
             self._ask_devices(lambda: None, lambda reason: None, None)
-        view = self._view()
+        view = self._host.view()
         if view is not None:
             self._known.see(view.members, self._world.now(), self._world.wall_ns())
         self._agents.registry.watchdog.start(event)
@@ -312,7 +311,7 @@ class Fencing:
         worked_on = frozenset(filter(self.engine.fencing, self._config.nodes)) | self._agents.requested  # FENCE-12
         if worked_on != self._worked_on and not self._closed:
             self._worked_on = worked_on
-            self._fencing(worked_on)
+            self._host.keep_out(worked_on)
 
     async def close(self) -> None:
         self._closed = True
@@ -369,7 +368,7 @@ class Fencing:
         self._ask(ManualAck(NodeIncarnation(victim, ANY_INCARNATION), operator, self._world.wall_seconds()))
 
     def fence(self, victim: NodeId, reason: str) -> None:
-        if victim in self._witnesses():
+        if victim in self._host.witnesses():
             raise ClusterError(
                 f"node {self._label(victim)} is a witness, which is never fenced: stop its corrald instead"
             )
@@ -386,7 +385,7 @@ class Fencing:
         return self.engine.fenced(victim)
 
     def _is_wanted(self, victim: NodeIncarnation) -> bool:
-        view = self._view()
+        view = self._host.view()
         return view is None or victim not in view.members
 
     def _emitted(self, event: object) -> None:
@@ -394,14 +393,14 @@ class Fencing:
         if isinstance(event, RunAttempt | CancelAttempt):
             self._agents.handle(event)
         elif isinstance(event, RoundDone):
-            self._done(event.round)
+            self._host.round_done(event.round)
         elif isinstance(event, NodeFenced):
             self.fenced_count += 1
             how, proof = HOW_NAMES[event.how], PROOF_NAMES[event.proof]
             self._event_log.add(
                 log.FencingDone(*event.victim, how, proof, event.method, event.agent, event.by, event.text)
             )
-            self._cut_off(event.victim, event.proof == POWERED)
+            self._host.cut_off(event.victim, event.proof == POWERED)
         elif isinstance(event, FenceStarted):
             self._event_log.add(log.FencingBegun(event.victim.node, event.method))
         elif isinstance(event, FenceFailed):
@@ -413,6 +412,6 @@ class Fencing:
             self._event_log.add(log.FencingDeferred(event.victim.node, event.to))
         elif isinstance(event, ExpelNode):
             self._event_log.add(log.NodeExpelled(event.member.node, event.reason))
-            self._expel(event.member)
+            self._host.expel(event.member)
         elif isinstance(event, FenceRefused):
             self._last_refusal = event.text

@@ -9,22 +9,26 @@ So at most one continues (CMAN-14).
 """
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, final
+from typing import Final, Protocol, final
 
 from corral.api.cman import FENCE_GROUP
 from corral.api.comm import PeerDown, PeerUp
 from corral.api.fence import ANY_INCARNATION
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
+from corral.base.machine import MachineControl
 from corral.base.time import FOREVER, Nanoseconds, from_seconds, to_seconds
 from corral.base.view import Round, Slotted, View
-from corral.base.world import World
-from corral.cman.secondvote import Pair, SecondVote
+from corral.cman.recovery import RecoveryEngine
+from corral.cman.secondvote import Pair
 from corral.fence.events import Start
-from corral.ipc.log import LogEvent, Note
+from corral.ipc.log import Note
 from corral.node.fencing.keys.deciding import DecidingDisk
-from corral.node.membership.roster import Roster
+from corral.node.fencing.keys.service import KeyService
+from corral.node.fencing.service import Fencing
+from corral.node.host import NodeHost
+from corral.node.membership.agreement import Agreement
+from corral.node.membership.network import NodeNetwork
 
 UNPLUGGED: Final = (
     "no network link of this node has a carrier, so it waits {seconds:g} s longer for the other node to win; check the "
@@ -32,47 +36,33 @@ UNPLUGGED: Final = (
 )
 
 
+class Host(NodeHost, Protocol):
+    """The parts of the node that a claim uses."""
+
+    me: NodeIncarnation
+    agreement: Agreement
+    network: NodeNetwork
+    recovery: RecoveryEngine
+    fencing: Fencing
+    keys: KeyService | None
+
+
 @final
 class VoteClaim:
-    """The claim of this node to the vote of the other one.
+    """The claim of this node to the vote of the other one. If a disk decides, the round of fencing only waits for an
+    operator, whose confirmation lets a node without a key take part in the race."""
 
-    `start` makes the fencing of this node begin a round. `round_id` returns the newest round that this node has begun.
-    `votes` returns whether this node votes; otherwise the other node's vote is of no use. `claimed` is called when that
-    vote is free. `deciding` returns the disk if one decides. The round then only waits for an operator, whose
-    confirmation lets a node without a key take part in the race. `is_unplugged` returns whether all links of this node
-    have lost their carrier.
-    """
-
-    def __init__(
-        self,
-        world: World,
-        me: NodeIncarnation,
-        vote: SecondVote,
-        roster: Roster,
-        deciding: Callable[[], DecidingDisk | None],
-        *,
-        start: Callable[[Start], None],
-        round_id: Callable[[], int],
-        votes: Callable[[], bool],
-        claimed: Callable[[Pair], None],
-        is_unplugged: Callable[[], bool],
-        log: Callable[[LogEvent], None],
-    ) -> None:
-        self._world = world
-        self._me = me
-        self._vote = vote
-        self._roster = roster
-        self._deciding = deciding
+    def __init__(self, node: Host, machine: MachineControl | None) -> None:
+        self._node = node
+        self._machine = machine
+        self._world = node.world
+        self._me = node.me
+        self._vote = node.agreement.membership.second_vote
+        self._roster = node.roster
         self._pair = Pair(0, "")  # This and the disk are those of the newest claim.
         self._disk: DecidingDisk | None = None
-        self._start = start
-        self._round_id = round_id
-        self._votes = votes
         self._alone = False  # in an inquorate view
         self._newest: View | None = None
-        self._claimed = claimed
-        self._is_unplugged = is_unplugged
-        self._log = log
         self._ended: set[NodeId] = set()  # No process listens at their addresses, so they cannot fence this node.
         self._racing: asyncio.Task[None] | None = None
         self._entitled = asyncio.Event()
@@ -98,21 +88,23 @@ class VoteClaim:
     def consider(self) -> None:
         """Begins when this node is alone and votes. Call this when either may have changed."""
         pair = self._vote.pair
-        if self.running or not self._alone or pair is None or not self._votes():
+        if self.running or not self._alone or pair is None or not self._node.agreement.may_claim:
             return
-        self._pair, self._disk = pair, self._deciding() if pair.disk else None
+        self._pair, self._disk = pair, keys.deciding if pair.disk and (keys := self._node.keys) is not None else None
         self.running = True
         yield_ns = self._yield_ns()
         if yield_ns:
-            self._log(Note("fence", UNPLUGGED.format(seconds=to_seconds(yield_ns))))
+            self._node.event_log.add(Note("fence", UNPLUGGED.format(seconds=to_seconds(yield_ns))))
         if self._disk is not None:
             self._entitled = asyncio.Event()
             self._racing = self._world.spawn(self._race(self._disk, yield_ns), "race on the deciding disk")
         known = self._newest.incarnation_of(self._pair.other) if self._newest is not None else None
         victim = MemberId(self._pair.other, known or ANY_INCARNATION, 0)
         members = (Slotted(self._me.corrald(), 0),)
-        round = Round(self._round_id(), FENCE_GROUP, members, (Slotted(victim, 0),), (), ())
-        self._start(Start(round, frozenset(), quorate=False, hold_ns=min(self._hold_ns() + yield_ns, FOREVER)))
+        round = Round(self._node.recovery.state.round, FENCE_GROUP, members, (Slotted(victim, 0),), (), ())
+        self._node.fencing.start(
+            Start(round, frozenset(), quorate=False, hold_ns=min(self._hold_ns() + yield_ns, FOREVER))
+        )
 
     def done(self) -> bool:
         """Handles the end of a round of fencing, and returns whether that round belonged to this claim."""
@@ -124,11 +116,11 @@ class VoteClaim:
             self._entitled.set()
         return True
 
-    def record_changed(self, stop_fencing: Callable[[], None]) -> None:
+    def record_changed(self) -> None:
         """Ends a claim that the new record no longer allows, with its round of fencing."""
         if self.running and self._vote.pair != self._pair:
             self.stop()
-            stop_fencing()
+            self._node.fencing.stop()
             self._alone = True
         self.consider()
 
@@ -140,7 +132,7 @@ class VoteClaim:
 
     def _win(self) -> None:
         self.stop()
-        self._claimed(self._pair)
+        self._node.agreement.other_fenced(self._pair, self._world.wall_seconds())
 
     async def _race(self, disk: DecidingDisk, yield_ns: Nanoseconds) -> None:
         """Races on the deciding disk after a delay. A node that has just started gives the other one time to start."""
@@ -159,7 +151,8 @@ class VoteClaim:
     def _yield_ns(self) -> Nanoseconds:
         """Decides CMAN-24. The result is the longest wait of the other node, and time for its claim. It is the same on
         both nodes, so their order stays when a cable between them is pulled."""
-        if not self._vote.served or not self._is_unplugged():
+        machine, hosts = self._machine, self._node.network.bound_hosts
+        if not self._vote.served or machine is None or not machine.has_lost_network(hosts):
             return 0
         config = self._roster.config
         delay_ns = from_seconds(max((node.delay for node in config.fence.nodes.values()), default=0))

@@ -11,7 +11,6 @@ from typing import Final
 
 from corral.config.schema import ClusterConfig
 from corral.node.parts import NodeParts
-from corral.node.supervision.disktimeout import DiskWatch
 from corral.node.supervision.participants import Local
 
 _FOLLOWED: Final[dict[str, Callable[[ClusterConfig], object]]] = {
@@ -22,13 +21,13 @@ _FOLLOWED: Final[dict[str, Callable[[ClusterConfig], object]]] = {
 }
 
 
-def follow_settings(node: NodeParts, disks: DiskWatch) -> None:
+def follow_settings(node: NodeParts) -> None:
     """Connects the parts that must act at a change. All others read the times when they need them."""
 
     def changed(_old: ClusterConfig, new: ClusterConfig) -> None:
         node.control.reconfigure()
         node.groups.retime()
-        disks.reconfigure(new)
+        node.disk_watch.reconfigure(new)
 
     async def objection(old: ClusterConfig, new: ClusterConfig) -> str:
         return older_participants(node.supervisor.living(), old, new)

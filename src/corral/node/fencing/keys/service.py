@@ -6,7 +6,7 @@ round (FENCE-17).
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Final, NamedTuple, final
+from typing import Final, Protocol, final
 
 from corral.base.errors import FenceError
 from corral.base.hostfiles import MountedDisk
@@ -31,26 +31,34 @@ from corral.node.fencing.keys.wire import KeyAnswer, KeyQuestion
 from corral.node.supervision.participants import Local
 from corral.node.supervision.supervisor import Supervisor
 from corral.node.supervision.writers import Writers
+from corral.wire.frame import PORT_KEYS
 
 
-class KeysNode(NamedTuple):
-    """The parts of a node that its keys need."""
+class KeysNode(Protocol):
+    """The node, as its keys use it."""
 
-    supervisor: Supervisor
-    writers: Writers
-    view: Callable[[], View | None]  # Returns the installed view, unless a newer one is being agreed on.
-    active: Callable[[], bool]
-    lease_until: Callable[[], Instant]
-    keeping: Callable[[], frozenset[NodeId]]  # Returns the members that have this service.
-    unclean: Callable[[], Collection[NodeIncarnation]]  # Returns the members that did not join clean.
-    storage_users: Callable[[], set[NodeId]]  # Returns the other members that have a filesystem.
-    left_behind: Callable[[], Sequence[int]]  # Returns the pids of earlier incarnations that are not gone.
-    transmit: Callable[[MemberId, bytes], None]
-    log: Callable[[log.LogEvent], None]
-    start_again: Callable[[str], None]  # Ends this incarnation.
-    machine: MachineControl | None
-    witnesses: Callable[[], frozenset[NodeId]]
-    deciding_disk: Callable[[], str]  # Returns the unit that the quorum record names, or "".
+    @property
+    def supervisor(self) -> Supervisor: ...
+    @property
+    def machine(self) -> MachineControl | None: ...
+    def settled_view(self) -> View | None: ...
+    def active(self) -> bool: ...
+    def lease_until(self) -> Instant: ...
+    def witnesses(self) -> frozenset[NodeId]: ...
+    def storage_users(self) -> set[NodeId]: ...
+    def unclean(self) -> Collection[NodeIncarnation]: ...
+    def keeping(self) -> frozenset[NodeId]:
+        """Returns the members that have this service."""
+
+    def left_behind(self) -> Sequence[int]:
+        """Returns the pids of earlier incarnations that are not gone."""
+
+    def deciding_disk(self) -> str:
+        """Returns the LUN that the quorum record names, or ""."""
+
+    def transmit(self, peer: MemberId, port: int, payload: bytes) -> None: ...
+    def log(self, event: log.LogEvent) -> None: ...
+    def start_again(self, reason: str) -> None: ...
 
 
 @final
@@ -67,7 +75,10 @@ class KeyService:
         node: KeysNode,
     ) -> None:
         self.settings: ReservationSettings | None = None
-        self.rounds: Final = KeyRounds(world, node.transmit, self._answer)
+        self._writers: Final = Writers(world, timing)
+        self.rounds: Final = KeyRounds(
+            world, lambda peer, payload: node.transmit(peer, PORT_KEYS, payload), self._answer
+        )
         self._world = world
         self._me = me
         self._tag = tag
@@ -101,7 +112,7 @@ class KeyService:
         return self.table.watches_of([disk.number for disk in local.disks])
 
     def _make_watch(self, unit: Unit, looked: Callable[[], None]) -> UnitWatch:
-        site = UnitSite(self, unit.name, self._node.writers, self._node.left_behind)
+        site = UnitSite(self, unit.name, self._writers, self._node.left_behind)
         return UnitWatch(self._world, self._me, self._tag, unit, site, self._timing, looked)
 
     async def leave(self, races: Callable[[], set[str]]) -> bool:
@@ -133,7 +144,7 @@ class KeyService:
         since = self._world.now()
         for watch in watches:
             watch.wake()
-        return lambda watch: (view := self._node.view()) is not None and watch.is_secured(view.id, since)
+        return lambda watch: (view := self._node.settled_view()) is not None and watch.is_secured(view.id, since)
 
     # -- the site of the keepers
 
@@ -141,7 +152,7 @@ class KeyService:
         return self._world.now()
 
     def standing(self) -> Standing:
-        view, until = self._node.view(), self._node.lease_until()
+        view, until = self._node.settled_view(), self._node.lease_until()
         lapsed = until <= self._world.now()
         acts = view is not None and view.quorate and not lapsed
         sweeps = self._node.active() or self._fences > 0
@@ -265,7 +276,7 @@ class KeyService:
             return ""
         if local.has_files and not self.table.is_known(local):
             return self.table.why_unguarded(local) or f"the disks below {local.device} have not been found yet"
-        view, watches = self._node.view(), self._watches_of(local)
+        view, watches = self._node.settled_view(), self._watches_of(local)
         late = (watch.trouble() for watch in watches if view is None or not watch.is_secured(view.id))
         return next(late, self.table.why_unguarded(local))
 
@@ -274,7 +285,7 @@ class KeyService:
     async def fence(self) -> None:
         """Removes the keys of all nodes that are no members. A unit that does not answer is left for later if another
         one does, so that only its own filesystems wait for it. Raises FenceError."""
-        view = self._node.view()
+        view = self._node.settled_view()
         if view is None or not view.quorate:
             raise FenceError("only a member of a quorum may remove keys")
         if self.settings is None:
