@@ -39,7 +39,7 @@ MOVED: Final = (
     ("gfs.locking", "gfs.cache", "values"),
     ("gfs.locking.posix", "gfs.locking", "ranges"),
     ("gfs.ops", "gfs.admin", "grow jadd"),
-    ("gfs.ops", "gfs.space", "making superblocks"),
+    ("gfs.ops", "gfs.space", "superblocks"),
     ("gfs.quota", "gfs.admin", "commands=quotas walks=quotawalks"),
     ("gfs.quota", "gfs.space.quota", "admission table tickets"),
     ("gfs.restart", "gfs.admin", "pausing resuming"),

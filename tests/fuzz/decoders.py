@@ -33,7 +33,7 @@ from corral.ipc import groups as group_wire
 from corral.node.answers import relaywire
 from corral.node.fencing.agents.metadata import parse_metadata
 from corral.node.fencing.keys import wire as keys_wire
-from corral.participant.filesystem import directwriters, scrubpeers
+from corral.participant.filesystem import wire as mount_wire
 from corral.real import store
 from corral.real.net import address
 from corral.real.pki import identity
@@ -322,8 +322,7 @@ def targets() -> list[Target]:
         messages("dlm-messages", dlm_wire.CODEC),
         decoder("dlm-batches", dlm_batch, dlm_wire.BATCHES.decode, peer),
         messages("mount-messages", gfs_wire.CODEC),
-        messages("mount-glimpses", directwriters.CODEC),
-        messages("mount-scrubs", scrubpeers.CODEC),
+        messages("mounts", mount_wire.CODEC),
         messages("ipc-to-corrald", ipc_wire.TO_CORRALD),
         messages("ipc-from-corrald", ipc_wire.FROM_CORRALD),
         messages("ipc-to-locks", ipc_wire.TO_LOCK_SERVICE),

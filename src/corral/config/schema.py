@@ -108,7 +108,8 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             Seconds,
             setting(
-                "seconds until a mount is removed whose [disk is silent](../recover/disk-outages.md) while it answers other nodes",
+                "seconds until a mount is removed whose [disk is silent](../recover/disk-outages.md) while it "
+                "answers other nodes",
                 f"2 x `recover` to {DISK_TIMEOUT_MAX:g}",
                 lambda seconds: 0 < seconds <= DISK_TIMEOUT_MAX,
                 example=120.0,
@@ -121,7 +122,8 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             bool,
             setting(
-                "busy mounts and lock services [poll](../operate/timing.md#polling) for the next request instead of sleeping",
+                "busy mounts and lock services [poll](../operate/timing.md#polling) for the next request "
+                "instead of sleeping",
                 "`true`, `false`",
                 lambda value: True,
                 example=False,
@@ -148,7 +150,8 @@ class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[
             list[int],
             setting(
-                "the priorities of the [links](../install/second-network.md), from link 0 on; traffic uses the working link with "
+                "the priorities of the [links](../install/second-network.md), from link 0 on; traffic uses the "
+                "working link with "
                 "the highest, and among equals that with the lowest number",
                 f"an array of at most {LINKS_MAX} numbers from 0 to {PRIORITY_MAX}",
                 lambda numbers: len(numbers) <= LINKS_MAX and all(0 <= each <= PRIORITY_MAX for each in numbers),
@@ -233,7 +236,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     links: Annotated[
         list[str],
         setting(
-            "the node's hosts on [further networks](../install/second-network.md), from link 1 on; `address` is link 0, and has "
+            "the node's hosts on [further networks](../install/second-network.md), from link 1 on; `address` is "
+            "link 0, and has "
             "the port of all links",
             f"an array of at most {LINKS_MAX - 1} hosts, an IPv6 address in `[]`, an empty text for a link that the "
             "node is not on",
@@ -268,7 +272,8 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     provider: Annotated[
         str,
         setting(
-            "the source of the membership; `native` is corral's own heartbeats ([the others](../operate/membership.md))",
+            "the source of the membership; `native` is corral's own heartbeats ([the "
+            "others](../operate/membership.md))",
             ", ".join(f"`{name}`" for name in PROVIDERS)
             + ", or [that of an installed package](../python/providers.md)",
             lambda name: name.isprintable() and 0 < len(name.encode()) <= NODE_NAME_MAX,

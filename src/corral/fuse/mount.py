@@ -126,7 +126,7 @@ async def mount(
     entry = mounted_at(path) or MountEntry(-1, path, SUBTYPE, options.source)
     mounted = served(filesystem, notifier, fd, entry, options.limits, may_reply=may_reply, polling=polling)
     session = mounted.session
-    session.start()
+    session.intake.start()
     try:
         await session.ready
     except asyncio.CancelledError:

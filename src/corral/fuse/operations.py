@@ -389,25 +389,25 @@ class FuseOperations:
             return replies.ioctl_out(0) + reply
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
-        if command == quotas.COMMAND:
+        if command == quotas.IOCTL.command:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
         if command not in (
             p.IOCTL_ADD_JOURNALS,
-            growing.COMMAND,
-            freezing.COMMAND,
-            trimming.COMMAND,
-            scrubbing.COMMAND,
+            growing.IOCTL.command,
+            freezing.IOCTL.command,
+            trimming.IOCTL.command,
+            scrubbing.IOCTL.command,
         ):
             raise OSError(errno.ENOSYS, "no such ioctl")
         if head[4]:
             raise OSError(errno.EPERM, "only root may change the filesystem")
-        if command == freezing.COMMAND:
+        if command == freezing.IOCTL.command:
             return replies.ioctl_out(0) + await freezing.serve(self.freezes, handle, request)
-        if command == trimming.COMMAND:
+        if command == trimming.IOCTL.command:
             return replies.ioctl_out(0) + await trimming.serve(self.filesystem, request)
-        if command == scrubbing.COMMAND:
+        if command == scrubbing.IOCTL.command:
             return replies.ioctl_out(0) + scrubbing.serve(self.filesystem, node, handle, request)
-        if command == growing.COMMAND:
+        if command == growing.IOCTL.command:
             return replies.ioctl_out(0) + await growing.serve(self.filesystem, request)
         return replies.ioctl_out(await self.filesystem.add_journals(argument))
 

@@ -1,16 +1,19 @@
-"""The record that a session keeps of each request that waits."""
+"""The records that a session keeps of the requests that wait."""
 
 import asyncio
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from mmap import mmap
 from typing import Final, final
 
+from corral.api.gfs import WaitingRequest
 from corral.base.coroutines import awaited_by
 from corral.base.world import Buffer
 from corral.fuse import protocol as p
+from corral.fuse.coherence.applied import Asking
+from corral.fuse.heldreplies import HeldReplies
 from corral.fuse.interrupts import READ_ONLY
 from corral.fuse.ioctl import freezing, growing
 from corral.fuse.restart.backlog import interrupt_of
@@ -19,7 +22,7 @@ from corral.fuse.restart.backlog import interrupt_of
 _REPEATABLE: Final = READ_ONLY | {p.SETLK, p.SETLKW, p.FLUSH}
 # These commands of ioctl are the exception: their repetition would add journals again, end another freeze, or report
 # that there is nothing to grow.
-_ONLY_ONCE: Final = frozenset({p.IOCTL_ADD_JOURNALS, freezing.COMMAND, growing.COMMAND})
+_ONLY_ONCE: Final = frozenset({p.IOCTL_ADD_JOURNALS, freezing.IOCTL.command, growing.IOCTL.command})
 _COMMAND_AT: Final = p.HEADER_SIZE + 12
 
 
@@ -64,3 +67,41 @@ class Waiting:
 
     def as_backlog(self) -> list[bytes]:
         return [self.head + bytes(self.rest), *[interrupt_of(self.unique)] * self.signalled]
+
+
+@final
+class OpenRequests:
+    """The requests that wait for the filesystem, and the replies that wait for the lease. `waits_for_thaw(future)`
+    returns whether a request that awaits this future is a change that has not begun."""
+
+    def __init__(self) -> None:
+        self.waiting: Final[dict[int, Waiting]] = {}
+        self.held: HeldReplies | None = None
+        self.waits_for_thaw: Callable[[object], bool] | None = None
+
+    @property
+    def runs_command(self) -> bool:
+        """Returns whether a request is under way that a restart would refuse."""
+        return any(each.runs_once for each in self.waiting.values())
+
+    def asking(self, since_ns: int) -> Iterator[Asking]:
+        waiting = self.waiting.values()
+        return ((each.opcode, each.node, each.pid) for each in waiting if each.since > since_ns)
+
+    def holds_setattr(self, node: int) -> bool:
+        return self.held is not None and self.held.has(p.SETATTR, node)
+
+    def held_threads(self) -> set[int]:
+        return set() if self.held is None else {reply.pid for reply in self.held.replies}
+
+    def is_frozen(self, unique: int) -> bool:
+        waiting, waits_for_thaw = self.waiting.get(unique), self.waits_for_thaw
+        return waiting is not None and waits_for_thaw is not None and waits_for_thaw(awaited_by(waiting.task))
+
+    def listed(self) -> list[WaitingRequest]:
+        """Returns the waiting requests, the longest wait first. The filesystem knows what each request waits for."""
+        now = time.monotonic_ns()
+        return [
+            WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
+            for each in self.waiting.values()
+        ]

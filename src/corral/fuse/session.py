@@ -30,27 +30,24 @@ Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so
 import asyncio
 import contextlib
 import errno
-import os
-import select
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from corral.api.gfs import Filesystem, WaitingRequest
-from corral.base.coroutines import awaited_by, resume
+from corral.api.gfs import Filesystem
+from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
-from corral.base.time import MILLISECOND, SECOND
+from corral.base.time import MILLISECOND
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.coherence.applied import Asking
 from corral.fuse.coherence.notify import KernelNotifier
-from corral.fuse.control import write_control
 from corral.fuse.direct.loop import DirectLoop
 from corral.fuse.errors import Withdrawn
 from corral.fuse.heldreplies import HeldReplies, HeldReply
+from corral.fuse.intake import Intake
 from corral.fuse.interrupts import READ_ONLY, Signalled
 from corral.fuse.ioctl.freezing import Freezes
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
@@ -58,9 +55,7 @@ from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.requests import Waiting
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import MINOR, SYNCFS, Ledger
-from corral.fuse.restart.stakes import Durability
 from corral.fuse.statistics import Counts, FuseStatistics
-from corral.fuse.window import STALLED_NS, TransferWindow
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # the session's share of the 5 ms that one turn of the loop may take
@@ -70,11 +65,6 @@ SUSPENDED_MAX: Final = 16384  # requests that wait, other than reads and writes;
 CLOSE_GRACE_S: Final = 30.0  # the time at the end for requests that change something; then they are cancelled
 ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal; then caches are dropped anyway
 CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
-PASS_POLL_S: Final = 0.001
-TIDY_S: Final = 0.5  # This is the time between two searches for processes that the ledger no longer needs.
-RECEIVED_S: Final = 10.0  # the longest wait for the requests that the kernel has queued
-FROZEN_MAX: Final = 1 << 30  # Up to this many bytes of writes can wait for a thaw without blocking other requests.
-THREADS_ASKING: Final = 1024  # Threads may have queued this many requests in addition to the background requests.
 
 _UNANSWERED: Final = frozenset({p.FORGET, p.BATCH_FORGET, p.INTERRUPT})
 _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
@@ -98,8 +88,7 @@ class Session:
         max_background: int | None = None,
         ledger: Ledger | None = None,
     ) -> None:
-        """Prepares the session of an open connection. `max_background`: a descriptor of the kernel's control file of
-        this name, which the session closes."""
+        """Prepares the session of an open connection. `intake.start` or restart/takeover.py begins it."""
         self.filesystem = filesystem
         self.notifier = notifier
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -113,108 +102,49 @@ class Session:
         self.barred: Barred | None = None  # This is set while it may refuse a request.
         self.leaves: Callable[[str], bool] = lambda _reason: False
         """Returns True if the guardian takes the connection after this failure. The ledger is then detached."""
-        self.has_left = False
-        self._forgetting = 0
-        self._device = dev.FuseDevice(fd, limits.max_write, self.ledger.stamps)
-        self._operations = FuseOperations(filesystem, notifier.setattrs, self.ledger)
-        notifier.setattrs.asking = self._asking
-        notifier.setattrs.is_held = self._holds_setattr
-        notifier.all_received = self._all_received
-        notifier.held_threads = self._held_threads
-        notifier.known = self.ledger.nodes.get
+        self.is_serving = True
+        self.counts: Final = Counts()
+        self.device: Final = dev.FuseDevice(fd, limits.max_write, self.ledger.stamps)
+        self.operations: Final = FuseOperations(filesystem, notifier.setattrs, self.ledger)
+        self.requests: Final = notifier.requests
+        self.intake: Final = Intake(loop, fd, self._readable, notifier, self.counts, limits, max_background)
+        notifier.intake, notifier.ledger = self.intake, self.ledger
+        self._held: Final = None if may_reply is None else HeldReplies(loop, may_reply, self._send_held, self._give_up)
+        self.requests.held = self._held
+        # These are bound once, because every request uses them.
         self._barrier_threads: Final = notifier.barrier.threads
-        self._table = self._operations.table
-        self._serving = True
-        self._reading = False
-        self._paused = False  # the window is full
-        self._max_background = max_background
-        self._window = TransferWindow(limits, self._set_background)
-        self._stall_timer: asyncio.TimerHandle | None = None
+        self._table: Final = self.operations.table
+        self._waiting: Final = self.requests.waiting
+        self._window: Final = self.intake.window
+        self._forgetting = 0
         self._minor = 0
         self._failure: BaseException | None = None
-        self._waiting: dict[int, Waiting] = {}
         self._signalled = Signalled(loop, self._killed)
-        self._signalled.is_frozen = self._is_frozen
-        self._waits_for_thaw: Callable[[object], bool] | None = None
-        self._held: HeldReplies | None = None
-        if may_reply is not None:
-            self._held = HeldReplies(loop, may_reply, self._send_held, self._give_up)
+        self._signalled.is_frozen = self.requests.is_frozen
         self._direct: DirectLoop | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._ending: asyncio.Task[None] | None = None
-        self.counts: Final = Counts()
 
     # --- life ----------------------------------------------------------------------------------------------------
 
-    def start(self) -> None:
-        self._reading = True
-        self._loop.add_reader(self._device.fd, self._readable)
+    @property
+    def has_left(self) -> bool:
+        """Returns whether the guardian or the next process has the connection."""
+        return self.intake.has_left
 
-    def resume(self, backlog: list[bytes]) -> None:
-        """Starts to serve a connection that an earlier process has served, beginning with the requests that it left."""
-        self._minor = self.ledger.words[MINOR]
-        self._operations.inherit()
-        self._begin()
-        self.start()
-        for request in backlog:
-            self._device.take(memoryview(request))
-            self.serve(len(request))
+    @property
+    def is_busy(self) -> bool:
+        """Returns whether the session has work besides its waiting requests."""
+        return bool(self._background or self._forgetting or (self._held is not None and self._held.replies))
 
-    async def pass_on(self, keeps_waiting: Callable[[object], bool]) -> list[bytes]:
-        """Stops serving for a restart, and returns the unanswered requests. `keeps_waiting(future)` returns whether a
-        request that awaits this future waits for the next process. Raises Withdrawn. The session goes on if this call
-        is cancelled before `has_left` is set."""
-        self._stop_reading()
-        try:
-            while self._serving and (  # noqa: ASYNC110 (four kinds of events can end this wait)
-                self._background
-                or self._forgetting
-                or (self._held is not None and self._held.replies)
-                or not all(each.can_pass(keeps_waiting) for each in self._waiting.values())
-            ):
-                await asyncio.sleep(PASS_POLL_S)
-        except asyncio.CancelledError:
-            if self._serving:
-                self._paused = False
-                self.start()
-                self._pace()
-            raise
-        if not self._serving:
-            raise Withdrawn("the mount has ended")
-        backlog: list[bytes] = []
-        for waiting in self._waiting.values():
-            if waiting.is_own:
-                self._refuse(waiting.unique)  # Otherwise its thread would keep this process from ending.
-            elif waiting.runs_once:
-                self._send(waiting.unique, waiting.opcode, waiting.node, errno.EBUSY, b"")
-            else:
-                backlog += waiting.as_backlog()
-            self._cancel(waiting)
-        self._serving, self.has_left = False, True
+    def leave(self) -> None:
+        """Ends the session for a restart, and keeps the connection."""
+        self.is_serving, self.intake.has_left = False, True
         self.ledger.detach()
         self.notifier.detach()
         if self._direct is not None:
             self._direct.close()
         self.closed.set_result(None)
-        await asyncio.sleep(PASS_POLL_S)  # The cancellations reach their handlers.
-        return backlog
-
-    @property
-    def runs_command(self) -> bool:
-        """Returns whether a request is under way that `pass_on` would refuse."""
-        return any(each.runs_once for each in self._waiting.values())
-
-    def watch_durability(self, durability: Durability) -> None:
-        """Begins to record in the ledger what a crash would lose. Call it before `resume`."""
-        self._operations.watch(durability)
-        self._tidy()
-
-    def _tidy(self) -> None:
-        self._operations.stakes.forget_processes()
-        if self.barred is not None and not self.barred.is_needed:
-            self.barred = None
-        if self._serving:
-            self._loop.call_later(TIDY_S, self._tidy)
 
     async def run(self) -> None:
         """Returns when the mount has ended and the filesystem is destroyed.
@@ -222,19 +152,14 @@ class Session:
         await asyncio.shield(self.closed)
 
     def serve_freezes(self, freezes: Freezes, waits_for_thaw: Callable[[object], bool]) -> None:
-        """Connects the freeze service. `waits_for_thaw(future)` returns whether a request that awaits this future is a
-        change that has not begun."""
-        self._operations.freezes = freezes
-        self._waits_for_thaw = waits_for_thaw
+        """Connects the freeze service."""
+        self.operations.freezes = freezes
+        self.requests.waits_for_thaw = waits_for_thaw
 
     def serve_directly(self, direct: DirectLoop) -> None:
         """Connects the direct loop, which the session closes."""
         self._direct = self.counts.direct = direct
         direct.lost = self.ledger.lost.at
-
-    @property
-    def device(self) -> dev.FuseDevice:
-        return self._device
 
     @property
     def hitters(self) -> HeavyHitters[int]:
@@ -245,23 +170,19 @@ class Session:
 
     def may_reply(self) -> bool:
         held = self._held
-        return self._serving and (held is None or (not held.replies and held.may_reply()))
-
-    def _is_frozen(self, unique: int) -> bool:
-        waiting, waits_for_thaw = self._waiting.get(unique), self._waits_for_thaw
-        return waiting is not None and waits_for_thaw is not None and waits_for_thaw(awaited_by(waiting.task))
+        return self.is_serving and (held is None or (not held.replies and held.may_reply()))
 
     async def write_back(self, timeout_s: float) -> bool:
         """Writes changes made through memory mappings to the filesystem. Returns False if the time was too short. Does
         nothing after a withdrawal."""
-        if not self._serving:
+        if not self.is_serving:
             return True
         end = self._loop.time() + timeout_s
-        written = await self.notifier.drop_pages(dict.fromkeys(self._operations.mappable.values()), timeout_s)
+        written = await self.notifier.drop_pages(dict.fromkeys(self.operations.mappable.values()), timeout_s)
         while written and not self.notifier.waits_for_writes:
             # The kernel may have begun to write pages back before it was asked to drop them. It does this by writes
             # without a thread, and sends more of them when it has received replies.
-            await self._all_received()
+            await self.intake.all_received()
             waiting = [each for each in self._waiting.values() if each.opcode == p.WRITE and not each.pid]
             writes = [each.task for each in waiting if each.task is not None]
             if not writes:
@@ -277,25 +198,7 @@ class Session:
 
     def statistics(self) -> FuseStatistics:
         held = 0 if self._held is None else len(self._held.replies)
-        return self.counts.statistics(self._operations, len(self._waiting), held, self.notifier.sent, self._minor)
-
-    def waiting(self) -> list[WaitingRequest]:
-        """Returns the waiting requests, the longest wait first. The filesystem knows what each request waits for."""
-        now = time.monotonic_ns()
-        return [
-            WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
-            for each in self._waiting.values()
-        ]
-
-    def _asking(self, since_ns: int) -> Iterator[Asking]:
-        waiting = self._waiting.values()
-        return ((each.opcode, each.node, each.pid) for each in waiting if each.since > since_ns)
-
-    def _holds_setattr(self, node: int) -> bool:
-        return self._held is not None and self._held.has(p.SETATTR, node)
-
-    def _held_threads(self) -> set[int]:
-        return set() if self._held is None else {reply.pid for reply in self._held.replies}
+        return self.counts.statistics(self.operations, len(self._waiting), held, self.notifier.sent, self._minor)
 
     # --- requests ------------------------------------------------------------------------------------------------
 
@@ -308,7 +211,7 @@ class Session:
         counts = self.counts
         suspended = counts.suspended
         for _ in range(TURN_REQUESTS):
-            if not self._reading or self._paused or not self._receive(counts.suspended == suspended):
+            if not self.intake.is_reading or self.intake.is_paused or not self._receive(counts.suspended == suspended):
                 break
             now = counts.took(now)
             if now > until:
@@ -317,60 +220,13 @@ class Session:
         if counts.suspended == suspended and not is_flushing:  # otherwise the reply is still to come
             self._polling.sent()
 
-    async def _all_received(self) -> None:
-        """Waits until the kernel's queue is empty, or as many requests have arrived as the queue can hold. The kernel
-        keeps their order, so even on a busy mount the requests from before the call have arrived by then. The wait
-        lasts at most RECEIVED_S, and the window has no bound during it."""
-        queue = select.poll()
-        queue.register(self._device.fd, select.POLLIN)
-        held_back = self._window.may_hold_back
-        self._window.lift()
-        try:
-            self._pace()
-            nudged = self.notifier.nudge() if held_back else None
-            if nudged is not None:
-                await asyncio.wait([nudged], timeout=STALLED_NS / SECOND)
-            end = time.monotonic() + RECEIVED_S
-            enough = self.counts.received() + self._limits.max_background + THREADS_ASKING
-            while self._reading and queue.poll(0) and time.monotonic() < end:
-                if not held_back and self.counts.received() >= enough:
-                    break
-                await asyncio.sleep(0)
-        finally:
-            self._window.restore()
-            self._pace()
-
-    def _set_background(self, number: int) -> None:
-        if self._max_background is not None and not self.has_left:
-            write_control(self._max_background, number)
-
-    def _pace(self) -> None:
-        """Reads requests only while the window is not full, and looks for stalls while any read or write waits."""
-        paused = self._window.is_full
-        if self._reading and paused != self._paused:
-            self._paused = paused
-            if paused:
-                self._loop.remove_reader(self._device.fd)
-            else:
-                self._loop.add_reader(self._device.fd, self._readable)
-        if self._stall_timer is None and self._window.transfers:
-            self._stall_timer = self._loop.call_later(STALLED_NS / SECOND, self._look_for_stall)
-
-    def _look_for_stall(self) -> None:
-        self._stall_timer = None
-        frozen = sum(self._waiting[unique].size for unique in self._window.transfers if self._is_frozen(unique))
-        if self._window.may_hold_back and (self.notifier.longest_wait_ns() >= STALLED_NS or 0 < frozen <= FROZEN_MAX):
-            self._window.excuse_stalled(time.monotonic_ns())
-            self.notifier.nudge()
-        self._pace()
-
     def _receive(self, may_linger: bool) -> bool:
         direct = self._direct
         try:
-            if direct is not None and self._serving and direct.is_wanted:
+            if direct is not None and self.is_serving and direct.is_wanted:
                 received = direct.receive(may_linger and not self._window.transfers)
             else:
-                received = self._device.receive()
+                received = self.device.receive()
         except OSError as error:
             self._lost(error)
             return False
@@ -380,15 +236,15 @@ class Session:
 
     def serve(self, received: int) -> None:
         """Serves the request in the buffers of `device`."""
-        device = self._device
+        device = self.device
         head: p.Head = p.HEADER.unpack_from(device.header)
         length, opcode, unique, node = head[:4]
         if received < p.HEADER_SIZE or length != received or unique == 0:
             self.counts.malformed += 1
             return
-        if not self._serving:
+        if not self.is_serving:
             if opcode not in _UNANSWERED:
-                self._refuse(unique)
+                self.refuse(unique)
             return
         if opcode >= p.OPCODES:
             self.counts.unsupported += 1
@@ -402,7 +258,7 @@ class Session:
             return
         if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _UNANSWERED:
             error, payload = self.notifier.barrier.reply(opcode, head[6])
-            self._send(unique, opcode, node, error, payload)  # FUSE-18
+            self.send(unique, opcode, node, error, payload)  # FUSE-18
             return
         handler = self._table[opcode]
         if handler is None or not self._minor:
@@ -450,7 +306,7 @@ class Session:
         except StopIteration as end:
             self.counts.inline += 1
             if opcode == p.SYNCFS:  # Nothing was unsynced, and that is true without a lease too.
-                self._send(unique, opcode, node, 0, end.value)
+                self.send(unique, opcode, node, 0, end.value)
             else:
                 self._answer(unique, opcode, node, 0, end.value, pid)
         except OSError as error:
@@ -461,15 +317,15 @@ class Session:
             self._end(bug)
         else:
             waiting = Waiting(unique, opcode, node, pid, size)
-            waiting.head = self._device.request(p.HEADER_BUFFER if opcode == p.WRITE else length)
+            waiting.head = self.device.request(p.HEADER_BUFFER if opcode == p.WRITE else length)
             if opcode == p.WRITE:
-                waiting.rest = self._device.data[:size] if copy is None else copy
+                waiting.rest = self.device.data[:size] if copy is None else copy
             self._suspend(coroutine, first, waiting, copy is not None)
 
     def _suspend(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting, copied: bool) -> None:
         self.counts.suspended += 1
         if waiting.opcode == p.WRITE and not copied:
-            waiting.mapping = self._device.detach()
+            waiting.mapping = self.device.detach()
             assert waiting.mapping is not None, "FUSE-2"
         assert waiting.unique not in self._waiting, "FUSE-1"
         self._waiting[waiting.unique] = waiting
@@ -479,10 +335,10 @@ class Session:
         waiting.task = self._loop.create_task(self._finish(coroutine, first, waiting))
         if waiting.opcode in _TRANSFERS:
             self._window.enter(waiting.since, waiting.unique, waiting.size, write=waiting.opcode == p.WRITE)
-            self._pace()
+            self.intake.adjust()
         elif len(self._waiting) - len(self._window.transfers) > SUSPENDED_MAX and waiting.opcode not in _RELEASING:
             self.counts.refused += 1
-            self._cancel(waiting)
+            self.cancel(waiting)
 
     async def _finish(self, coroutine: Coroutine[Any, Any, Payload], first: Any, waiting: Waiting) -> None:
         error = 0
@@ -500,13 +356,13 @@ class Session:
         self.counts.wait(waiting.node, -1)
         if waiting.opcode in _TRANSFERS:
             self._window.leave(waiting.unique)
-            self._pace()
+            self.intake.adjust()
         if waiting.signalled:
             self._signalled.remove(waiting.unique)
         if waiting.mapping is not None:
-            self._device.attach(waiting.mapping)
+            self.device.attach(waiting.mapping)
         if error == errno.EINTR and waiting.interrupted:
-            self._send(waiting.unique, waiting.opcode, waiting.node, error, payload)
+            self.send(waiting.unique, waiting.opcode, waiting.node, error, payload)
         else:
             self._answer(
                 waiting.unique, waiting.opcode, waiting.node, error, payload, waiting.pid,
@@ -516,7 +372,7 @@ class Session:
         if bug is not None:
             self._end(bug)
 
-    def _cancel(self, waiting: Waiting) -> None:
+    def cancel(self, waiting: Waiting) -> None:
         """Cancel after the task's first step, so that the cancellation always reaches the handler at its wait."""
         assert waiting.task is not None
         self._loop.call_soon(waiting.task.cancel)
@@ -525,7 +381,7 @@ class Session:
 
     def _control(self, opcode: int, unique: int, node: int, body: tuple[Any, ...]) -> None:
         if opcode == p.FORGET:
-            self._operations.forget(node, body[0])
+            self.operations.forget(node, body[0])
         elif opcode == p.BATCH_FORGET:
             self._forget(iter(body))
         elif opcode == p.INTERRUPT:
@@ -546,8 +402,8 @@ class Session:
         loop. Counts stay right, because a lookup in between adds to the remaining ones."""
         self._forgetting -= is_rest
         for node, lookups in islice(batch, FORGETS_A_TURN):
-            self._operations.forget(node, lookups)
-        if self._serving and batch.__length_hint__():  # type: ignore[attr-defined]
+            self.operations.forget(node, lookups)
+        if self.is_serving and batch.__length_hint__():  # type: ignore[attr-defined]
             self._forgetting += 1
             self._loop.call_soon(self._forget, batch, True)
 
@@ -566,16 +422,17 @@ class Session:
         self.ledger.words[SYNCFS] = int(agreed.has_syncfs)
         self._answer(unique, p.INIT, 0, 0, agreed.payload)
         if self._minor:
-            self._begin()
+            self.begin(self._minor)
 
-    def _begin(self) -> None:
-        """The kernel and corral have agreed on a protocol version."""
-        self._operations.dated_setattr = self._minor >= p.SINCE_DATED_SETATTR
-        self._operations.parallel_writes = self._minor >= p.SINCE_PARALLEL_DIRECT_WRITES
+    def begin(self, minor: int) -> None:
+        """Begins to serve with the version of the protocol on which the kernel and corral have agreed."""
+        self._minor = minor
+        self.operations.dated_setattr = self._minor >= p.SINCE_DATED_SETATTR
+        self.operations.parallel_writes = self._minor >= p.SINCE_PARALLEL_DIRECT_WRITES
         self.notifier.can_prune = self._minor >= p.SINCE_PRUNE
         self.notifier.waits_for_writes = self._minor >= p.SINCE_WAITING_FOR_WRITES
         self.notifier.drops_overwritten = linux_version() >= (7, 2)
-        self.notifier.attach(self._device.fd)
+        self.notifier.attach(self.device.fd)
         self._window.adjust()
         if not self.ready.done():
             self.ready.set_result(None)
@@ -604,7 +461,7 @@ class Session:
     def _end_wait(self, waiting: Waiting) -> None:
         waiting.interrupted = True
         self.counts.interrupted += 1
-        self._cancel(waiting)
+        self.cancel(waiting)
 
     # --- replies -------------------------------------------------------------------------------------------------
 
@@ -620,28 +477,28 @@ class Session:
         signalled: bool = False,
     ) -> None:
         held = self._held
-        if held is not None and self._serving and (held.replies or not held.may_reply()):
+        if held is not None and self.is_serving and (held.replies or not held.may_reply()):
             self.ledger.requests.add(unique)
             held.hold(HeldReply(unique, opcode, node, pid, error, payload))
             if signalled:
                 self._signalled.add(unique, opcode, pid)
         else:
-            self._send(unique, opcode, node, error, payload)
+            self.send(unique, opcode, node, error, payload)
 
-    def _send(self, unique: int, opcode: int, node: int, error: int, payload: Payload) -> None:
-        if not self._serving:  # the mount was withdrawn while this request waited
-            self._refuse(unique)
+    def send(self, unique: int, opcode: int, node: int, error: int, payload: Payload) -> None:
+        if not self.is_serving:  # the mount was withdrawn while this request waited
+            self.refuse(unique)
             return
         try:
             if error:
-                self._device.send(replies.error(unique, error))
+                self.device.send(replies.error(unique, error))
             elif isinstance(payload, bytes):
-                self._device.send(replies.reply(unique, payload))
+                self.device.send(replies.reply(unique, payload))
             else:
                 size = replies.HEADER_SIZE + sum(map(len, payload))
                 if opcode == p.READ:
                     self.counts.read(node, size - replies.HEADER_SIZE)
-                self._device.send_gathered([replies.HEADER.pack(size, 0, unique), *payload])
+                self.device.send_gathered([replies.HEADER.pack(size, 0, unique), *payload])
         except OSError as failure:
             self._not_accepted(failure, opcode, node, error, payload)
         self.ledger.requests.remove(unique)
@@ -659,16 +516,16 @@ class Session:
 
     def _send_held(self, held: HeldReply) -> None:
         self._signalled.remove(held.unique)
-        self._send(held.unique, held.opcode, held.node, held.error, held.payload)
+        self.send(held.unique, held.opcode, held.node, held.error, held.payload)
 
     def _give_up(self, held: HeldReply) -> None:
         self.counts.interrupted += 1
         if not held.error:
             self._take_back(held.opcode, held.node, held.payload)
-        self._send(held.unique, held.opcode, held.node, errno.EINTR, b"")
+        self.send(held.unique, held.opcode, held.node, errno.EINTR, b"")
 
     def _take_back(self, opcode: int, node: int, payload: bytes) -> None:
-        for cleanup in self._operations.undo(opcode, node, payload):
+        for cleanup in self.operations.undo(opcode, node, payload):
             self._spawn(_quietly(cleanup))
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -685,40 +542,35 @@ class Session:
             self._end(None)
         else:
             self.leaves = lambda _reason: False  # No guardian can keep this connection.
-            self._stop_reading()
+            self.intake.stop()
             self._end(Withdrawn(f"the kernel's connection was aborted ({error.strerror})"))
-        self._stop_reading()
-
-    def _stop_reading(self) -> None:
-        if self._reading:
-            self._reading = False
-            self._loop.remove_reader(self._device.fd)
+        self.intake.stop()
 
     def _end(self, failure: BaseException | None) -> None:
-        if not self._serving:
+        if not self.is_serving:
             return
-        self._serving = False
+        self.is_serving = False
         self._failure = failure
         if failure is not None and self.leaves(str(failure) or repr(failure)):
-            self.has_left = True
-            self._stop_reading()
+            self.intake.has_left = True
+            self.intake.stop()
         else:
             self._window.lift()  # every request is refused from here on
-            self._pace()
+            self.intake.adjust()
         if failure is not None and not isinstance(failure, ClusterError):
             # Do this first: the operation may be half done, and must not be committed in that state.
             self.filesystem.withdraw(f"a bug in corral: {failure!r}")
         if self._held is not None:
             for unique in self._held.close():
                 self._signalled.remove(unique)
-                self._refuse(unique)
+                self.refuse(unique)
         self._ending = self._loop.create_task(self._close())
 
-    def _refuse(self, unique: int) -> None:
+    def refuse(self, unique: int) -> None:
         if self.has_left:
             return  # The guardian or the next process answers it.
         try:
-            self._device.send(replies.error(unique, errno.EIO))
+            self.device.send(replies.error(unique, errno.EIO))
         except OSError:
             self.counts.undone += 1
 
@@ -727,12 +579,14 @@ class Session:
         then the filesystem commits and releases its locks."""
         tasks = [waiting.task for waiting in self._waiting.values() if waiting.task is not None]
         for waiting in list(self._waiting.values()):
-            harmless = waiting.opcode in READ_ONLY or waiting.opcode == p.SETLKW or self._is_frozen(waiting.unique)
+            harmless = (
+                waiting.opcode in READ_ONLY or waiting.opcode == p.SETLKW or self.requests.is_frozen(waiting.unique)
+            )
             if harmless or self._failure is not None:
-                self._cancel(waiting)
+                self.cancel(waiting)
         if self._failure is not None and not self.has_left:
             await self._drop_caches(tasks)
-        self._stop_reading()
+        self.intake.stop()
         self.notifier.detach()
         if tasks:
             _, late = await asyncio.wait(tasks, timeout=CLOSE_GRACE_S)
@@ -748,11 +602,9 @@ class Session:
             self._direct.close()
         # A notifier thread in the kernel still uses the descriptor, until the connection has ended.
         if await self._loop.run_in_executor(None, self.notifier.join, 1.0):
-            self._device.close()
+            self.device.close()
         self.ledger.close()
-        control, self._max_background = self._max_background, None
-        if control is not None:
-            os.close(control)
+        self.intake.close()
         for future in (self.ready, self.closed):
             if not future.done():
                 if self._failure is None:
@@ -766,11 +618,11 @@ class Session:
         Then aborts the connection, after which requests get no reply, and only what is in use can be reached."""
         if tasks:
             await asyncio.wait(tasks, timeout=ABORT_GRACE_S)
-        if self._reading:
+        if self.intake.is_reading:
             # Open files come first, because the time may not suffice for all. The other files can be working
             # directories.
-            opened = dict.fromkeys(self._operations.opened.values())
-            await self.notifier.drop_pages([*opened, *self._operations.known], CACHE_DROP_S)
+            opened = dict.fromkeys(self.operations.opened.values())
+            await self.notifier.drop_pages([*opened, *self.operations.known], CACHE_DROP_S)
         if self._abort is not None:
             await self._loop.run_in_executor(None, self._abort)
 

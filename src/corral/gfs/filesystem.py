@@ -12,7 +12,7 @@ Which part does what:
     totals       free blocks and dinodes for statfs; `commits` publishes them with its periodic commit
     allocation   chooses resource groups and gives out their blocks
     quotas       the commands for quotas; `allocation.quotas` admits and charges each step
-    creation     formal numbers and free blocks for new inodes; `making` adds what they inherit
+    creation     new inodes: their formal numbers, their blocks, and what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
     content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents) and `sharing`
@@ -88,7 +88,6 @@ from corral.gfs.ops.xattrs import Xattrs
 from corral.gfs.space.allocation import Allocation
 from corral.gfs.space.commits import PeriodicCommits, synced
 from corral.gfs.space.creation import Creation
-from corral.gfs.space.making import Making
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume, VolumeOptions
@@ -112,19 +111,16 @@ class GfsFilesystem:
         self.totals = Totals(volume)
         self.commits = PeriodicCommits(volume, self.totals)
         self.allocation = Allocation(volume, self.totals)
-        self.creation = Creation(volume)
         self.handles = Handles(volume.inodes)
         self.superblocks = Superblocks(volume)
         self.glimpses = Glimpses(volume)
         self.content = Content(volume, self.allocation, self.handles, self.superblocks, self.glimpses)
         self.direct = Direct(self.content)
+        self.creation = Creation(self.allocation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS))
         self.clones = Clones(self.content, self.creation, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
-        self.making = Making(
-            self.allocation, self.creation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS)
-        )
-        self.names = Names(self.making, self.references, Prefetch(volume, self.glimpses))
-        self.xattrs = Xattrs(self.allocation, self.making.xattrs, self.glimpses)
+        self.names = Names(self.creation, self.references, Prefetch(volume, self.glimpses))
+        self.xattrs = Xattrs(self.allocation, self.creation.xattrs, self.glimpses)
         self.file_flags = FileFlags(volume, FeatureSwitch(self.superblocks, fmt.PROTECTED_FILES, PROTECTION))
         self.renames = Renames(self.names)
         self.listing = Listing(self.names)

@@ -3,12 +3,14 @@
 import asyncio
 import logging
 import time
+from functools import partial
 from typing import Any, Final, final
 
 import msgspec
 
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
+from corral.fuse.restart import takeover
 from corral.fuse.session import Session
 from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, LEAVE_QUEUE, OUTCOME, QUEUE, Delay
 from corral.mount.guard import Guard
@@ -52,7 +54,7 @@ class HandOver:
             await self._restarting.turn.queue()
         if self._called_off is not None:
             delay: Delay | None = Delay("its last hand-over is not over yet")
-        elif (delay := await self._restarting.check()) is None and self._session.runs_command:
+        elif (delay := await self._restarting.check()) is None and self._session.requests.runs_command:
             delay = Delay("a grow, jadd or freeze is under way there; wait for its end")
         if delay is not None and not queues:
             raise ClusterError(delay.sentence)
@@ -75,7 +77,9 @@ class HandOver:
         there is no time limit from then on."""
         loop, session, began = asyncio.get_running_loop(), self._session, time.monotonic()
         self.begun = loop.create_future()
-        steps = asyncio.ensure_future(self._restarting.hand_over(session.pass_on, self._grace_s * SECOND))
+        steps = asyncio.ensure_future(
+            self._restarting.hand_over(partial(takeover.pass_on, session), self._grace_s * SECOND)
+        )
         try:
             await asyncio.wait((steps,), timeout=self.limit_s)
             if not steps.done() and not session.has_left:

@@ -28,6 +28,7 @@ from corral.fuse.direct.pump import RealPump, fastest_calls
 from corral.fuse.kernelusers import dead_loops, kernel_users
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
+from corral.fuse.restart import takeover
 from corral.fuse.restart.ledger import SERVER
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
@@ -210,7 +211,7 @@ async def _serve(
         hand_over = None
         if cluster is not None and barriers is not None and isinstance(native, NativeMount):
             _use_barriers(barriers, session.notifier)
-            session.watch_durability(native.filesystem.durability)
+            takeover.watch_durability(session, native.filesystem.durability)
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
             _report(mounted, mountpoint, world, native, cluster, direct, barriers)
@@ -331,7 +332,7 @@ def _report(
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     session, answers, participant = mounted.session, native.answers, cluster.participant
-    answers.file_uses, answers.requests = session.counts.file_uses, session.waiting
+    answers.file_uses, answers.requests = session.counts.file_uses, session.requests.listed
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     answers.kernel_users = lambda paths: asyncio.to_thread(kernel_users, mounted.entry.device, paths)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
@@ -348,7 +349,7 @@ def _report(
     reporter.lost_pages = native.filesystem.content.lost_pages
     volume, recovery = native.filesystem.volume, native.filesystem.recovery
     reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage
-    reporter.kept_for = native.keeper.kept_for
+    reporter.kept_for = native.peers.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses
     if direct is not None:
@@ -365,7 +366,7 @@ async def _sync(filesystem: GfsFilesystem, _what: str, _arguments: dict[str, Any
 
 def _log_waiting(mounted: Mount, native: AnyMount) -> None:
     """Logs the requests and locks for which this mount waits. SIGUSR1 calls this."""
-    for each in mounted.session.waiting():
+    for each in mounted.session.requests.listed():
         log.info(
             "thread %d has waited %.1f s in %s of inode %d", each.pid, each.waited_ns / 1e9, each.request, each.node
         )

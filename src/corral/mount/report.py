@@ -109,7 +109,10 @@ class MountReporter:
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:
-        usage, waited = self._usage, max((each.waited_ns for each in self._session.waiting()), default=0) / SECOND
+        usage, waited = (
+            self._usage,
+            max((each.waited_ns for each in self._session.requests.listed()), default=0) / SECOND,
+        )
         if usage is None:
             return MountReport(None, None, waited, len(self._damaged))
         size, free = usage.blocks * usage.block_size, usage.blocks_available * usage.block_size

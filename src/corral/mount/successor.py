@@ -25,6 +25,7 @@ from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.kernelusers import remember_loops
 from corral.fuse.mount import Mount, served
 from corral.fuse.mounttable import SUBTYPE, MountEntry
+from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of, read_backlog
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
@@ -107,7 +108,7 @@ class Successor:
         if state is not None:
             await native.restarting.take_locks(state, lambda: succession.void_state(self._orders.state))
         elif self._orders.abandoned:
-            native.keeper.release(self._orders.abandoned)
+            native.peers.keeper.release(self._orders.abandoned)
         self._backlog = await self._ask_for_connection(world)
         ledger.load()
         if state is None:
@@ -145,7 +146,7 @@ class Successor:
             if fd >= 0:
                 os.close(fd)
         backlog, self._backlog = self._backlog, []
-        mounted.session.resume(backlog)
+        takeover.resume(mounted.session, backlog)
 
     def serve(self) -> None:
         asyncio.run(self.prepare())

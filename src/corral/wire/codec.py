@@ -36,17 +36,6 @@ class Codec(Generic[M]):
             raise PeerError(f"undecodable message: {error}") from None
         return message
 
-    def split(self, payloads: Sequence[bytes]) -> tuple[list[M], list[bytes]]:
-        """Returns the messages of this codec among `payloads`, and the other payloads, each in their order."""
-        messages: list[M] = []
-        others: list[bytes] = []
-        for payload in payloads:
-            try:
-                messages.append(self.decode(payload))
-            except PeerError:
-                others.append(payload)
-        return messages, others
-
     def received(self, peer: MemberId, payloads: Sequence[bytes]) -> tuple[list[Received[M]], int]:
         """The messages of a peer as events for an engine, and the number of payloads that are not valid."""
         messages: list[Received[M]] = []

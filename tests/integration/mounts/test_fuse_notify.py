@@ -136,7 +136,7 @@ def test_the_kernel_forgets_files_that_nothing_uses_when_it_is_asked_to(mountpoi
         for name in ("unused", "open", "directory/unused"):
             await call((mountpoint / name).touch)
         numbers = {name: filesystem.at(name).ino for name in ("unused", "open", "directory")}
-        known = mounted.session._operations.known
+        known = mounted.session.operations.known
         opened = await call((mountpoint / "open").open, "rb")
         try:
             if not await notifier.forget_unused(list(numbers.values())):
@@ -648,7 +648,7 @@ def test_withdrawal_leaves_no_old_page_to_open_descriptors(mountpoint: Path, oth
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         filesystem.keep = True
         filesystem._next_ino += others
-        mounted.session._operations.known.update(dict.fromkeys(range(ROOT + 1, ROOT + 1 + others), 1))
+        mounted.session.operations.known.update(dict.fromkeys(range(ROOT + 1, ROOT + 1 + others), 1))
         await call((mountpoint / "file").write_bytes, b"old")
         fd = await call(os.open, mountpoint / "file", os.O_RDONLY)
         assert await call(os.pread, fd, 3, 0) == b"old"

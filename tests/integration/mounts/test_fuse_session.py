@@ -121,7 +121,7 @@ def test_a_single_write_can_be_synchronous(mountpoint: Path, direct: bool) -> No
                 elif direct:
                     assert synced == ({"fsync"} if asked == os.RWF_SYNC and flag == os.O_DSYNC else set())
             await call(os.close, fd)
-        await until(lambda: not mounted.session._operations._direct)
+        await until(lambda: not mounted.session.operations._direct)
 
     serve(mountpoint, story)
 

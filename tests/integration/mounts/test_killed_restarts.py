@@ -28,7 +28,7 @@ STEPS = {
     "after succession.void_state": (False, True),
     "after Restarting.resume": (False, True),
     "after Guard.__init__": (False, True),
-    "before Session.resume": (False, True),
+    "before takeover.resume": (False, True),
     "before Resuming.look_for_unlinked": (False, True),
 }
 APPEND = """exec('''

@@ -93,11 +93,11 @@ def count_messages(cluster: MountsByHand) -> list[Any]:
     sent: list[Any] = []
     for member in cluster.members.values():
 
-        def send(peer: Any, payload: bytes, send: Any = member._writers._send) -> None:
+        def send(peer: Any, payload: bytes, send: Any = member.peers.writers._send) -> None:
             sent.append(directwriters.CODEC.decode(payload))
             send(peer, payload)
 
-        member._writers._send = send
+        member.peers.writers._send = send
     return sent
 
 
@@ -281,7 +281,7 @@ def test_without_an_answer_the_file_is_handed_over(fault: str) -> None:
         if fault == "dies":
             cluster.kill(1)
         else:
-            cluster.members[1]._writers._send = lambda _peer, _payload: None
+            cluster.members[1].peers.writers._send = lambda _peer, _payload: None
         assert (await stat(cluster, 2)).size == STEP
         assert cluster.mounted[2].volume.locks.table.glocks[INODE, writer.ino].state == SH
 

@@ -167,7 +167,7 @@ def test_a_parcel_counts_only_with_its_own_value() -> None:
         assert used(three)[1]
         await two.write(0, b"early")
         await one.write(0, b"first")
-        cluster.members[2]._parcels._send = lambda _peer, _payload: None
+        cluster.members[2].peers.parcels._send = lambda _peer, _payload: None
         await two.write(0, b"later")
         assert await three.read(0, 5) == b"later", "GFS-72"
 
@@ -242,7 +242,7 @@ def test_a_node_dies_after_a_parcel_was_sent(victim: int, moment: str) -> None:
         one, two = await shared_file(cluster, 1, 2)
         await one.write(0, b"sent")
         owner, name = {
-            "parcel": (cluster.members[1]._parcels, "_send"),
+            "parcel": (cluster.members[1].peers.parcels, "_send"),
             "value": (one.fs.volume.locks, "requesting"),
             "grant": (two.fs.volume.locks, "granted"),
         }[moment]
@@ -285,12 +285,12 @@ def test_messages_that_no_mount_sends_are_dropped() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
         one, two = await shared_file(cluster, 1, 2)
-        post, peer = cluster.members[1]._parcels, cluster.members[2]._participant.me
+        post, peer = cluster.members[1].peers.parcels, cluster.members[2]._participant.me
         messages: list[Any] = [parcels.WantBlocks(INODE, number) for number in range(2 * parcels.WANTED_MAX)]
         messages += [parcels.Blocks(INODE, number, 1, [], [], []) for number in range(2 * parcels.PARCELS_MAX)]
         messages.append(parcels.Blocks(INODE, one.ino, 1, [], [0, 1], [bytes(BLOCK)]))
         short = parcels.CODEC.encode(parcels.Blocks(INODE, one.ino, 1, [b"short"], [], []))
-        assert post.deliver(peer, [*map(parcels.CODEC.encode, messages), short]) == [short]
+        cluster.members[1].deliver(peer, [*map(parcels.CODEC.encode, messages), short])
         assert (len(post._wanted), len(post._arrived)) == (parcels.WANTED_MAX, parcels.PARCELS_MAX)
         assert (INODE, one.ino) not in post._arrived
         await two.write(0, b"good")

@@ -185,7 +185,7 @@ def test_an_older_corrald_is_not_asked_and_still_answers_for_itself(monkeypatch)
     """Node 2 behaves like a released one: it has neither the feature bit, nor the port, nor the questions."""
     make = assembly.NativeComm
     monkeypatch.setattr(
-        node,
+        assembly,
         "NativeComm",
         lambda world, me, features, **rest: make(world, me, features=features * (me.node != 2), **rest),
     )

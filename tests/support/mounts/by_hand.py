@@ -44,8 +44,8 @@ def without_admission(member: Any) -> None:
         pass
 
     async def admit() -> None:
-        member.keeper.start = no_graces
-        member._parcels.attach = lambda _volume: None
+        member.peers.keeper.start = no_graces
+        member.peers.parcels.attach = lambda _volume: None
         await hold_identity(member._world, member._backend.submit, member.superblock)
         member._ownership = Ownership(member._world, member._disk, member.superblock.uuid, UNNAMED, member._lease)
         member._ownership._judge = lambda _record: None

@@ -154,7 +154,7 @@ class Server:
             await native.restarting.take_locks(state, passed.void)
             self.point.reach("locked")
         elif abandoned:
-            native.keeper.release(abandoned)
+            native.peers.keeper.release(abandoned)
         await asyncio.sleep(self.process.rng.random() / 200)
         if self.point.successor is not self:
             raise ClusterError("its guardian has given it up")

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from corral.fuse import replies
+from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of
 from corral.fuse.session import Session
 from corral.gfs.admin import pausing
@@ -59,14 +60,14 @@ def new_files_get_known_node_ids(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_backlog_is_refused(patch: pytest.MonkeyPatch) -> None:
-    right = Session.resume
+    right = takeover.resume
 
-    def resume(self: Session, backlog: list[bytes]) -> None:
+    def resume(session: Session, backlog: list[bytes]) -> None:
         for request in backlog:
-            self.device.send(replies.error(head_of(request)[2], errno.EIO))
-        right(self, [])
+            session.device.send(replies.error(head_of(request)[2], errno.EIO))
+        right(session, [])
 
-    patch.setattr(Session, "resume", resume)
+    patch.setattr(takeover, "resume", resume)
 
 
 def kept_files_stay(patch: pytest.MonkeyPatch) -> None:

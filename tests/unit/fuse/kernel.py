@@ -49,7 +49,7 @@ class Kernel:
             loop, self.filesystem, self.notifier, os.dup(device.fileno()), self._limits, may_reply=self._may_reply
         )
         device.close()
-        self.session.start()
+        self.session.intake.start()
         return self
 
     async def __aenter__(self) -> "Kernel":

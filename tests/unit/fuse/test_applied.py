@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,8 +22,8 @@ class Rig:
     def __init__(self) -> None:
         self.barriers: list[asyncio.Future[bool]] = []
         self.asking: list[tuple[Asking, bool]] = []  # and whether it has come since the reply was made
-        self.replies = SetattrReplies(self.barrier)
-        self.replies.asking = self.requests
+        self.unanswered = SimpleNamespace(asking=self.requests, holds_setattr=lambda _node: False)
+        self.replies = SetattrReplies(self.barrier, self.unanswered)
 
     def barrier(self, node: int, thread: int) -> asyncio.Future[bool]:
         self.barriers.append(asyncio.get_running_loop().create_future())
@@ -129,7 +130,7 @@ def test_the_wait_ends_with_a_warning_but_not_while_the_reply_is_held_back(
         return len(asked) < 3
 
     async def body(rig: Rig) -> None:
-        rig.replies.is_held = is_held
+        rig.unanswered.holds_setattr = is_held
         rig.replies.made(FILE)
         await rig.replies.applied(FILE)
         assert asked == [FILE] * 3

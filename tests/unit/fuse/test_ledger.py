@@ -13,6 +13,7 @@ from corral.fuse import protocol as p
 from corral.fuse import replies, requests
 from corral.fuse.errors import LedgerError
 from corral.fuse.restart import ledger as ledgers
+from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of, read_backlog, write_backlog
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import DEAD, FLOCKED, RETIRED, Ledger
@@ -112,7 +113,7 @@ def test_a_request_that_is_passed_on_keeps_its_bytes_and_gets_no_reply():
     async def story():
         async with Kernel(MemoryFilesystem()) as kernel:
             *_, waiting = await lock_twice(kernel)
-            fd = write_backlog(await kernel.session.pass_on(lambda _future: False))
+            fd = write_backlog(await takeover.pass_on(kernel.session, lambda _future: False))
             assert read_backlog(fd) == [waiting]
             os.ftruncate(fd, len(waiting) - 1)
             assert read_backlog(fd) == []
@@ -136,8 +137,8 @@ def test_a_command_that_must_not_run_twice_gets_an_error_and_is_not_passed_on():
         async with Kernel(Adding()) as kernel:
             kernel.send(p.IOCTL, struct.pack("=QIIQII", 1, 0, p.IOCTL_ADD_JOURNALS, 2, 0, 0))
             assert await kernel.silent()
-            assert kernel.session.runs_command
-            assert await kernel.session.pass_on(lambda _future: False) == [], "RESTART-24"
+            assert kernel.session.requests.runs_command
+            assert await takeover.pass_on(kernel.session, lambda _future: False) == [], "RESTART-24"
             assert struct.unpack_from("=Ii", kernel.socket.recv(100))[1] == -errno.EBUSY
             kernel.session.device.close()
 
@@ -159,7 +160,7 @@ def test_a_session_goes_on_if_its_hand_over_is_called_off():
             kernel.send(p.UNLINK, b"file\0")
             assert await kernel.silent()
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(kernel.session.pass_on(lambda _future: False), 0.01)
+                await asyncio.wait_for(takeover.pass_on(kernel.session, lambda _future: False), 0.01)
             assert (await kernel.ask(p.STATFS))[0] == 0, "RESTART-22"
 
     asyncio.run(story())

@@ -319,7 +319,7 @@ async def test_a_write_of_cached_pages_counts_as_one_without_a_thread() -> None:
         filesystem.gate("write_from_cache")
         kernel.send(p.WRITE, write_body(handle, 0, b"x", p.WRITE_CACHE), node=node, pid=77)
         await filesystem.arrived["write_from_cache"].wait()
-        assert [(each.request, each.pid) for each in kernel.session.waiting()] == [("WRITE", 0)]
+        assert [(each.request, each.pid) for each in kernel.session.requests.listed()] == [("WRITE", 0)]
 
 
 @stepped
@@ -387,7 +387,7 @@ async def test_a_request_that_changes_something_is_not_interrupted() -> None:
         making = kernel.send(p.MKDIR, struct.pack("=II", 0o755, 0) + b"d\0")
         kernel.send(p.INTERRUPT, struct.pack("=Q", making))
         assert await kernel.silent()
-        assert [(waiting.request, waiting.node) for waiting in kernel.session.waiting()] == [("MKDIR", 1)]
+        assert [(waiting.request, waiting.node) for waiting in kernel.session.requests.listed()] == [("MKDIR", 1)]
         filesystem.open_gate("mkdir")
         assert (await kernel.answer())[:2] == (making, 0)
 
@@ -592,7 +592,7 @@ async def test_withdrawal_answers_held_and_waiting_requests_with_eio() -> None:
 async def test_the_references_of_a_reply_that_the_kernel_refused_are_returned() -> None:
     filesystem = MemoryFilesystem()
     async with Kernel(filesystem) as kernel:
-        operations = kernel.session._operations
+        operations = kernel.session.operations
         _, payload = await kernel.ask(p.CREATE, struct.pack("=IIII", 2, 0o644, 0, 0) + b"file\0")
         for release in operations.undo(p.CREATE, 1, payload):
             await release
@@ -628,17 +628,17 @@ async def test_notifications_are_written_by_another_thread_and_complete() -> Non
 async def test_a_long_batch_of_forgets_lets_other_tasks_run() -> None:
     filesystem = MemoryFilesystem()
     async with Kernel(filesystem) as kernel:
-        forget, turns = kernel.session._operations.forget, []
+        forget, turns = kernel.session.operations.forget, []
         loop = asyncio.get_running_loop()
         loop.call_soon(lambda: turns.append(0))
-        kernel.session._operations.forget = lambda *_: turns.append(1)  # type: ignore[method-assign]
+        kernel.session.operations.forget = lambda *_: turns.append(1)  # type: ignore[method-assign]
         kernel.session._forget(iter([(2, 1)] * 2500))
         loop.call_soon(lambda: turns.append(0))
         assert len(turns) == FORGETS_A_TURN
         while turns.count(1) < 2500:  # noqa: ASYNC110 - the test counts turns of the loop
             await asyncio.sleep(0)
         assert turns.index(0) == FORGETS_A_TURN
-        kernel.session._operations.forget = forget  # type: ignore[method-assign]
+        kernel.session.operations.forget = forget  # type: ignore[method-assign]
 
 
 @stepped

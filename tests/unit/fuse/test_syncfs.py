@@ -36,7 +36,7 @@ def test_without_a_lease_only_a_syncfs_with_nothing_to_do_is_answered():
             assert await kernel.ask(p.SYNCFS, bytes(8)) == (0, b"")
             filesystem.commit = asyncio.Event()
             asked = kernel.send(p.SYNCFS, bytes(8))
-            while not kernel.session.waiting():  # noqa: ASYNC110 - the session has no event to wait for
+            while not kernel.session.requests.listed():  # noqa: ASYNC110 - the session has no event to wait for
                 await asyncio.sleep(0)
             filesystem.commit.set()
             await kernel.held(1)

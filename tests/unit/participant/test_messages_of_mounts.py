@@ -11,8 +11,8 @@ from corral.base.ids import MemberId
 from corral.gfs.admin.scrub.parts import Outcome, Part
 from corral.gfs.cache.restartstate import KeptRange
 from corral.gfs.filelocks import wire
-from corral.participant.filesystem import devicesizes, directwriters, gracekeeper, parcels, scrubpeers
-from corral.wire.codec import Codec
+from corral.participant.filesystem import wire as messages
+from corral.participant.filesystem.wire import CODEC
 
 PAGE = Path(__file__).parents[3] / "docs/internals/format/mounts.md"
 TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
@@ -23,28 +23,26 @@ TYPES |= {list[bytes] | None: "array of bytes or nil"}
 TYPES |= {list[Part]: "array of Part", Part | None: "Part or nil", list[Outcome | None]: "array of Outcome or nil"}
 TYPES |= {dict[int, str]: "map of int to str", bytes: "bytes"}
 
-MODULES = (wire, devicesizes, directwriters, gracekeeper, parcels, scrubpeers)
-CODEC: Codec[typing.Any] = Codec(tuple(kind for module in MODULES for kind in module.CODEC.types))
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
 WAIT_BYTES = "9b93010203 0405060708 090a010b 9193010203"
 VERSION_1 = [
     (wire.FindHolders(1, WAIT), "9301 01" + WAIT_BYTES),
     (wire.Holders(1, [wire.RecordHolder(6, 7, 12, [WAIT])]), "9302 01919406070c91" + WAIT_BYTES),
-    (devicesizes.LookAtDevice(1, 2), "9303 0102"),
-    (devicesizes.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
-    (directwriters.DirectWrites([1, 2], [3]), "9305 920102 9103"),
-    (directwriters.Glimpse(1, 2, 3), "9406 010203"),
-    (directwriters.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1, [b"a"]), "9c07 0102030405 0607 0809ff 91c40161"),
-    (directwriters.NotGlimpsed(1), "9208 01"),
-    (gracekeeper.Keep(1, ME, 4, [KeptRange(5, True, 1, 0, 6)]), "9509 01 93010203 04 91 9505c3010006"),
-    (gracekeeper.Kept(1), "920a 01"),
-    (gracekeeper.Release(1), "920b 01"),
-    (gracekeeper.AllKept(), "910c"),
-    (parcels.WantBlocks(2, 3), "930d 0203"),
-    (parcels.Blocks(2, 3, 4, [], [5], [bytes(4096)]), "970e 020304 90 9105 91c51000" + "00" * 4096),
-    (scrubpeers.CheckHeld(1, [Part(2, 3, 4, 5)], True), "940f 01 91 9402030405 c3"),
-    (scrubpeers.HeldChecked(1, [None, Outcome(2, 3, {4: "x"})]), "9310 01 92 c0 96 0203 8104a178 80 c0 c400"),
+    (messages.LookAtDevice(1, 2), "9303 0102"),
+    (messages.DeviceSeen(1, 2, 3, "x"), "9504 010203 a178"),
+    (messages.DirectWrites([1, 2], [3]), "9305 920102 9103"),
+    (messages.Glimpse(1, 2, 3), "9406 010203"),
+    (messages.Glimpsed(1, 2, 3, 4, 5, 6, 7, 8, 9, -1, [b"a"]), "9c07 0102030405 0607 0809ff 91c40161"),
+    (messages.NotGlimpsed(1), "9208 01"),
+    (messages.Keep(1, ME, 4, [KeptRange(5, True, 1, 0, 6)]), "9509 01 93010203 04 91 9505c3010006"),
+    (messages.Kept(1), "920a 01"),
+    (messages.Release(1), "920b 01"),
+    (messages.AllKept(), "910c"),
+    (messages.WantBlocks(2, 3), "930d 0203"),
+    (messages.Blocks(2, 3, 4, [], [5], [bytes(4096)]), "970e 020304 90 9105 91c51000" + "00" * 4096),
+    (messages.CheckHeld(1, [Part(2, 3, 4, 5)], True), "940f 01 91 9402030405 c3"),
+    (messages.HeldChecked(1, [None, Outcome(2, 3, {4: "x"})]), "9310 01 92 c0 96 0203 8104a178 80 c0 c400"),
 ]
 
 

@@ -25,7 +25,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias, final
+from typing import Final, Protocol, TypeAlias, final
 
 from corral.fuse import protocol as p
 
@@ -48,17 +48,21 @@ _NOWHERE: Final[Place] = (0, b"")
 _NONE: Final[Named] = (0, _NOWHERE)
 
 
+class Unanswered(Protocol):
+    def asking(self, since_ns: int) -> Iterable[Asking]:
+        """Returns the requests that have come since that time, and wait for the filesystem."""
+
+    def holds_setattr(self, node: int) -> bool:
+        """Returns whether a reply to SETATTR for this file may not be sent yet."""
+
+
 @final
 class SetattrReplies:
     """The replies that the kernel may not have applied yet. `barrier(node, thread)` completes when the thread of
-    the last reply has released the file's lock. `asking(since_ns)` returns the requests that have come since and wait
-    for the filesystem, `is_held(node)` whether a reply to SETATTR for this file may not be sent yet; the session sets
-    both.
-    """
+    the last reply has released the file's lock."""
 
-    def __init__(self, barrier: Callable[[int, int], "asyncio.Future[bool]"]) -> None:
-        self.asking: Callable[[int], Iterable[Asking]] = lambda _since_ns: ()
-        self.is_held: Callable[[int], bool] = lambda _node: False
+    def __init__(self, barrier: Callable[[int, int], "asyncio.Future[bool]"], requests: Unanswered) -> None:
+        self._requests = requests
         self._barrier = barrier
         self._made: dict[int, tuple[int, int]] = {}  # file -> time and thread of its last reply, until it is applied
         self._named: dict[int, tuple[Named, Named]] = {}  # by thread: the files that it has named last, newest first
@@ -102,11 +106,11 @@ class SetattrReplies:
     async def applied(self, node: int) -> None:
         """Waits until the kernel has applied the replies for this file that were made before the call."""
         made = self._made.pop(node, None)
-        if made is None or any(node in self._locked_by(*request) for request in self.asking(made[0])):
+        if made is None or any(node in self._locked_by(*request) for request in self._requests.asking(made[0])):
             return
         wait = self._pass(node, self._barrier(node, made[1]))
         while not (await asyncio.wait([wait], timeout=LATE_S))[0]:
-            if not self.is_held(node):
+            if not self._requests.holds_setattr(node):
                 log.warning(
                     "a program that has changed the attributes of file %d got no processor time for %.0f s; another "
                     "node gets the file now, and programs here may see an old size of it; is this machine overloaded?",
@@ -117,7 +121,7 @@ class SetattrReplies:
     async def lock_passed(self, node: int, barrier: Callable[[], "asyncio.Future[bool]"]) -> None:
         """Waits until the holder of the file's lock has released it or waits for the filesystem, for at most PASS_S.
         The holder may also wait for a page whose READ the caller holds back, and then it delays no write-back."""
-        if any(node in self._locked_by(*request) for request in self.asking(0)):
+        if any(node in self._locked_by(*request) for request in self._requests.asking(0)):
             return
         wait = self._pass(node, barrier())
         await asyncio.wait([wait], timeout=PASS_S)

@@ -48,11 +48,11 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from mmap import mmap
-from typing import Final, TypeAlias, final
+from typing import Final, Protocol, TypeAlias, final
 
 from corral.api.gfs import INO_MASK, REPLY_HELD, Caller, Privileges
 from corral.base.time import MILLISECOND
@@ -61,6 +61,8 @@ from corral.fuse import callers, device, replies
 from corral.fuse.coherence import sizes
 from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.coherence.barrier import FileBarrier
+from corral.fuse.requests import OpenRequests
+from corral.fuse.restart.ledger import Ledger
 from corral.fuse.threads import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
@@ -77,6 +79,10 @@ _UNREADABLE: Final = memoryview(mmap(-1, 1, prot=0))
 
 Message: TypeAlias = bytes | tuple[Buffer, ...]
 Job: TypeAlias = Message | Callable[[], None]  # a function makes system calls on the mount
+
+
+class Receiving(Protocol):
+    async def all_received(self) -> None: ...
 
 
 @final
@@ -107,13 +113,14 @@ class KernelNotifier:
             self._syncing,
         )
         self._all_writers = (*self._device_writers, self._learning, self._looking, self._examining, self._nudging)
-        self.setattrs = SetattrReplies(self._pass_lock)
+        self.requests: Final = OpenRequests()
+        self.setattrs = SetattrReplies(self._pass_lock, self.requests)
         self.barrier: Final = FileBarrier()
         self.entry_waits = False  # A probe has shown that INVAL_ENTRY waits for the lock of a file.
-        self.known: Callable[[int], tuple[int, int] | None] = lambda _node: None  # generation and lookups of a node
         self._attached = False
-        self.all_received: Callable[[], Awaitable[None]] | None = None  # set by the session
-        self.held_threads: Callable[[], set[int]] = set  # threads whose replies are held; set by the session
+        # The session sets these two.
+        self.intake: Receiving
+        self.ledger: Ledger
         self.place: sizes.Place | None = None  # set when it is known
         # Set by INIT, according to the kernel's version.
         self.can_prune = False
@@ -177,8 +184,8 @@ class KernelNotifier:
         if self._attached and ino:
             # The kernel holds pages back only while a thread has the lock of their file.
             await self.setattrs.lock_passed(ino, partial(self._pass_lock, ino, 0, self._syncing))
-        if self._attached and self.all_received is not None:
-            await self.all_received()
+        if self._attached:
+            await self.intake.all_received()
 
     async def raise_size(self, ino: int, size: int) -> None:
         if self._attached:
@@ -210,7 +217,7 @@ class KernelNotifier:
         return asyncio.ensure_future(self._pass(ino, thread, writers or self._barriers))
 
     async def _pass(self, ino: int, thread: int, writers: "_Writers") -> bool:
-        place, known = self.place, self.known(ino)
+        place, known = self.place, self.ledger.nodes.get(ino)
         if self._attached and place and known and await writers.write(partial(self.barrier.run, place, ino, known[0])):
             return True
         if self._attached:
@@ -230,7 +237,7 @@ class KernelNotifier:
             await asyncio.sleep(LOOK_S)
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
-        held = self.held_threads()
+        held = self.requests.held_threads()
         found: dict[int, int] = {}
 
         def look() -> None:

@@ -2,9 +2,7 @@
 (docs/internals/format/mounts.md)."""
 
 import errno
-import fcntl
 import logging
-import os
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -13,14 +11,11 @@ import msgspec
 from corral.api.gfs import Caller
 from corral.api.quotas import ID_MAX, LIMIT_MAX, Kind, Limiting, Quota, State
 from corral.base.errors import ClusterError
-from corral.base.text import shortened
+from corral.fuse.ioctl.framing import Ioctl, opened, refusal_of, unpack
 
-SIZE: Final = 8192  # The request and the reply each have this size.
-COMMAND: Final = 3 << 30 | SIZE << 16 | ord("j") << 8 | 4  # _IOWR('j', 4, char[SIZE])
+IOCTL: Final = Ioctl(4, 8192)
 PAGE: Final = 64  # A reply has at most so many quotas.
-REFUSAL_MAX: Final = 2000  # characters
 
-_UNKNOWN: Final = "it is not on a corral filesystem, or an older corral has mounted it: mount it again, then repeat"
 
 log = logging.getLogger("corral.fuse")
 
@@ -47,21 +42,18 @@ async def serve(filesystem: object, directory: int, caller: Caller, data: bytes)
     """Carries out a request in the mount, and returns the reply. Raises OSError(EINVAL) for an invalid request."""
     if not isinstance(filesystem, Limiting):
         raise OSError(errno.ENOSYS, "this filesystem has no quotas")
-    try:
-        request = msgspec.json.decode(data, type=QuotaRequest)
-    except (ValueError, msgspec.DecodeError) as error:
-        raise OSError(errno.EINVAL, str(error)) from None
+    request: QuotaRequest = unpack(data, QuotaRequest)
     try:
         _check_right(request, caller)
         quotas = await _carry_out(filesystem, request, directory)
         reply = QuotaReply("", await filesystem.quota_state(), quotas)
     except OSError as error:
-        reply = QuotaReply(shortened(ascii(error.strerror or str(error))[1:-1], REFUSAL_MAX))
+        reply = QuotaReply(refusal_of(error))
     if request.type not in ("show", "list") and not caller.uid:
         log.info("quotas: %s: %s", msgspec.json.encode(request).decode(), reply.error or "done")
-    while len(encoded := msgspec.json.encode(reply)) > SIZE:
+    while len(encoded := IOCTL.pack(reply)) > IOCTL.size:
         reply.quotas.pop()
-    return encoded.ljust(SIZE)
+    return encoded
 
 
 def _check_right(request: QuotaRequest, caller: Caller) -> None:
@@ -91,21 +83,8 @@ async def _carry_out(filesystem: Limiting, request: QuotaRequest, directory: int
 
 def ask(path: Path, request: QuotaRequest) -> QuotaReply:
     """Sends a request to the mount that has the directory `path`. Raises ClusterError."""
-    buffer = bytearray(msgspec.json.encode(request).ljust(SIZE))
-    try:
-        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            # Only the kernel knows of `remount,ro`.
-            if request.type not in ("show", "list") and os.fstatvfs(directory).f_flag & os.ST_RDONLY:
-                raise OSError(errno.EROFS, "it is mounted read-only here: repeat this on a node that may write to it")
-            fcntl.ioctl(directory, COMMAND, buffer)
-        finally:
-            os.close(directory)
-        reply = msgspec.json.decode(buffer, type=QuotaReply)
-    except OSError as error:
-        reply = QuotaReply(_UNKNOWN if error.errno == errno.ENOTTY else error.strerror or str(error))
-    except msgspec.DecodeError:  # The filesystem of another program has answered.
-        reply = QuotaReply(_UNKNOWN)
+    with opened(path, str(path), {}, writes=request.type not in ("show", "list")) as directory:
+        reply = msgspec.json.decode(IOCTL.call(directory, IOCTL.pack(request)), type=QuotaReply)
     if reply.error:
         raise ClusterError(f"{path}: {reply.error}")
     return reply

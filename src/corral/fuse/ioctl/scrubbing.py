@@ -2,7 +2,6 @@
 (docs/internals/format/mounts.md)."""
 
 import errno
-import fcntl
 import logging
 import os
 import time
@@ -14,17 +13,11 @@ import msgspec
 
 from corral.api.gfs import ROOT
 from corral.api.scrubs import Progress, Scrubbing, ScrubOptions
-from corral.base.errors import ClusterError
+from corral.fuse.ioctl.framing import Ioctl, opened, unpack
 
-SIZE: Final = 16000  # The request and the reply each have this size.
-COMMAND: Final = 3 << 30 | SIZE << 16 | ord("j") << 8 | 6  # _IOWR('j', 6, char[SIZE])
+IOCTL: Final = Ioctl(6, 16000)
 POLL_SECONDS: Final = 0.2
-
-_SENTENCES: Final = {
-    errno.ENOTTY: "an older corral has mounted it: mount it again, then repeat",
-    errno.EPERM: "only root may do that; use sudo",
-    errno.EINVAL: "it is not the root of its filesystem; name the mountpoint",
-}
+_CAUSES: Final = {errno.EINVAL: "it is not the root of its filesystem; name the mountpoint"}
 
 log = logging.getLogger("corral.fuse")
 
@@ -35,42 +28,29 @@ def serve(filesystem: object, node: int, handle: int, request: bytes) -> bytes:
         raise OSError(errno.ENOSYS, "this filesystem cannot be scrubbed")
     if node != ROOT:
         raise OSError(errno.EINVAL, "a scrub begins at the root")
-    try:
-        options = msgspec.json.decode(request, type=ScrubOptions)
-    except (ValueError, msgspec.DecodeError) as error:
-        raise OSError(errno.EINVAL, str(error)) from None
-    progress = filesystem.scrub(handle, options)
+    progress = filesystem.scrub(handle, unpack(request, ScrubOptions))
     for finding in progress.findings:
         if finding.verdict == "rewritten":
             log.warning("a scrub has written block %d again from memory: %s", finding.block, finding.message)
     if progress.state == "finished":
         log.info("a scrub has finished: %s", msgspec.json.encode(progress.result).decode())
-    return msgspec.json.encode(progress).ljust(SIZE)
+    return IOCTL.pack(progress)
 
 
 def scrub(mountpoint: Path, options: ScrubOptions) -> Iterator[Progress]:
     """Scrubs a filesystem, and yields the progress until the end. Raises ClusterError."""
-    try:
-        directory = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            read_only = _is_read_only(directory)
-            options = msgspec.structs.replace(options, read_only=read_only)
-            while True:
-                buffer = bytearray(msgspec.json.encode(options).ljust(SIZE))
-                fcntl.ioctl(directory, COMMAND, buffer)
-                progress = msgspec.json.decode(buffer, type=Progress)
-                yield progress
-                if progress.has_ended:
-                    return
-                if progress.blocks:  # If the mount restarts, the next request begins a scrub that must resume this one.
-                    options = ScrubOptions(options.rate, read_only=read_only)
-                if not progress.findings:
-                    time.sleep(POLL_SECONDS)
-        finally:
-            os.close(directory)
-    except OSError as error:
-        cause = _SENTENCES.get(error.errno or 0, error.strerror or str(error))
-        raise ClusterError(f"{mountpoint} cannot be scrubbed: {cause}") from None
+    with opened(mountpoint, f"{mountpoint} cannot be scrubbed", _CAUSES) as directory:
+        read_only = _is_read_only(directory)
+        options = msgspec.structs.replace(options, read_only=read_only)
+        while True:
+            progress = msgspec.json.decode(IOCTL.call(directory, IOCTL.pack(options)), type=Progress)
+            yield progress
+            if progress.has_ended:
+                return
+            if progress.blocks:  # If the mount restarts, the next request begins a scrub that must resume this one.
+                options = ScrubOptions(options.rate, read_only=read_only)
+            if not progress.findings:
+                time.sleep(POLL_SECONDS)
 
 
 def _is_read_only(directory: int) -> bool:

@@ -31,6 +31,7 @@ S_IFDIR: Final = 0o040000
 S_IFCHR: Final = 0o020000
 S_IFIFO: Final = 0o010000
 RECORD_MAX: Final = 1 << 61  # The numbers in system files are smaller, so that their sums fit.
+S_ISGID: Final = 0o2000
 KINDS: Final = frozenset((S_IFSOCK, S_IFLNK, S_IFREG, S_IFBLK, S_IFDIR, S_IFCHR, S_IFIFO))
 
 

@@ -1,15 +1,8 @@
-"""The messages between the mounts of one filesystem (docs/internals/format/mounts.md). Tags are append-only, fields are
-only ever appended.
-
-Mounts of versions without these messages drop them, so a question to such a mount has no answer.
-"""
-
-from typing import Final
+"""The messages with which mounts search for deadlocks among record locks (docs/internals/format/mounts.md)."""
 
 import msgspec
 
 from corral.base.ids import MemberId
-from corral.wire.codec import Codec
 
 
 class RecordWait(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,6 +45,3 @@ class Holders(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
     number: int
     holders: list[RecordHolder]
-
-
-CODEC: Final[Codec[FindHolders | Holders]] = Codec((FindHolders, Holders))

@@ -13,7 +13,7 @@ from typing import Final, final
 from corral.api.gfs import O_SYNC, RWF_APPEND, RWF_NOAPPEND, Notifier
 from corral.base.world import Buffer
 from corral.gfs.cache.data import FileData
-from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inode import S_ISGID, Inode
 from corral.gfs.cache.kernel.outdated import OutdatedBytes, Span
 from corral.gfs.cache.kernel.view import NO_SIZE
 from corral.gfs.disk import format as fmt
@@ -38,7 +38,6 @@ ZERO_STEP: Final = 256  # reserved blocks that are filled with zeros at a time: 
 SEEK_DATA: Final = 3
 SEEK_HOLE: Final = 4
 S_ISUID: Final = 0o4000
-S_ISGID: Final = 0o2000
 S_IXGRP: Final = 0o010
 
 

@@ -18,11 +18,11 @@ from typing import Any, Final, final
 from corral.api.gfs import O_DIRECT, O_SYNC
 from corral.base.world import Buffer
 from corral.gfs.cache.grants import Grant
-from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inode import S_ISGID, Inode
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK, CAPABLE, PROTECTED, TRUNCATING
 from corral.gfs.locking.glock import EX, SH
-from corral.gfs.ops.content import S_ISGID, S_ISUID, SIZE_MAX, Content
+from corral.gfs.ops.content import S_ISUID, SIZE_MAX, Content
 from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.space.allocation import NO_ROOM
 

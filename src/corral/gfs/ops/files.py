@@ -25,13 +25,13 @@ from corral.api.gfs import (
 )
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.gfs.cache.damage import Damaged, stand_in_attributes
-from corral.gfs.cache.inode import S_IFREG, Inode
+from corral.gfs.cache.inode import S_IFREG, S_ISGID, Inode
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.format import CAPABLE, LINKABLE
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
-from corral.gfs.ops.content import S_ISGID, SIZE_MAX, Content, clear_suidgid, is_awaited
+from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
 from corral.gfs.ops.executables import EXECUTABLE, Executables
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names

@@ -31,7 +31,7 @@ from corral.gfs.ops.prefetch import Prefetch
 from corral.gfs.ops.protection import refuse_immutable, refuse_protected
 from corral.gfs.ops.references import References
 from corral.gfs.space.allocation import HeldGroups
-from corral.gfs.space.making import Making, NewFile
+from corral.gfs.space.creation import Creation, NewFile
 from corral.gfs.space.xattrstore import load_xattrs
 
 LINK_MAX: Final = (1 << 32) - 2
@@ -50,12 +50,11 @@ def check_name(name: bytes) -> None:
 class Names:
     """Reads and changes directories."""
 
-    def __init__(self, making: Making, references: References, prefetch: Prefetch) -> None:
-        volume = making.volume
+    def __init__(self, creation: Creation, references: References, prefetch: Prefetch) -> None:
+        volume = creation.volume
         self.volume: Final = volume
-        self.making: Final = making
-        self.allocation: Final = making.allocation
-        self.creation: Final = making.creation
+        self.allocation: Final = creation.allocation
+        self.creation: Final = creation
         self.references: Final = references
         self.prefetch: Final = prefetch
         self.glimpses: Final = prefetch.glimpses
@@ -405,16 +404,16 @@ class Names:
             _refuse_new_name(inode)
             if mode & S_IFMT == S_IFDIR and inode.nlink >= LINK_MAX:
                 raise OSError(EMLINK, "too many links")
-            await self.making.hold_block(new, inode, await self.growth(directory, name, hashed))
+            await self.creation.hold_block(new, inode, await self.growth(directory, name, hashed))
             try:  # Nothing waits here: one step, one transaction.
                 directory.add(new.space, name, hashed, new.formal, new.glock.number, mode >> 12)
-                made = self.making.enter(new, inode)
+                made = self.creation.enter(new, inode)
                 made.opens = int(opened)
                 if mode & S_IFMT == S_IFDIR:
                     inode.nlink += 1
                 self.directory_changed(inode, directory)
             finally:
-                self.making.done(new)
+                self.creation.done(new)
             volume.inodes.name(made, (parent, name))
             if volume.options.dirsync:
                 await volume.hold(made, SH)
@@ -434,16 +433,16 @@ class Names:
         inode, _ = await self.hold_directory(parent, EX)
         try:
             _refuse_new_name(inode)
-            await self.making.hold_block(new, inode, 0)
+            await self.creation.hold_block(new, inode, 0)
             try:
-                made = self.making.enter(new, inode)
+                made = self.creation.enter(new, inode)
                 made.opens = 1
                 made.flags |= fmt.LINKABLE
                 self.count_removed_name(made, new.space)
                 self.references.lingering.add(made, here=True)
                 return made
             finally:
-                self.making.done(new)
+                self.creation.done(new)
         finally:
             volume.drop(inode, EX)
 
@@ -471,7 +470,7 @@ class Names:
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Entry:
         if not target:
             raise OSError(ENOENT, "an empty link target")
-        if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.making.xattrs.turn_on()):
+        if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.creation.xattrs.turn_on()):
             raise OSError(ENAMETOOLONG, "link target too long")
         return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
 

@@ -19,7 +19,7 @@ from corral.gfs.locking.glock import EX, NONDISK, NONDISK_RENAME, SH
 from corral.gfs.ops.names import Names, check_entry, check_name, count_subdirectory, removed
 from corral.gfs.ops.protection import refuse_change, refuse_protected
 from corral.gfs.space.allocation import HeldGroups
-from corral.gfs.space.making import NewFile
+from corral.gfs.space.creation import NewFile
 from corral.gfs.space.quota.admission import quota_in
 
 
@@ -199,7 +199,7 @@ class Renames:
         """Holds `growth` free blocks or the group of the dinode `victim`, and the block of the whiteout."""
         intents = self._moving(child, move.source, move.target)
         if move.whiteout is not None:
-            await self.names.making.hold_block(move.whiteout, move.source, growth, victim, move.target, intents)
+            await self.names.creation.hold_block(move.whiteout, move.source, growth, victim, move.target, intents)
             return move.whiteout.space
         if victim:
             return await self.allocation.space_of([victim], None, intents)
@@ -207,14 +207,14 @@ class Renames:
 
     def _drop_space(self, move: Move, space: HeldGroups) -> None:
         if move.whiteout is not None:
-            self.names.making.done(move.whiteout)
+            self.names.creation.done(move.whiteout)
         else:
             space.done()
 
     def _vacate(self, move: Move, space: HeldGroups) -> None:
         """Removes the old name, or gives it to the whiteout."""
         if move.whiteout is not None:
-            _replace(move.source, space, move.name, self.names.making.enter(move.whiteout, move.source))
+            _replace(move.source, space, move.name, self.names.creation.enter(move.whiteout, move.source))
         else:
             assert move.source.directory is not None
             move.source.directory.remove(space, move.name, name_hash(move.name))

@@ -7,7 +7,7 @@ from errno import E2BIG, EACCES, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERA
 from typing import Final, final
 
 from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller, Changes
-from corral.gfs.cache.inode import S_IFLNK, S_IFMT, Inode
+from corral.gfs.cache.inode import S_IFLNK, S_IFMT, S_ISGID, Inode
 from corral.gfs.disk import acl
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.xattrs import CAPABILITY, FLAGGED, LINK_REST
@@ -16,7 +16,6 @@ from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.protection import check_owner, refuse_protected
 from corral.gfs.space.allocation import Allocation
-from corral.gfs.space.creation import S_ISGID
 from corral.gfs.space.superblocks import FeatureSwitch
 from corral.gfs.space.xattrstore import load_xattrs, store_xattrs
 

@@ -1,5 +1,6 @@
 """New inodes: a formal number that no file has had, a free block with its glock, and the first content of the dinode.
 
+A caller holds the directory in EX, awaits `hold_block`, and then calls `enter` in the step that names the inode.
 A mount takes a range of formal numbers from the system file `inum`, commits that, and gives them out from memory.
 
   GFS-90  No formal number is given out twice, even if its first file never became durable. The kernel of a failed mount
@@ -9,33 +10,119 @@ A mount takes a range of formal numbers from the system file `inum`, commits tha
 from typing import Final, final
 
 from corral.api.gfs import Caller
-from corral.gfs.cache.inode import S_IFDIR, S_IFMT, Inode
+from corral.base.time import MILLISECOND
+from corral.gfs.cache.inode import S_IFDIR, S_IFLNK, S_IFMT, S_ISGID, Inode
+from corral.gfs.disk import acl
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.xattrs import LINK_REST, blocks_for
 from corral.gfs.locking.glock import EX, INODE, TRY, TRY_CALLBACK, Glock
-from corral.gfs.volume import Volume
+from corral.gfs.space.allocation import Allocation, HeldGroups
+from corral.gfs.space.quota.admission import NO_INTENTS, creating, group_in
+from corral.gfs.space.quota.tickets import Intent
+from corral.gfs.space.superblocks import FeatureSwitch
+from corral.gfs.space.xattrstore import load_xattrs, put_xattrs
 
-S_ISGID: Final = 0o2000
 # This many numbers precede a new range. Linux keeps 32 bits of a formal number, and the odd length keeps the first
 # numbers of different ranges apart in these bits too.
 SKIPPED: Final = fmt.INUM_RANGE_LENGTH + 1021
 AHEAD_MIN: Final = 8  # glocks of future dinodes requested or cached; more are requested when there are fewer
 AHEAD_MAX: Final = 48
 BUSY_MAX: Final = 16  # free blocks tried for a dinode while other nodes have their glocks; then the group is dropped
+BUSY_PAUSE: Final = MILLISECOND
+
+
+@final
+class NewFile:
+    """An inode that is to be created. `target`: the content of a symbolic link. `hold_block` sets `space` and `glock`,
+    and limits `mode` by the umask or the default ACL."""
+
+    __slots__ = ("caller", "formal", "glock", "mode", "rdev", "space", "target", "xattrs")
+
+    def __init__(self, formal: int, mode: int, caller: Caller, rdev: int, target: bytes) -> None:
+        self.formal = formal
+        self.mode = mode
+        self.caller = caller
+        self.rdev = rdev
+        self.target = target
+        self.xattrs: dict[bytes, bytes] = {}
+        self.space: HeldGroups
+        self.glock: Glock
 
 
 @final
 class Creation:
-    """The steps that mknod and its relatives share with `jadd`, which makes system files."""
+    """Makes the new inodes of one mount. `xattrs` switches on the feature that long symbolic links need."""
 
-    def __init__(self, volume: Volume) -> None:
-        self.volume: Final = volume
+    def __init__(self, allocation: Allocation, xattrs: FeatureSwitch) -> None:
+        self.volume: Final = allocation.volume
+        self.allocation: Final = allocation
+        self.xattrs: Final = xattrs
         self.next_formal = 0
         self.end_formal = 0
         self._range: Inode  # Earlier versions continue the range in this system file, so it is kept empty.
         self._ahead: set[int] = set()  # blocks whose glocks were requested because dinodes will be created there
         self._useless: set[int] = set()  # such blocks in which no dinode is created after all
+
+    async def hold_block(
+        self,
+        new: NewFile,
+        parent: Inode,
+        growth: int,
+        other: int = 0,
+        grown: Inode | None = None,
+        intents: list[Intent] = NO_INTENTS,
+    ) -> None:
+        """Holds a free block for the dinode until `done`, in a group that also has `growth` blocks for the directory
+        `grown`, or for the parent. The group of the block `other` is held too, unless that is 0. `intents` are those
+        of the rest of the step."""
+        world = self.volume.world
+        if new.mode & S_IFMT == S_IFLNK:
+            if len(new.target) > fmt.PAYLOAD:
+                new.xattrs[LINK_REST] = new.target[fmt.PAYLOAD :]
+        elif parent.flags & fmt.DEFAULT_ACL and (default := (await load_xattrs(self.volume, parent)).get(acl.DEFAULT)):
+            _inherit(new, default)
+        else:
+            new.mode &= ~(new.caller.umask & 0o777)
+        blocks, goal = 1 + (blocks_for(new.xattrs) if new.xattrs else 0), parent.goal_dinode or parent.number
+        if self.volume.has_quotas:
+            intents = [*intents, creating(parent, new.caller, blocks)]
+        while True:
+            space = await self.allocation.space_with(blocks + growth, goal, grown or parent, other, intents)
+            try:
+                glock = await self.find_free(space.rgrp, parent.goal_dinode)
+            except BaseException:
+                space.done()
+                raise
+            if glock is not None:
+                new.space, new.glock = space, glock
+                return
+            # The group is not held during this pause, so a node that is freeing one of the inodes can finish.
+            space.done()
+            await world.sleep_until(world.now() + BUSY_PAUSE)
+
+    def enter(self, new: NewFile, parent: Inode) -> Inode:
+        """Creates the inode, with one link. It does not wait."""
+        volume, rgrp, number = self.volume, new.space.rgrp, new.glock.number
+        fresh = volume.inodes.add_new(number, new.formal)
+        rgrp.take_dinode(number)
+        volume.journal.running.taken.add(number)
+        volume.touch_group(rgrp)
+        self.allocation.totals.count(-1, 1)
+        self.fill(fresh, parent, new.mode, new.caller, new.rdev, new.target)
+        if new.xattrs:
+            del fresh.payload[fmt.PAYLOAD :]
+            put_xattrs(new.space.for_inode(fresh), fresh, new.xattrs)
+        new.space.created(fresh)
+        parent.goal_dinode = number
+        volume.touch(fresh)
+        self.fetch_next(rgrp, number)
+        return fresh
+
+    def done(self, new: NewFile) -> None:
+        self.volume.locks.drop(new.glock, EX)
+        new.space.done()
 
     # --- formal numbers ----------------------------------------------------------------------------------------------
 
@@ -165,6 +252,10 @@ class Creation:
         inode.loaded = inode.never_shared = True
 
 
-def group_in(parent: Inode, caller: Caller) -> int:
-    """Returns the group of a file that `caller` creates in the directory `parent`."""
-    return parent.gid if parent.mode & S_ISGID else caller.gid
+def _inherit(new: NewFile, default: bytes) -> None:
+    """Applies the default ACL of the parent, which takes the place of the umask (acl(5))."""
+    new.mode &= ~0o777 | acl.mode_of(default)
+    if not acl.is_minimal(default):
+        new.xattrs[acl.ACCESS] = default
+    if new.mode & S_IFMT == S_IFDIR:
+        new.xattrs[acl.DEFAULT] = default

@@ -3,9 +3,7 @@
 
 from collections.abc import Callable
 from errno import EIO, ETIMEDOUT
-from typing import Annotated, Final, final
-
-import msgspec
+from typing import Final, final
 
 from corral.base.ids import MemberId
 from corral.base.text import shortened
@@ -15,31 +13,10 @@ from corral.gfs.admin.grow import see
 from corral.gfs.disk.device import Device
 from corral.gfs.locking.features import name_nodes
 from corral.gfs.space.superblocks import Sight
-from corral.wire.codec import Codec
+from corral.participant.filesystem.wire import CODEC, DeviceSeen, LookAtDevice, SizeMessage
 
 POLL: Final = 10 * MILLISECOND
 ERROR_MAX: Final = 200  # characters
-
-Count = Annotated[int, msgspec.Meta(ge=0)]
-
-
-class LookAtDevice(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Asks a mount to measure its device, and to read one block of it."""
-
-    number: int
-    block: Count
-
-
-class DeviceSeen(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The answer to LookAtDevice."""
-
-    number: int
-    blocks: Count
-    checksum: int
-    error: str
-
-
-CODEC: Final[Codec[LookAtDevice | DeviceSeen]] = Codec((LookAtDevice, DeviceSeen))
 
 
 @final
@@ -101,17 +78,13 @@ class DeviceSights:
             await world.sleep_until(world.now() + POLL)
         raise OSError(EIO, "the filesystem is being unmounted")
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Handles the messages about devices, and returns all other payloads."""
-        messages, others = CODEC.split(payloads)
-        for message in messages:
-            if isinstance(message, LookAtDevice):
-                if peer not in self._questions:
-                    self._world.spawn(self._answer(peer), "gfs: look at the device")
-                self._questions[peer] = message
-            elif message.number == self._number:
-                self._answers[peer] = message
-        return others
+    def deliver(self, peer: MemberId, message: SizeMessage) -> None:
+        if isinstance(message, LookAtDevice):
+            if peer not in self._questions:
+                self._world.spawn(self._answer(peer), "gfs: look at the device")
+            self._questions[peer] = message
+        elif message.number == self._number:
+            self._answers[peer] = message
 
     async def _answer(self, peer: MemberId) -> None:
         while True:

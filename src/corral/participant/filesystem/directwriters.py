@@ -9,9 +9,7 @@ import asyncio
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Annotated, Final, final
-
-import msgspec
+from typing import Final, final
 
 from corral.api.gfs import Attributes
 from corral.base.errors import ClusterError
@@ -21,57 +19,18 @@ from corral.base.view import Round
 from corral.base.world import Timer
 from corral.gfs.locking.features import GLIMPSE
 from corral.gfs.ops.glimpses import IDLE_AFTER, Glimpses
-from corral.wire.codec import Codec
+from corral.participant.filesystem.wire import (
+    CODEC,
+    FILES_MAX,
+    XATTRS_MAX,
+    DirectWrites,
+    Glimpse,
+    Glimpsed,
+    GlimpseMessage,
+    NotGlimpsed,
+)
 
-FILES_MAX: Final = 16384  # A mount announces at most this many files. Further ones are handed over.
-XATTRS_MAX: Final = 32  # An answer has the names of the extended attributes unless there are more.
 RETRACT_PAUSE: Final = IDLE_AFTER  # Files are retracted this often, so a program that reopens a file sends little.
-
-Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Word = Annotated[int, msgspec.Meta(ge=0, le=(1 << 32) - 1)]
-Time = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
-Files = Annotated[list[int], msgspec.Meta(max_length=FILES_MAX)]
-
-
-class DirectWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Changes the set of files that the sender has open for writing with O_DIRECT, or is busy writing."""
-
-    opened: Files
-    closed: Files
-
-
-class Glimpse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """Asks a mount for the attributes of a file that it has announced."""
-
-    number: int
-    file: int
-    formal: int
-
-
-class Glimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """The answer to Glimpse, from the mount that has the file's glock in EX."""
-
-    number: int
-    permissions: Annotated[int, msgspec.Meta(ge=0, le=0o7777)]
-    nlink: Word
-    uid: Word
-    gid: Word
-    size: Count
-    sectors: Count
-    atime_ns: Time
-    mtime_ns: Time
-    ctime_ns: Time
-    xattrs: Annotated[list[bytes], msgspec.Meta(max_length=XATTRS_MAX)] | None = None
-
-
-class NotGlimpsed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """The answer to Glimpse, from any other mount."""
-
-    number: int
-
-
-Message = DirectWrites | Glimpse | Glimpsed | NotGlimpsed
-CODEC: Final[Codec[Message]] = Codec((DirectWrites, Glimpse, Glimpsed, NotGlimpsed))
 
 
 @final
@@ -216,21 +175,17 @@ class DirectWriters:
         mode, times = stat.S_IMODE(seen.mode), (seen.atime_ns, seen.mtime_ns, seen.ctime_ns)
         return Glimpsed(question.number, mode, seen.nlink, seen.uid, seen.gid, seen.size, seen.blocks, *times, names)
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Handles the messages about direct writes and glimpses, and returns all other payloads."""
-        messages, others = CODEC.split(payloads)
-        for message in messages:
-            if isinstance(message, DirectWrites):
-                self._note(peer, message)
-            elif isinstance(message, Glimpse):
-                self._send(peer, CODEC.encode(self._answer(message)))
-            elif (question := self._questions.get(message.number)) is not None and peer in question.silent:
-                question.silent.remove(peer)
-                if isinstance(message, Glimpsed):
-                    question.end(message)
-                elif not question.silent:
-                    question.end()
-        return others
+    def deliver(self, peer: MemberId, message: GlimpseMessage) -> None:
+        if isinstance(message, DirectWrites):
+            self._note(peer, message)
+        elif isinstance(message, Glimpse):
+            self._send(peer, CODEC.encode(self._answer(message)))
+        elif (question := self._questions.get(message.number)) is not None and peer in question.silent:
+            question.silent.remove(peer)
+            if isinstance(message, Glimpsed):
+                question.end(message)
+            elif not question.silent:
+                question.end()
 
     def _note(self, peer: MemberId, message: DirectWrites) -> None:
         files = self._files.setdefault(peer, set())

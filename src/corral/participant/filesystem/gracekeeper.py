@@ -11,50 +11,20 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Annotated, Final, final
-
-import msgspec
+from typing import Final, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
-from corral.base.time import FOREVER, SECOND, Nanoseconds
+from corral.base.time import FOREVER, Nanoseconds
 from corral.base.view import Round
 from corral.base.world import World
 from corral.gfs.cache.graces import Grace, Graces
 from corral.gfs.cache.restartstate import KeptRange
 from corral.gfs.locking.features import RESTART, Features, name_nodes
-from corral.wire.codec import Codec
+from corral.participant.filesystem.wire import CODEC, RANGES_MAX, AllKept, GraceMessage, Keep, Kept, Release
 
-RANGES_MAX: Final = 100_000  # So many locks fit into one message.
-GRACE_MAX: Final = 3600 * SECOND
 MARGIN: Final = 10  # A keeper waits longer by one part in so many, because the clocks run at different rates.
 RELEASED_MAX: Final = 256
-
-
-class Keep(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Asks a mount to keep a grace. If `owner` has left, `length_ns` is the rest of its time."""
-
-    id: int
-    owner: MemberId
-    length_ns: Annotated[int, msgspec.Meta(ge=0, le=2 * GRACE_MAX)]
-    ranges: Annotated[list[KeptRange], msgspec.Meta(max_length=RANGES_MAX)]
-
-
-class Kept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """The answer to Keep."""
-
-    id: int
-
-
-class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    id: int
-
-
-class AllKept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Tells a joining mount that the sender keeps no further grace."""
-
-
-CODEC: Final[Codec[Keep | Kept | Release | AllKept]] = Codec((Keep, Kept, Release, AllKept))
 
 
 class GraceLost(ClusterError):
@@ -145,22 +115,18 @@ class GraceKeeper:
         self._ask()
         self._changed.set()
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Handles the messages about graces, and returns all other payloads."""
-        messages, others = CODEC.split(payloads)
-        for message in messages:
-            if isinstance(message, Keep):
-                if message.id not in self._graces.kept and message.id not in self._released:
-                    self._add(Grace(message.id, message.owner, message.length_ns, message.ranges))
-                self._to([peer], Kept(message.id))
-            elif isinstance(message, Release):
-                self._remove(message.id)
-            elif isinstance(message, AllKept):
-                self._complete.add(peer)
-            elif self._asking is not None and message.id == self._asking.id:
-                self._answered.add(peer)
-            self._changed.set()
-        return others
+    def deliver(self, peer: MemberId, message: GraceMessage) -> None:
+        if isinstance(message, Keep):
+            if message.id not in self._graces.kept and message.id not in self._released:
+                self._add(Grace(message.id, message.owner, message.length_ns, message.ranges))
+            self._to([peer], Kept(message.id))
+        elif isinstance(message, Release):
+            self._remove(message.id)
+        elif isinstance(message, AllKept):
+            self._complete.add(peer)
+        elif self._asking is not None and message.id == self._asking.id:
+            self._answered.add(peer)
+        self._changed.set()
 
     # --- the grace of this mount -------------------------------------------------------------------------------------
 

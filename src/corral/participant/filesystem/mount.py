@@ -56,20 +56,16 @@ from corral.gfs.volume import VolumeOptions
 from corral.ipc.control import DiskState
 from corral.participant.backend import NativeBackend
 from corral.participant.filesystem.answers import MountAnswers
-from corral.participant.filesystem.devicesizes import DeviceSights
-from corral.participant.filesystem.directwriters import DirectWriters
 from corral.participant.filesystem.diskproof import DiskProof
 from corral.participant.filesystem.filespace import FileSpace
 from corral.participant.filesystem.freezer import Freezer
-from corral.participant.filesystem.gracekeeper import GraceKeeper
 from corral.participant.filesystem.identitylock import compare_identity
 from corral.participant.filesystem.lockchoice import VALUE_SIZES, LockChoice
 from corral.participant.filesystem.locks import MountLocks
-from corral.participant.filesystem.parcels import Parcels
+from corral.participant.filesystem.peers import Peers
 from corral.participant.filesystem.recordwaits import RecordWaits
 from corral.participant.filesystem.restarting import Restarting
 from corral.participant.filesystem.restartqueue import Turn
-from corral.participant.filesystem.scrubpeers import ScrubPeers
 from corral.participant.filesystem.watcheddisk import WatchedDisk
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.misfits import OtherValueSize
@@ -129,7 +125,7 @@ class NativeMount:
         self.filesystem: GfsFilesystem | None = None
         self.answers: MountAnswers
         self.freezer: Freezer
-        self.keeper: GraceKeeper
+        self.peers: Peers
         self.restarting: Restarting
         self._succeeds: Final = succeeds
         self._lockproto: Final = lockproto
@@ -146,14 +142,9 @@ class NativeMount:
         self._backend: NativeBackend
         self._locks: MountLocks
         self._features: Features
-        self._sights: DeviceSights
-        self._writers: DirectWriters
-        self._parcels: Parcels
-        self._scrubs: ScrubPeers
         self._lockspace: FileSpace
         self._ownership: Ownership
         self._proof: DiskProof | None = None
-        self._waits: RecordWaits | None = None  # from the end of `open` to `close`
         self._mounting: asyncio.Future[str] | None = None
         # Set once the superblock was read; `filesystem` is set once it is mounted.
         self._attached: GfsFilesystem | None = None
@@ -190,14 +181,7 @@ class NativeMount:
         self._backend = NativeBackend(self._world, self._native)
         self._locks = MountLocks(self._world, self._backend)
         group = group_of(self.superblock.name)
-        send = partial(self._participant.send, group)
-        self._sights = DeviceSights(
-            Device(self._world, self._disk), self._participant.me, send, lambda: 2 * self._recover_ns()
-        )
-        self._writers = DirectWriters(self._participant.me, send, self._detect_ns)
-        self._parcels = Parcels(send, self._participant.queued_bytes)
-        self._scrubs = ScrubPeers(self._participant.me, send)
-        self.keeper = GraceKeeper(self._world, self._participant.me, self._features, send)
+        self.peers = Peers(self._participant, group, Device(self._world, self._disk), self._features)
         try:
             await self._admit()
             await choice.open(self.superblock)
@@ -217,10 +201,9 @@ class NativeMount:
             await choice.unless_failed(self.freezer.go_live())
         except UNMOUNTABLE as error:
             raise ClusterError(sentence(error)) from None
-        self._waits = RecordWaits(self._world, self.filesystem.records, send)
-        self.answers.records = self._waits
-        turn = Turn(self._backend, self.filesystem, self.keeper, self.freezer.follower, self._participant.may_act)
-        self.restarting = Restarting(self._world, self.filesystem, turn, self.keeper, self.close)
+        self.answers.records = self.peers.waits = RecordWaits(self._world, self.filesystem.records, self.peers.send)
+        turn = Turn(self._backend, self.filesystem, self.peers.keeper, self.freezer.follower, self._participant.may_act)
+        self.restarting = Restarting(self._world, self.filesystem, turn, self.peers.keeper, self.close)
         return self.filesystem
 
     def _own_lockspace(self, value_size: int) -> NativeLockspace:
@@ -381,8 +364,7 @@ class NativeMount:
         leaving.cancel()
 
     async def _leave(self, group: str) -> None:
-        self._sights.close()
-        self._scrubs.close()
+        self.peers.close()
         with suppress(ClusterError):
             await self._participant.leave(group)
             await self._choice.close()
@@ -396,10 +378,10 @@ class NativeMount:
         everything is written, directly before the leave. A hand-over passes it, and waits for a quorum without a limit,
         because its programs go on afterwards."""
         self._gives_up = self._gives_up and last is None
-        if self._waits is not None:
+        if self.filesystem is not None and self.peers.waits is not None:
             self.freezer.close()
-            self._waits.close()
-            self._waits = self.answers.records = None
+            self.peers.waits.close()
+            self.peers.waits = self.answers.records = None
         if self.filesystem is not None:
             await self.filesystem.destroy()
             if self.filesystem.withdrawn is not None:
@@ -416,18 +398,12 @@ class NativeMount:
     # -- the service contract
 
     def stop(self) -> None:
-        self._sights.stop()
-        self._scrubs.stop()
-        self.keeper.stop()
-        self._writers.stop()
-        self._parcels.stop()
+        self.peers.stop()
         if self.filesystem is not None:
             self.filesystem.stop()
 
     async def start(self, round: Round) -> None:
-        self._writers.stop()  # announcements of the last round may have come since `stop`
-        self._parcels.stop()
-        self.keeper.begin(round)
+        self.peers.begin(round)
         self._participant.round_begun(round.group, round.id)
         if self._mounting is None:
             # This task is not cancelled with the round: a newer round continues with the same mount, which already
@@ -440,7 +416,7 @@ class NativeMount:
         self.filesystem = self._attached
         await self._recover(self.filesystem, round)
         with suppress(ClusterError):  # the lockspace is lost, and this mount with it
-            await self.keeper.start(round)
+            await self.peers.keeper.start(round)
             if self._joined:
                 await self._features.start_filesystem(round, partial(self.filesystem.finish, round))
             await self.filesystem.records.marks.start(round, self._features)
@@ -458,16 +434,10 @@ class NativeMount:
                 guard=self._guard,
                 may_write=self._may_write,
             )
-            self._attached.volume.features = self._features
-            self._attached.superblocks.peers = self._sights
-            self._scrubs.attach(self._attached.scrubs)
-            self._writers.attach(self._attached.glimpses)
-            if BLOCKS in features_with(self._choice.gives):
-                self._parcels.attach(self._attached.volume)
+            self.peers.attach(self._attached, sends_blocks=BLOCKS in features_with(self._choice.gives))
             self._attached.file_locks.no_records = no_record_locks(self._choice.name, self._choice.gives)
             self._attached.file_locks.tell = self._choice.tell_once
             self._attached.volume.graces.awaits_kernel = self._succeeds
-            self.keeper.attach(self._attached.volume.graces, self._attached.resuming.look_for_unlinked)
             await begin(self._attached, self._ownership)
         except (*UNMOUNTABLE, ClusterError) as error:
             return sentence(error)
@@ -498,26 +468,16 @@ class NativeMount:
     def finish(self, round: Round) -> None:
         assert self.filesystem is not None
         self._joined = True
-        self._sights.finish(round)
-        self._scrubs.finish(round)
-        self._writers.finish(round)
-        self._parcels.finish(round)
-        self.keeper.finish()
+        self.peers.finish(round)
         self.filesystem.finish(round)
 
     def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        """Receives the messages about parcels, glimpses, devices, graces, scrubs and record locks. Glocks communicate
-        all else."""
-        payloads = self._parcels.deliver(peer, payloads)
-        payloads = self.keeper.deliver(peer, self._sights.deliver(peer, self._writers.deliver(peer, payloads)))
-        payloads = self._scrubs.deliver(peer, payloads)
-        if self._waits is not None:
-            self._waits.deliver(peer, payloads)
+        self.peers.deliver(peer, payloads)
 
     def blocked_by(self) -> str:
         """Called several times in each `detect`. Progress of input and output counts as a cause for waiting, because a
         long journal needs its time."""
-        if cause := self._needs or self._features.delay or self.keeper.waits_for or self._choice.blocked_by():
+        if cause := self._needs or self._features.delay or self.peers.keeper.waits_for or self._choice.blocked_by():
             return cause
         if self._participant.hold.number:
             return "corrald to change the keys of its disk"

@@ -7,19 +7,15 @@ holder for parcels. A lost or dropped message costs a read of the device.
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Annotated, Final, TypeVar, final
-
-import msgspec
+from typing import Final, TypeVar, final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId
 from corral.base.view import Round
-from corral.gfs.cache.handovers import DATA_MAX, Parcel
-from corral.gfs.disk.format import BLOCK
-from corral.gfs.journal.known import IMAGES_MAX
+from corral.gfs.cache.handovers import Parcel
 from corral.gfs.locking.features import BLOCKS
 from corral.gfs.volume import Volume
-from corral.wire.codec import Codec
+from corral.participant.filesystem.wire import CODEC, Blocks, ParcelMessage, WantBlocks
 
 CREDIT: Final = 64  # One request is good for this many parcels.
 WANTED_MAX: Final = 1024  # Requests are kept for this many glocks.
@@ -27,30 +23,8 @@ RECEIVERS_MAX: Final = 4  # A parcel goes to at most this many mounts.
 PARCELS_MAX: Final = 64  # This many parcels may wait for their glocks: 10 MiB at most.
 QUEUED_MAX: Final = 1 << 20  # No parcel is sent to a mount that has not acknowledged this many bytes.
 
-Block = Annotated[bytes, msgspec.Meta(min_length=BLOCK, max_length=BLOCK)]
 K = TypeVar("K")
 V = TypeVar("V")
-
-
-class WantBlocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Asks a mount for the blocks of a glock, with each of its next hand-overs."""
-
-    kind: int
-    number: int
-
-
-class Blocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """Has clean blocks of a glock that the sender is about to lower. `positions` has a place for each of `data`."""
-
-    kind: int
-    number: int
-    serial: int
-    images: Annotated[list[Block], msgspec.Meta(max_length=IMAGES_MAX)]
-    positions: Annotated[list[int], msgspec.Meta(max_length=DATA_MAX)]
-    data: Annotated[list[Block], msgspec.Meta(max_length=DATA_MAX)]
-
-
-CODEC: Final[Codec[WantBlocks | Blocks]] = Codec((WantBlocks, Blocks))
 
 
 @final
@@ -114,18 +88,14 @@ class Parcels:
         if slot in self._members:
             self._send(self._members[slot], CODEC.encode(WantBlocks(kind, number)))
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Handles the messages about parcels, and returns all other payloads."""
-        messages, others = CODEC.split(payloads)
-        for message in messages:
-            glock = message.kind, message.number
-            if isinstance(message, WantBlocks):
-                credits = self._wanted.get(glock, {})
-                _put(credits, peer, CREDIT, RECEIVERS_MAX)
-                _put(self._wanted, glock, credits, WANTED_MAX)
-            elif len(message.positions) == len(message.data):
-                _put(self._arrived, glock, (peer, message), PARCELS_MAX)
-        return others
+    def deliver(self, peer: MemberId, message: ParcelMessage) -> None:
+        glock = message.kind, message.number
+        if isinstance(message, WantBlocks):
+            credits = self._wanted.get(glock, {})
+            _put(credits, peer, CREDIT, RECEIVERS_MAX)
+            _put(self._wanted, glock, credits, WANTED_MAX)
+        elif len(message.positions) == len(message.data):
+            _put(self._arrived, glock, (peer, message), PARCELS_MAX)
 
 
 def _put(table: dict[K, V], key: K, value: V, most: int) -> None:

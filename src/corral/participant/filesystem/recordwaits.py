@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, final
 
 from corral.api.gfs import FileHolder, FileWait
+from corral.base.engine import Received
 from corral.base.ids import MemberId
 from corral.base.time import Nanoseconds
 from corral.base.world import World
@@ -22,8 +23,9 @@ from corral.gfs.filelocks.deadlocks import (
     key_of,
 )
 from corral.gfs.filelocks.recordlocks import RecordLocks
-from corral.gfs.filelocks.wire import CODEC, RecordWait
+from corral.gfs.filelocks.wire import FindHolders, Holders, RecordWait
 from corral.gfs.locking.ranges import F_WRLCK
+from corral.participant.filesystem.wire import CODEC
 
 
 @final
@@ -38,7 +40,6 @@ class RecordWaits:
         send: Callable[[MemberId, bytes], None],
         search_ns: Nanoseconds = SEARCH_NS,
     ) -> None:
-        self.rejected = 0
         self._world = world
         self._records = records
         self._engine = RecordDeadlocks(records, search_ns)
@@ -56,10 +57,8 @@ class RecordWaits:
     def close(self) -> None:
         self._driver.stop()
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> None:
-        messages, rejected = CODEC.received(peer, payloads)
-        self.rejected += rejected
-        self._driver.feed(*messages)
+    def deliver(self, peer: MemberId, message: FindHolders | Holders) -> None:
+        self._driver.feed(Received(peer, message))
 
     def listed(self) -> list[FileWait]:
         """The processes of this mount that wait, longest first. It asks no other mount, so it names no holders."""

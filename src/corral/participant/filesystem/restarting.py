@@ -21,8 +21,9 @@ from corral.gfs.cache.restartstate import HeldLock, KernelState, OpenJournal, Re
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import RESTART
 from corral.ipc.restart import Delay
-from corral.participant.filesystem.gracekeeper import RANGES_MAX, GraceKeeper, GraceLost
+from corral.participant.filesystem.gracekeeper import GraceKeeper, GraceLost
 from corral.participant.filesystem.restartqueue import Turn
+from corral.participant.filesystem.wire import RANGES_MAX
 
 AT_ONCE: Final = 256  # So many locks are requested at a time.
 POLL: Final = 20 * MILLISECOND

@@ -3,9 +3,7 @@ questions (docs/internals/format/mounts.md)."""
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Annotated, Final, final
-
-import msgspec
+from typing import Final, final
 
 from corral.api.scrubs import Progress
 from corral.base.ids import MemberId
@@ -14,29 +12,10 @@ from corral.base.view import Round
 from corral.gfs.admin.scrub.holder import Holder
 from corral.gfs.admin.scrub.parts import Outcome, Part
 from corral.gfs.admin.scrub.scrubs import Scrubs
-from corral.gfs.admin.scrub.survey import BATCH
 from corral.gfs.locking.features import SCRUB, name_nodes
-from corral.wire.codec import Codec
+from corral.participant.filesystem.wire import CODEC, CheckHeld, HeldChecked, ScrubMessage
 
 NOTICE_AFTER: Final = SECOND  # After this time, the progress names what the scrub waits for.
-
-
-class CheckHeld(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Asks a mount to check those of these parts whose glocks it has."""
-
-    number: int
-    parts: Annotated[list[Part], msgspec.Meta(max_length=BATCH)]
-    rewrite: bool
-
-
-class HeldChecked(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """The answer to CheckHeld, with an outcome or None for each part."""
-
-    number: int
-    outcomes: Annotated[list[Outcome | None], msgspec.Meta(max_length=BATCH)]
-
-
-CODEC: Final[Codec[CheckHeld | HeldChecked]] = Codec((CheckHeld, HeldChecked))
 
 
 @final
@@ -109,19 +88,15 @@ class ScrubPeers:
             if self._round is round:
                 return [self._answers[member] for member in asked if len(self._answers[member]) == len(parts)]
 
-    def deliver(self, peer: MemberId, payloads: list[bytes]) -> list[bytes]:
-        """Handles the messages of scrubs, and returns all other payloads."""
-        messages, others = CODEC.split(payloads)
-        for message in messages:
-            if isinstance(message, HeldChecked):
-                if message.number == self._number:
-                    self._answers[peer] = message.outcomes
-                    self._wake()
-            elif hasattr(self, "_holder"):  # Otherwise this mount has not ended a start, so the round is abandoned.
-                if peer not in self._questions:
-                    self._holder.volume.world.spawn(self._answer(peer), "gfs: check files for a scrub")
-                self._questions[peer] = message
-        return others
+    def deliver(self, peer: MemberId, message: ScrubMessage) -> None:
+        if isinstance(message, HeldChecked):
+            if message.number == self._number:
+                self._answers[peer] = message.outcomes
+                self._wake()
+        elif hasattr(self, "_holder"):  # Otherwise this mount has not ended a start, so the round is abandoned.
+            if peer not in self._questions:
+                self._holder.volume.world.spawn(self._answer(peer), "gfs: check files for a scrub")
+            self._questions[peer] = message
 
     async def _answer(self, peer: MemberId) -> None:
         while True:

@@ -21,6 +21,7 @@ from corral.base.ids import MemberId
 from corral.gfs.locking.glock import PLOCK
 from corral.gfs.locking.ranges import F_RDLCK, F_UNLCK, F_WRLCK
 from corral.participant.filesystem.recordwaits import RecordWaits
+from corral.participant.filesystem.wire import CODEC
 from tests.support.engines.gfs.crash import ViolationError
 from tests.support.engines.gfs.nodes import NODES, Cluster, Node, sleep
 from tests.support.engines.gfs.records import NAMES, Call, Interrupted, play
@@ -220,7 +221,7 @@ class Links:
 
     def _deliver(self, sender: MemberId, receiver: MemberId, payload: bytes) -> None:
         if receiver in self.waits:
-            self.waits[receiver].deliver(sender, [payload])
+            self.waits[receiver].deliver(sender, CODEC.decode(payload))
 
 
 class Mounts:

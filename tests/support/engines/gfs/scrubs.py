@@ -17,6 +17,7 @@ from corral.gfs.admin.scrub import parts, scrubs, survey
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import Features
 from corral.participant.filesystem.scrubpeers import ScrubPeers
+from corral.participant.filesystem.wire import CODEC
 from tests.support.engines.gfs import nodes
 from tests.support.engines.gfs.crash import ViolationError
 from tests.support.engines.gfs.nodes import ME, Cluster, Node
@@ -77,7 +78,9 @@ class Post:
     def _send(self, sender: MemberId, receiver: MemberId, payload: bytes) -> None:
         assert receiver in self.peers, "a mount without the feature gets no message of a scrub"
         world, peers = self.cluster.world, self.peers[receiver]
-        world.call_at(world.now() + self.cluster.rng.randrange(1, 50), lambda: peers.deliver(sender, [payload]))
+        world.call_at(
+            world.now() + self.cluster.rng.randrange(1, 50), lambda: peers.deliver(sender, CODEC.decode(payload))
+        )
 
 
 class ScrubbedCluster(Cluster):

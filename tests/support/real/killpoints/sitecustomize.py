@@ -44,7 +44,7 @@ def watch(owner, name):
 
 
 if "corral.mount.guardian" not in sys.orig_argv:
-    from corral.fuse.session import Session
+    from corral.fuse.restart import takeover
     from corral.gfs.admin.pausing import Pausing
     from corral.gfs.admin.resuming import Resuming
     from corral.mount import succession
@@ -58,7 +58,7 @@ if "corral.mount.guardian" not in sys.orig_argv:
         Guard: ["hand_over", "__init__"],
         Restarting: ["take_locks", "resume"],
         succession: ["void_state"],
-        Session: ["resume"],
+        takeover: ["resume"],
         Resuming: ["look_for_unlinked"],
     }.items():
         for name in names:

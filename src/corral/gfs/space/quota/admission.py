@@ -16,11 +16,10 @@ from errno import EDQUOT, EXDEV
 from typing import Final, final
 
 from corral.api.gfs import Caller
-from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inode import S_ISGID, Inode
 from corral.gfs.cache.quota import ENTRIES_MAX, OFF, ON, UNKNOWN, UNLIMITED, Entry, Record, Tally, name_key
 from corral.gfs.disk import format as fmt
 from corral.gfs.locking.glock import EX, SH
-from corral.gfs.space.creation import group_in
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Demand, Intent, Ticket
 from corral.gfs.volume import Volume
@@ -251,3 +250,8 @@ def _room(limit: int, taken: int, demanded: int, shares: int) -> int:
         return UNLIMITED
     left, demanded = limit - taken, max(0, demanded)
     return left if left <= demanded else demanded + (left - demanded) // shares
+
+
+def group_in(parent: Inode, caller: Caller) -> int:
+    """Returns the group of a file that `caller` creates in the directory `parent`."""
+    return parent.gid if parent.mode & S_ISGID else caller.gid
