@@ -27,6 +27,7 @@ MOVED: Final = (
     ("fuse", "fuse.direct", "pump transfers"),
     ("fuse", "fuse.ioctl", "cloning fileflags freezing growing journals quotas trimming"),
     ("fuse", "fuse.restart", "backlog barred ledger standin victims waiting"),
+    ("fuse", "real.proc", "threads=runnable"),
     ("gfs", "gfs", "restart=admin"),
     ("gfs", "gfs.admin", "discards freezing recovery"),
     ("gfs", "gfs.cache", "data grants groups handovers inodetable kernel room=dirtylimit"),
@@ -50,7 +51,7 @@ MOVED: Final = (
     ("node", "node.answers", "causes condition measuring=metrics relay relaywire report status votes waitanswers"),
     ("node", "node.answers", "waits"),
     ("node", "node.fencing", "admission agents fencechanges=changes fencechecks=checks fencewatch=readiness keys"),
-    ("node", "node.fencing", "victims watchdog"),
+    ("node", "node.fencing", "watchdog"),
     ("node", "node.membership", "agreement changes diskstall=statedisk links network roster stored=record voteclaim"),
     ("node", "node.supervision", "diskwatch=disktimeout earlier=incarnations hostmounts inquiries killed"),
     ("node", "node.supervision", "local=participants mounts reach=portcheck returns=autoremount roles settings"),
@@ -65,7 +66,7 @@ MOVED: Final = (
     ("real", "real.disk", "aio blockdevices claim hostfiles marks opendisks reservations"),
     ("real", "real.net", "address bounded_log counters datagrams local network stream streams tls transports"),
     ("real", "real.pki", "certificate identity keyrequest trust"),
-    ("real", "real.proc", "participants process procstat procstates program resident"),
+    ("real", "real.proc", "participants process procstat=procfs procstates program resident"),
 )
 _PRESENT: Final = {
     f"corral.{former}.{module.partition('=')[0]}": ".".join(

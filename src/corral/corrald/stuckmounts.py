@@ -18,7 +18,7 @@ from corral.fuse.mounting import abort_connection
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.fuse.servername import connection_of, servers_among
 from corral.real.proc.participants import parse_lines
-from corral.real.proc.procstat import has_died
+from corral.real.proc.procfs import has_died
 from corral.real.workers import Workers
 
 LOOK_S: Final = 2.0  # A guardian has taken the name of its connection long before the second look.

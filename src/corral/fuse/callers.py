@@ -1,7 +1,7 @@
 """Finds out from /proc what a request does not show of its caller: the flags of its write, and its privileges.
 
 The caller sleeps in its system call until the reply, so both stay as they were when the kernel sent the request. Never
-call this on the thread that serves requests (threads.py).
+call this on the thread that serves requests (real/proc/runnable.py).
 """
 
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from corral.api.gfs import Privileges
-from corral.fuse.threads import time_if_runnable
+from corral.real.proc.runnable import time_if_runnable
 
 # The numbers of pwritev2 for the programs that a machine runs, of 64 and of 32 bits. Newer machines share one number.
 PWRITEV2: Final = {

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from corral.fuse.mounttable import MountEntry, mounts
-from corral.fuse.processes import Process, name_of
 from corral.fuse.restart.ledger import Ledger
+from corral.real.proc.tree import Process, name_of
 
 BLOCK_DEVICES: Final = Path("/sys/block")
 NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")

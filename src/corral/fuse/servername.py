@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from corral.real.proc.procstat import fields_of, has_died
+from corral.real.proc.procfs import fields_of, has_died
 
 NAME: Final = "corral:"  # the kernel keeps 15 characters
 GUARDIAN: Final = "corral-guard"  # A guardian has this name while another process serves.

@@ -29,7 +29,7 @@ from corral.localcluster.underlay import Underlay
 from corral.mount import processes
 from corral.mount.control import Progress
 from corral.real.atomic import write_file
-from corral.real.proc.procstat import fields_of
+from corral.real.proc.procfs import fields_of
 
 READY_SECONDS: Final = 60.0
 READY_SECONDS_EACH: Final = 5.0  # in addition, for each node that starts at the same time

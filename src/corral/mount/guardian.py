@@ -42,7 +42,7 @@ from corral.mount import processes, succession
 from corral.mount.options import parse
 from corral.mount.succession import Channel, Failed, Go, HandedOver, Orders, Ready
 from corral.real import systemd
-from corral.real.proc.procstat import fields_of, shows_end
+from corral.real.proc.procfs import fields_of, shows_end
 from corral.real.proc.resident import stay_in_memory
 
 PR_SET_PDEATHSIG: Final = 1

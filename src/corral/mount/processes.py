@@ -20,7 +20,7 @@ from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.real.atomic import open_private, write_file
 from corral.real.proc.process import boot_id, start_time
-from corral.real.proc.procstat import has_died
+from corral.real.proc.procfs import has_died
 from corral.real.reserve import spending
 
 END_SECONDS: Final = 10.0

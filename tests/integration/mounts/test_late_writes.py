@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from corral.real.disk import marks
-from corral.real.proc.procstat import fields_of, shows_end
+from corral.real.proc.procfs import fields_of, shows_end
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.localdisk import loop_device
 from tests.support.plants.beside import caught_by

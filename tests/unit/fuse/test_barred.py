@@ -12,11 +12,11 @@ import pytest
 from corral.fuse import kernelusers
 from corral.fuse import protocol as p
 from corral.fuse.mounttable import MountEntry
-from corral.fuse.processes import PF_KTHREAD, Process, all_processes, read_process, ticks_now
 from corral.fuse.restart import barred
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
 from corral.fuse.restart.stakes import Durability, Stakes
+from corral.real.proc.tree import PF_KTHREAD, Process, all_processes, read_process, ticks_now
 from tests.support.plants.beside import caught_by
 from tests.support.real.stories import until
 

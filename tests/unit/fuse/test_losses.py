@@ -16,10 +16,10 @@ from corral.fuse import protocol as p
 from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.ioctl import fileflags
 from corral.fuse.operations import FuseOperations
-from corral.fuse.processes import ticks_now
 from corral.fuse.restart import detours, losses, stakes
 from corral.fuse.restart.ledger import RECORD_LOCKED, Ledger
 from corral.fuse.restart.victims import mark_losses
+from corral.real.proc.tree import ticks_now
 from tests.support.gfs.mounted import Mounted, fails
 from tests.support.plants.beside import caught_by
 

@@ -63,7 +63,7 @@ from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.coherence.barrier import FileBarrier
 from corral.fuse.requests import OpenRequests
 from corral.fuse.restart.ledger import Ledger
-from corral.fuse.threads import time_if_runnable
+from corral.real.proc.runnable import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
 DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time

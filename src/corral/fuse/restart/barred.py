@@ -14,9 +14,9 @@ from typing import Any, Final, final
 
 from corral.fuse import protocol as p
 from corral.fuse.kernelusers import is_nfs_server
-from corral.fuse.processes import ANCESTORS_MAX, Process, all_processes, process_of, read_process, with_descendants
 from corral.fuse.restart.ledger import DEAD, Ledger
 from corral.fuse.servername import is_of_mount
+from corral.real.proc.tree import ANCESTORS_MAX, Process, all_processes, process_of, read_process, with_descendants
 
 REMEMBERED_S: Final = 1.0  # A thread is examined again after this time, because its number can be used again.
 SEARCHES_MAX: Final = 8  # The search for new descendants is repeated so often before they are killed.

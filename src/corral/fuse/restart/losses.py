@@ -11,8 +11,8 @@ import os
 from collections.abc import Iterable
 
 from corral.api.gfs import INO_MASK, O_DIRECT, ROOT
-from corral.fuse.processes import process_of, read_process
 from corral.fuse.restart.ledger import CLOSED, DEAD, DETOUR, LOST_AT, LOST_FILES, NEW_FROM, REPORTED, RETIRED, Ledger
+from corral.real.proc.tree import process_of, read_process
 
 
 def changed_files(ledger: Ledger) -> set[int]:

@@ -13,8 +13,8 @@ from typing import Any, Final, Protocol, final
 from corral.api.gfs import INO_MASK
 from corral.fuse import protocol as p
 from corral.fuse.ioctl import fileflags
-from corral.fuse.processes import ANCESTORS_MAX, process_of, read_process, ticks_now
 from corral.fuse.restart.ledger import CLOSED, DEAD, DETOUR, FLOCKED, RECORD_LOCKED, Ledger
+from corral.real.proc.tree import ANCESTORS_MAX, process_of, read_process, ticks_now
 
 _READING: Final = frozenset(
     {p.LOOKUP, p.GETATTR, p.READLINK, p.STATFS, p.GETXATTR, p.LISTXATTR, p.READ, p.LSEEK, p.GETLK}

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from corral.api.gfs import INO_MASK
 from corral.fuse.kernelusers import is_nfs_server, nfs_files
-from corral.fuse.processes import Process, all_processes
 from corral.fuse.restart.ledger import DEAD, FLOCKED, RECORD_LOCKED, RETIRED, Ledger
+from corral.real.proc.tree import Process, all_processes
 
 _AT_FDCWD: Final = -100
 _DONT_SYNC: Final = 0x4000

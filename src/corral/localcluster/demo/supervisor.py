@@ -28,7 +28,7 @@ from corral.fuse.mounttable import MountEntry, mounts
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
 from corral.localcluster.underlay import Underlay
-from corral.real.proc.procstat import fields_of
+from corral.real.proc.procfs import fields_of
 
 PR_SET_CHILD_SUBREAPER: Final = 36
 WHERE: Final = "/var/tmp"  # the default without TMPDIR; /tmp may be in memory, which does not support O_DIRECT

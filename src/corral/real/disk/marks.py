@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, final
 
 from corral.base.world import ProcessId
-from corral.real.proc.procstat import fields_of
+from corral.real.proc.procfs import fields_of
 from corral.real.workers import Workers
 
 FIRST: Final = 3 << 61  # behind the other bytes of claim.py

@@ -21,7 +21,7 @@ from corral.base.time import SECOND, Nanoseconds
 from corral.base.world import Completed, ProcessId, ProcessState, Registration
 from corral.real.disk import marks
 from corral.real.proc import participants, program
-from corral.real.proc.procstat import fields_of, shows_end
+from corral.real.proc.procfs import fields_of, shows_end
 from corral.real.proc.procstates import states_of
 from corral.real.workers import Workers
 

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from corral.real.proc.procstat import PF_EXITING, fields_of
+from corral.real.proc.procfs import PF_EXITING, fields_of
 from corral.real.proc.procstates import pid_of
 
 ANCESTORS_MAX: Final = 64
