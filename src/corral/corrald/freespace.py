@@ -32,7 +32,7 @@ log = logging.getLogger("corral")
 
 
 @final
-class StateRoom:
+class FreeSpaceWatch:
     """`disk` is the result of the last look, or None if the directory could not be read."""
 
     def __init__(self, directory: Path) -> None:

@@ -22,6 +22,7 @@ from corral.fuse.servername import servers_among
 from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.real.atomic import write_file
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
+from corral.real.proc import procfs
 from corral.real.workers import Workers
 
 FSTAB: Final = Path("/etc/fstab")
@@ -77,7 +78,8 @@ class RealHostMounts:
         namespaces = {pid: 0 if found == own else found for pid in pids if (found := _namespace_of(pid))}
         visitors = {namespace: pid for pid, namespace in namespaces.items() if namespace}
         if lacking := {place.namespace for place in places} - {0, *visitors}:
-            visitors |= {found: pid for pid in _processes() if (found := _namespace_of(pid)) in lacking}
+            # The lowest pid comes last, because the oldest process of a namespace usually lives longest.
+            visitors |= {found: pid for pid in reversed(procfs.pids()) if (found := _namespace_of(pid)) in lacking}
         own_servers = servers_among(pids)
         tables = {0: mounts()} | {namespace: mounts(f"/proc/{pid}/mountinfo") for namespace, pid in visitors.items()}
         expected = tuple(self._expected({entry.path for entry in tables[0]}))
@@ -90,7 +92,7 @@ class RealHostMounts:
         }
         servers = own_servers
         if any(entry.device not in servers for entry in entries.values()):
-            servers = servers_among(_processes())
+            servers = servers_among(procfs.pids())
         shown = []
         for place, entry in entries.items():
             server = servers.get(entry.device, 0)
@@ -146,11 +148,6 @@ def _canonical(path: str, mounted: Collection[str]) -> str:
         except OSError:
             break
     return path
-
-
-def _processes() -> list[int]:
-    """The lowest pid comes last, because the oldest process of a namespace usually lives longest."""
-    return sorted((int(name) for name in os.listdir("/proc") if name.isdecimal()), reverse=True)
 
 
 def _namespace_of(process: int | str) -> int:

@@ -38,7 +38,7 @@ from corral.corrald import restarting
 from corral.corrald.autoremount import Remounting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
-from corral.corrald.freespace import StateRoom
+from corral.corrald.freespace import FreeSpaceWatch
 from corral.corrald.guardians import unmount_waiting
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.joining import Invitations
@@ -139,7 +139,10 @@ def paths_of(state: Path, socket: Path | None, certificates: Path) -> Paths:
 
 
 def installation_of(
-    paths: Paths, certificate: NodeCertificate, keeper: CertificateKeeper | None = None, room: StateRoom | None = None
+    paths: Paths,
+    certificate: NodeCertificate,
+    keeper: CertificateKeeper | None = None,
+    free_space: FreeSpaceWatch | None = None,
 ) -> Installation:
     local = local_node_of(paths.socket)
     certificate.refresh()
@@ -151,7 +154,7 @@ def installation_of(
         certificate_ends=certificate_ends,
         authority_ends=authority_ends,
         certificate_problem="" if keeper is None else keeper.problem,
-        state_disk=None if room is None else room.disk,
+        state_disk=None if free_space is None else free_space.disk,
     )
 
 
@@ -196,8 +199,8 @@ async def serve(
     keeper = CertificateKeeper(world, certificate)
     services = keeper, Invitations(world, certificate, Path(paths.participants).parent)
     config_file = RealConfigFile(config_path)
-    room = StateRoom(Path(paths.participants).parent)
-    await room.require()
+    free_space = FreeSpaceWatch(Path(paths.participants).parent)
+    await free_space.require()
     while True:
         presence = provider_of(config, node_id, log.info)
         node = Node(
@@ -216,20 +219,20 @@ async def serve(
             records=records,
             units=units,
             machine=machine,
-            installation=partial(installation_of, paths, certificate, keeper, room),
+            installation=partial(installation_of, paths, certificate, keeper, free_space),
             config_file=config_file,
         )
-        node.roster.check(room.objection)
+        node.roster.check(free_space.objection)
         if presence is not None:
             node.roster.watch(partial(follow, presence))
         try:
-            ended = await _run_incarnation(node, lock_service, paths.lock_socket, remounting, services, room)
+            ended = await _run_incarnation(node, lock_service, paths.lock_socket, remounting, services, free_space)
         finally:
             await asyncio.shield(node.close())
             if presence is not None:
                 await asyncio.shield(presence.close())
         if node.departure.failure or node.departure.restarts or not ended.again:
-            await room.close()
+            await free_space.close()
             await config_file.close()
             if node.departure.failure:
                 raise StateNotKept(node.departure.failure)
@@ -277,12 +280,12 @@ async def _run_incarnation(
     lock_socket: str,
     again: Remounting,
     services: Iterable[CertificateKeeper | Invitations],
-    room: StateRoom,
+    free_space: FreeSpaceWatch,
 ) -> NodeExit:
     extend_start(node.config)
     await node.start()
     endnote.write(node.paths.socket, "")
-    watching = node.world.spawn(room.leave_when_full(node), "watch the free space for the state")
+    watching = node.world.spawn(free_space.leave_when_full(node), "watch the free space for the state")
     node.parts.control.guest_questions.viewers = viewers()
     for service in services:
         service.attach(node)

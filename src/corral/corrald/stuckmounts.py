@@ -17,6 +17,7 @@ from typing import Final
 from corral.fuse.mounting import abort_connection
 from corral.fuse.mounttable import SUBTYPE, mounts
 from corral.fuse.servername import connection_of, servers_among
+from corral.real.proc import procfs
 from corral.real.proc.participants import parse_lines
 from corral.real.proc.procfs import has_died
 from corral.real.workers import Workers
@@ -42,9 +43,9 @@ async def abort_stuck(participants: Path) -> None:
 def _look(participants: Path, before: dict[int, int]) -> dict[int, int]:
     """Returns the connection of each stuck process, and aborts those that were stuck at the look before too."""
     pids = (process.pid for process in parse_lines(participants.read_bytes()))
-    stuck = {pid: connection for pid in pids if (connection := connection_of(f"/proc/{pid}")) and _is_stuck(pid)}
+    stuck = {pid: connection for pid in pids if (connection := connection_of(pid)) and _is_stuck(pid)}
     if lasting := {connection for pid, connection in stuck.items() if before.get(pid) == connection}:
-        lasting -= servers_among(int(name) for name in os.listdir("/proc") if name.isdecimal()).keys()
+        lasting -= servers_among(procfs.pids()).keys()
         for entry in {each.device: each for each in mounts() if each.type == SUBTYPE}.values():
             if entry.device in lasting and abort_connection(entry):
                 log.warning("%s is aborted, because its process was killed and cannot end", entry.path)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from corral.api.gfs import Privileges
+from corral.real.proc import procfs
 from corral.real.proc.runnable import time_if_runnable
 
 # The numbers of pwritev2 for the programs that a machine runs, of 64 and of 32 bits. Newer machines share one number.
@@ -55,14 +56,13 @@ def privileges(thread: int, uid: int, owner: int, group: int) -> Privileges:
     """Returns what a thread may do to a file of this owner and group. It has no privileges if /proc does not show it,
     or shows another user than `uid`: a thread of the NFS server acts for its client, but appears as root."""
     try:
-        lines = Path(f"/proc/{thread}/status").read_bytes().split(b"\n")
-        status = {name: values.split() for name, _, values in (line.partition(b":") for line in lines)}
-        if int(status[b"Uid"][3]) != uid:
+        status = procfs.status_of(thread)
+        if int(status["Uid"][3]) != uid:
             return Privileges()
-        capabilities = int(status[b"CapEff"][0], 16) if _is_mapped(thread, "uid_map", owner) else 0
+        capabilities = int(status["CapEff"][0], 16) if _is_mapped(thread, "uid_map", owner) else 0
         if not _is_mapped(thread, "gid_map", group):
             capabilities &= _CAP_FOWNER
-        is_member = group in map(int, status[b"Groups"])
+        is_member = group in map(int, status["Groups"])
     except (OSError, ValueError, LookupError):
         return Privileges()
     return Privileges(

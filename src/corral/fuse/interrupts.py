@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Final, final
 
 from corral.fuse import protocol as p
+from corral.real.proc import procfs
 
 # These requests can be cancelled at any point: they change nothing, or (IOCTL) change all in one step or leave their
 # work to another task.
@@ -70,11 +71,5 @@ class Signalled:
 
 def _is_being_killed(thread: int) -> bool:
     """True if SIGKILL is pending for this thread. False if that is unknown (another pid namespace)."""
-    try:
-        with open(f"/proc/{thread}/status", encoding="ascii", errors="replace") as status:
-            for line in status:
-                if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) >> 8 & 1:
-                    return True
-    except (OSError, ValueError, IndexError):
-        pass
-    return False
+    status = procfs.status_of(thread)
+    return any(int(mask, 16) >> 8 & 1 for key in ("SigPnd", "ShdPnd") for mask in status.get(key, ()))

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from corral.fuse.mounttable import MountEntry, mounts
 from corral.fuse.restart.ledger import Ledger
-from corral.real.proc.tree import Process, name_of
+from corral.real.proc.procfs import name_of
+from corral.real.proc.tree import Process
 
 BLOCK_DEVICES: Final = Path("/sys/block")
 NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")

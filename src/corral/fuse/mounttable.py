@@ -5,6 +5,8 @@ import os
 import re
 from typing import Final, NamedTuple
 
+from corral.real.proc import procfs
+
 SUBTYPE: Final = "fuse.corral"
 _MINOR_BITS: Final = 20
 
@@ -86,7 +88,7 @@ def namespaces_with(device: int) -> list[int]:
     """One process of each other mount namespace that has this mount, such as a container's."""
     seen = {os.readlink("/proc/self/ns/mnt")}
     found: list[int] = []
-    for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):
+    for pid in procfs.pids():
         with contextlib.suppress(OSError):  # the process has ended, or belongs to another user
             namespace = os.readlink(f"/proc/{pid}/ns/mnt")
             if namespace not in seen:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from corral.real.proc import procfs
 from corral.real.proc.procfs import fields_of, has_died
 
 NAME: Final = "corral:"  # the kernel keeps 15 characters
@@ -48,13 +49,13 @@ def named_as_barrier() -> Iterator[None]:
         libc.prctl(_PR_SET_NAME, before, 0, 0, 0)
 
 
-def is_barrier(thread: str) -> bool:
-    """Returns whether a thread has the name BARRIER. `thread`: its directory in /proc."""
+def is_barrier(thread: int) -> bool:
+    """Returns whether a thread has the name BARRIER."""
     return _name_of(thread) == BARRIER
 
 
-def connection_of(process: str) -> int | None:
-    """The number in the name of a process. `process`: its directory in /proc."""
+def connection_of(process: int) -> int | None:
+    """The number in the name of a process."""
     name = _name_of(process)
     number = name.removeprefix(NAME)
     return int(number) if name.startswith(NAME) and number.isdecimal() else None
@@ -65,19 +66,15 @@ def servers_among(pids: Iterable[int]) -> dict[int, int]:
     takes over from another, both have the name, and the younger one counts."""
     named = []
     for pid in pids:
-        if (connection := connection_of(f"/proc/{pid}")) and (fields := fields_of(pid)) and not has_died(pid):
+        if (connection := connection_of(pid)) and (fields := fields_of(pid)) and not has_died(pid):
             named.append((int(fields[_START_TIME]), pid, connection))
     return {connection: pid for _, pid, connection in sorted(named)}
 
 
-def is_of_mount(process: str) -> bool:
+def is_of_mount(process: int) -> bool:
     """Returns whether a process has the name of one that serves a mount, guards it, or starts to take it over."""
     return _name_of(process).startswith((NAME, GUARDIAN, SUCCESSOR))
 
 
-def _name_of(process: str) -> str:
-    try:
-        with open(f"{process}/comm", "rb") as file:
-            return file.read().strip().decode("ascii", "replace")
-    except OSError:
-        return ""
+def _name_of(thread: int) -> str:
+    return procfs.name_of(thread).decode("ascii", "replace")

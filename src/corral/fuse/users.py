@@ -5,8 +5,9 @@ Their links in /proc are read and never followed, so this does not wait for a mo
 
 import contextlib
 import os
-from collections.abc import Iterator
 from typing import Final
+
+from corral.real.proc import procfs
 
 NAMED_MAX: Final = 5  # processes that an error message names
 
@@ -15,23 +16,16 @@ def users_of(path: str) -> dict[int, str]:
     """Number and name of each process that has its working directory, its program or an open file at or below this
     absolute path, except umount(8). Not found are the processes of other users (unless root asks), of other mount
     namespaces, and those that only have a file mapped."""
-    found: dict[int, str] = {}
-    for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
-            if any(os.path.commonpath((path, used)) == path for used in _places(pid)):
-                with open(f"/proc/{pid}/comm", errors="replace") as comm:
-                    found[pid] = comm.read().strip()
+    found = {pid: procfs.name_of(pid).decode(errors="replace") for pid in procfs.pids() if _uses(pid, path)}
     return {pid: name for pid, name in found.items() if name != "umount"}
 
 
-def _places(pid: int) -> Iterator[str]:
-    links = [f"/proc/{pid}/{name}" for name in ("cwd", "root", "exe")]
-    links += [entry.path for entry in os.scandir(f"/proc/{pid}/fd")]
-    for link in links:
-        with contextlib.suppress(OSError):  # closed meanwhile; a thread of the kernel has no program
-            place = os.readlink(link)
-            if place.startswith("/"):
-                yield place
+def _uses(pid: int, path: str) -> bool:
+    places = [target for _, target in procfs.descriptors_of(pid)]
+    for name in ("cwd", "root", "exe"):
+        with contextlib.suppress(OSError):  # A thread of the kernel has no program.
+            places.append(os.readlink(f"/proc/{pid}/{name}"))
+    return any(place.startswith("/") and os.path.commonpath((path, place)) == path for place in places)
 
 
 def named(users: dict[int, str]) -> str:

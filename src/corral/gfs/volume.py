@@ -53,8 +53,8 @@ from corral.gfs.locking.glock import (
     Glock,
 )
 from corral.gfs.locking.glocks import Glocks
-from corral.gfs.locking.ioqueue import Turns
-from corral.gfs.locking.yielding import NODE_STEPS, Pace
+from corral.gfs.locking.ioqueue import DeviceQueue
+from corral.gfs.locking.yielding import NODE_STEPS, Yielder
 
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
@@ -149,8 +149,8 @@ class Volume:
         self.grants = Grants(world, device)
         self.graces = Graces(world)
         self.is_leaving = False  # This mount restarts, so the other mounts free no file.
-        self.turns = Turns(world)
-        self.pace = Pace(world)
+        self.device_queue = DeviceQueue(world)
+        self.yielder = Yielder(world)
         self.journal: Journal
         self.rgrps = Groups(self.locks.table, superblock.grown)
         self.size_glock = self.locks.table.get(NONDISK, NONDISK_SIZE)
@@ -504,7 +504,7 @@ class Volume:
     async def load_rest(self, extents: ExtentTree, first: int) -> None:
         """Loads the extents from block `first` on, one leaf after the other."""
         while first < END:
-            await self.pace.step(NODE_STEPS)
+            await self.yielder.step(NODE_STEPS)
             await self.load_extents(extents, first, first + 1)
             first = extents.leaf_end(first)
 
@@ -516,7 +516,7 @@ class Volume:
     async def walk_to(self, extents: ExtentTree, block: int) -> None:
         """Loads the extents of one block as a step of a walk, which may give the event loop a turn (GFS-53). Every loop
         over a range of unbounded length calls this or `run_end` for each extent."""
-        await self.pace.step()
+        await self.yielder.step()
         await self.load_extents(extents, block, block + 1)
 
     async def run_end(self, extents: ExtentTree, block: int) -> tuple[bool, int]:
@@ -571,7 +571,7 @@ class Volume:
         except BlockDamaged as error:
             raise self.damage(error, "system file") from None
 
-    # --- pace and durability -----------------------------------------------------------------------------------------
+    # --- throttling and durability------------------------------------------------------------------------------------
 
     async def throttle(self) -> None:
         """Waits for room in the running transaction. Every operation calls this before it changes anything."""
@@ -640,8 +640,8 @@ class Volume:
             "journal_used": self.journal.used,
             "journal_blocks": self.journal.ring.blocks,
             "dirty_bytes": self.data.dirty_bytes,
-            "writes_waiting": self.data.room.waiting + self.turns.waiting,
-            "writes_waited_ns": max(self.data.room.longest_wait(), self.turns.longest_wait()),
+            "writes_waiting": self.data.dirty_limit.waiting + self.device_queue.waiting,
+            "writes_waited_ns": max(self.data.dirty_limit.longest_wait(), self.device_queue.longest_wait()),
             "grants": len(self.grants.by_file),
             "grants_withdrawn": self.grants.withdrawals,
             "cached_bytes": self.data.bytes,

@@ -68,7 +68,7 @@ def waits_for_mount(pid: int, fd: int) -> bool:
                 call = Path(f"/proc/{pid}/task/{thread}/syscall").read_text().split()
             except OSError:
                 call = ["", hex(fd)]  # Some kernels and security modules hide it.
-            if int(thread) != pid and (call[1:2] == [hex(fd)] or is_barrier(f"/proc/{pid}/task/{thread}")):
+            if int(thread) != pid and (call[1:2] == [hex(fd)] or is_barrier(int(thread))):
                 return True
     return False
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from corral.fuse.mounttable import devices_by_id, read_table
+from corral.real.proc import procfs
 
 SEARCH_S: Final = 1.0
 OPENERS_MAX: Final = 16  # of one file
@@ -27,7 +28,7 @@ def openers(device: int, inodes: Sequence[int], limit_s: float = SEARCH_S) -> di
     if not list(_open_files(os.getpid())):
         return {}
     views: dict[str, set[int]] = {}  # These are the ids of this filesystem's mounts, by the text of a mount table.
-    for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):
+    for pid in procfs.pids():
         with suppress(OSError):  # the process has ended
             view = read_table(pid)
             if view not in views:

@@ -4,7 +4,6 @@ That process shows its options in the name of an empty file in memory. So a remo
 cluster and while the mount does not answer.
 """
 
-import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -13,6 +12,7 @@ from corral.base.errors import ClusterError
 from corral.fuse.mounttable import SUBTYPE, mounted_at
 from corral.mount import servers
 from corral.mount.options import SWITCHES, MountOptions, parse
+from corral.real.proc import procfs
 
 NAME: Final = "corral-options:"
 # These are fields of MountOptions.
@@ -33,11 +33,8 @@ def _shown_options(mountpoint: str) -> MountOptions | None:
     if (waiting := servers.waiting_at(mounted)) is not None:
         return parse([waiting.options], sloppy=True)
     server = servers.server_of(mounted) if mounted is not None and mounted.type == SUBTYPE else None
-    for descriptor in servers.descriptors(server) if server is not None else ():
-        with contextlib.suppress(OSError):
-            if (target := os.readlink(descriptor)).startswith(f"/memfd:{NAME}"):
-                return parse([target.removeprefix(f"/memfd:{NAME}").removesuffix(" (deleted)")], sloppy=True)
-    return None
+    shown = None if server is None else procfs.memory_file_of(server.pid, NAME)
+    return shown and parse([shown[1].removeprefix(f"/memfd:{NAME}").removesuffix(" (deleted)")], sloppy=True)
 
 
 def unchanged(mountpoint: str, texts: Sequence[str], *, sloppy: bool) -> Iterator[str]:

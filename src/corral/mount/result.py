@@ -11,7 +11,7 @@ import os
 from typing import BinaryIO, Final, final
 
 from corral.base.world import ProcessId
-from corral.mount import servers
+from corral.real.proc import procfs
 
 NAME: Final = "corral-result"
 REASON_MAX: Final = 1000  # bytes
@@ -41,9 +41,8 @@ class EndingMount:
     def __init__(self, process: ProcessId) -> None:
         self._file: BinaryIO | None = None
         self.log = ""
-        for descriptor in servers.descriptors(process):
+        for descriptor, target in procfs.descriptors_of(process.pid):
             with contextlib.suppress(OSError):
-                target = os.readlink(descriptor)
                 if target.startswith(f"/memfd:{NAME}"):
                     self._file = descriptor.open("rb")
                 elif descriptor.name == "2" and os.path.isfile(target):

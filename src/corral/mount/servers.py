@@ -11,7 +11,7 @@ when it was unmounted with `umount -l`. Its process continues and keeps its jour
 import contextlib
 import os
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -21,25 +21,22 @@ from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
 from corral.fuse.restart.waiting import waiting_mounts, waiting_of, waits_at
 from corral.ipc.restart import WaitingMount
 from corral.mount import processes
+from corral.real.proc import procfs
 from corral.real.proc.process import boot_id, start_time
 
-LEDGER: Final = "/memfd:corral-ledger"
+LEDGER: Final = "corral-ledger"
 
 
 def connection_of(process: ProcessId) -> int | None:
     """The connection of a process that serves a mount, or NO_CONNECTION if it only writes what is left."""
-    connection = servername.connection_of(f"/proc/{process.pid}")
+    connection = servername.connection_of(process.pid)
     return connection if connection is not None and processes.is_alive(process) else None
 
 
 def servers() -> dict[int, ProcessId]:
     """The living processes that serve mounts, by connection. It reads one small file of every process."""
-    named = servername.servers_among(_pids())
+    named = servername.servers_among(procfs.pids())
     return {connection: process for connection, pid in named.items() if (process := _living(pid)) is not None}
-
-
-def _pids() -> list[int]:
-    return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
 
 
 def _living(pid: int) -> ProcessId | None:
@@ -61,10 +58,9 @@ def waiting_at(mounted: MountEntry | None) -> WaitingMount | None:
 def ledger_of(process: ProcessId) -> int:
     """Returns a number that all processes of one mount point share, or 0 for a mount of an earlier version. Unlike the
     number of the connection, no later mount gets it."""
-    for descriptor in descriptors(process):
-        with contextlib.suppress(OSError):
-            if os.readlink(descriptor).startswith(LEDGER):
-                return descriptor.stat().st_ino
+    with contextlib.suppress(OSError):
+        if (ledger := procfs.memory_file_of(process.pid, LEDGER)) is not None:
+            return ledger[0].stat().st_ino
     return 0
 
 
@@ -73,7 +69,7 @@ def heirs(ledgers: Collection[int]) -> list[ProcessId]:
     END_SECONDS for guardians and successors that have neither ended nor taken a connection over."""
     deadline = time.monotonic() + processes.END_SECONDS
     while any(ledgers):
-        ours = filter(None, (_living(pid) for pid in _pids() if servername.is_of_mount(f"/proc/{pid}")))
+        ours = filter(None, (_living(pid) for pid in procfs.pids() if servername.is_of_mount(pid)))
         left = [process for process in ours if (ledger := ledger_of(process)) and ledger in ledgers]
         named = [process for process in left if connection_of(process)]
         if named or not left or time.monotonic() > deadline:
@@ -103,16 +99,9 @@ def _is_mount(process: ProcessId, device: Path) -> bool:
     if connection_of(process) is None:
         return False
     wanted = device.stat()
-    for descriptor in descriptors(process):
+    for descriptor, _ in procfs.descriptors_of(process.pid):
         with contextlib.suppress(OSError):
             found = descriptor.stat()
             if os.path.samestat(found, wanted) or (wanted.st_rdev and found.st_rdev == wanted.st_rdev):
                 return True
     return False
-
-
-def descriptors(process: ProcessId) -> Iterable[Path]:
-    try:
-        return list(Path(f"/proc/{process.pid}/fd").iterdir())
-    except OSError:
-        return []

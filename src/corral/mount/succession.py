@@ -11,7 +11,6 @@ import sys
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, final
 
 import msgspec
@@ -20,6 +19,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
 from corral.base.world import ProcessId
 from corral.fuse.mounttable import MountEntry
+from corral.real.proc import procfs
 from corral.real.proc.process import boot_id, start_time
 
 STATE_MAGIC: Final = b"corralRS"
@@ -148,12 +148,12 @@ def started_for(mounted: MountEntry) -> list[ProcessId]:
     """Returns the running guardians and successors of a mount. The search reads command lines, so it also finds a
     process that has not set its process name yet."""
     found = []
-    for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
+    for pid in procfs.pids():
         with suppress(OSError, msgspec.DecodeError):
-            if not Path(f"/proc/{pid}/comm").read_bytes().startswith((b"corral", b"python")):
+            if not procfs.name_of(pid).startswith((b"corral", b"python")):
                 continue  # The command line of another program may be unreadable for as long as its disk hangs.
-            begun, words = start_time(pid), Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-            if begun is not None and len(words) == 7 and words[3].startswith(b"corral.mount."):
+            begun, words = start_time(pid), procfs.command_of(pid)
+            if begun is not None and len(words) == 6 and words[3].startswith(b"corral.mount."):
                 mount = msgspec.json.decode(words[5], type=Orders).mount
                 if (mount.connection, mount.mountpoint) == (mounted.device, os.fsencode(mounted.path)):
                     found.append(ProcessId(pid, begun, boot_id()))

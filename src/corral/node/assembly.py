@@ -35,7 +35,7 @@ from corral.node.parts import NodeParts
 from corral.node.ports.node import NodePorts
 from corral.node.rounds import Rounds
 from corral.node.supervision.disktimeout import DiskWatch
-from corral.node.supervision.incarnations import EarlierWriters, Stored, read_state
+from corral.node.supervision.incarnations import LeftoverWriters, Stored, read_state
 from corral.node.supervision.portcheck import PortTests
 from corral.node.supervision.roles import Roles
 from corral.node.supervision.settings import follow_settings
@@ -65,20 +65,20 @@ async def assemble(node: NodeParts, departure: Departure, answers: Answers, stac
     # This comes first, because it takes the lock that keeps a second corrald out of this directory.
     stored = await read_state(world, node.roster, partial(_state_hangs, node))
     members = await read_members(world, partial(log.note, "group"))
-    earlier = EarlierWriters(world, machine.control, log)
-    await earlier.end(node.config, node.paths.participants, node.paths.socket, has_memory=bool(stored.state.record))
+    leftovers = LeftoverWriters(world, machine.control, log)
+    await leftovers.end(node.config, node.paths.participants, node.paths.socket, has_memory=bool(stored.state.record))
     node.me = NodeIncarnation(node.node, stored.state.incarnation)
     # Before the page is replaced: if another corrald has this socket, its clients use the page beside it. Until the
     # next wait, when all parts are there, no connection is accepted.
     await _listen(node, closing, node.paths.socket, lambda connection: node.control.accept(connection))
-    earlier.note(())
+    leftovers.note(())
     views = Views(node, departure)
     _make_links(node, closing, stored, departure)
     _make_supervision(node, closing, answers)
     stack.push_async_callback(node.supervisor.end_all, "corrald ends")
-    node.supervisor.writers_changed = earlier.note
-    _make_fencing(node, closing, stored, earlier)
-    _make_membership(node, closing, stored, earlier, views, departure)
+    node.supervisor.writers_changed = leftovers.note
+    _make_fencing(node, closing, stored, leftovers)
+    _make_membership(node, closing, stored, leftovers, views, departure)
     _make_messaging(node, closing)
     stack.callback(node.ports.close)
     log.publish = views.publish
@@ -158,26 +158,28 @@ def _make_supervision(node: NodeParts, closing: Closing, answers: Answers) -> No
         closing.engines.callback(node.condition.close)
 
 
-def _make_fencing(node: NodeParts, closing: Closing, stored: Stored, earlier: EarlierWriters) -> None:
-    config, machine, host = node.config, node.machine, FencingHost(node, earlier)
+def _make_fencing(node: NodeParts, closing: Closing, stored: Stored, leftovers: LeftoverWriters) -> None:
+    config, machine, host = node.config, node.machine, FencingHost(node, leftovers)
     if machine.units is not None:
         node.keys = KeyService(node.world, node.me, cluster_tag(config.uuid), node.timing, machine.units, host)
         closing.disks.push_async_callback(node.keys.close)
         node.comm.listen(PORT_KEYS, node.keys.rounds.deliver)
     setup = FencingSetup(
-        config.fence, names_of(config), config.uuid, machine.id, bool(earlier.left_behind), machine.files,
+        config.fence, names_of(config), config.uuid, machine.id, bool(leftovers.left_behind), machine.files,
         node.watchdog.agent, node.keys,
     )  # fmt: skip
     node.fencing = Fencing(node.world, node.me, node.event_log, host, setup)
     closing.links.push_async_callback(node.fencing.close)
     node.comm.listen(PORT_FENCE, node.fencing.deliver)
-    node.watchdog.take_over(earlier.left_behind, has_memory=bool(stored.state.record))
+    node.watchdog.take_over(leftovers.left_behind, has_memory=bool(stored.state.record))
     node.fence_changes.start()
-    node.roster.check(FenceChecks(node, node.fence_changes, machine.units, machine.control, earlier.not_gone).objection)
+    node.roster.check(
+        FenceChecks(node, node.fence_changes, machine.units, machine.control, leftovers.not_gone).objection
+    )
 
 
 def _make_membership(
-    node: NodeParts, closing: Closing, stored: Stored, earlier: EarlierWriters, views: Views, departure: Departure
+    node: NodeParts, closing: Closing, stored: Stored, leftovers: LeftoverWriters, views: Views, departure: Departure
 ) -> None:
     node.roster.agreeing = node.agreement = Agreement(
         node.world,
@@ -188,7 +190,7 @@ def _make_membership(
         stored.cman,
         node.event_log,
         quiet=stored.quiet,
-        stateful=bool(earlier.left_behind),
+        stateful=bool(leftovers.left_behind),
         presence=node.machine.presence,
         report=views.decided,
         failed=departure.cannot_persist,

@@ -14,7 +14,7 @@ from corral.fence.engine import FenceEngine
 from corral.fence.key import Key
 from corral.node.fencing import service as fencing
 from corral.node.fencing.checks import FenceChecks
-from corral.node.supervision.incarnations import EarlierWriters
+from corral.node.supervision.incarnations import LeftoverWriters
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.registrations import Login
@@ -241,7 +241,7 @@ async def test_a_node_that_has_lost_its_state_gets_no_key_while_its_former_mount
 
 @caught_by("FENCE-27", test_a_node_that_has_lost_its_state_gets_no_key_while_its_former_mount_may_write)
 def test_writers_are_lost_with_the_state(patch):
-    patch.setattr(EarlierWriters, "note", lambda self, participants: None)
+    patch.setattr(LeftoverWriters, "note", lambda self, participants: None)
 
 
 @story

@@ -19,6 +19,7 @@ from corral.base.world import World
 from corral.fuse import protocol as p
 from corral.fuse.mount import Mount
 from corral.fuse.mounttable import SUBTYPE, MountEntry
+from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of
 from corral.fuse.restart.ledger import MINOR, Ledger
 from corral.gfs.cache.restartstate import RestartState
@@ -178,8 +179,8 @@ class Server:
         session.barred, session.leaves = barred if barred.is_needed else None, self.leave
         self._watch(native, session)
         kernel.server = self
-        session.watch_durability(native.filesystem.durability)
-        session.resume(backlog)
+        takeover.watch_durability(session, native.filesystem.durability)
+        takeover.resume(session, backlog)
         hand_over = self.hand_over_service = HandOver(native.restarting, session, self, GRACE_S)
         hand_over.begun.add_done_callback(lambda _: point.reach("begun"))
         participant.answers[RESTART] = hand_over
@@ -188,7 +189,11 @@ class Server:
         return await serving._until_over(world, mounted, native, [participant.lost, withdrawn], self, hand_over)
 
     def _watch(self, native: NativeMount, session: SimSession) -> None:
-        pausing, pause, pass_on = native.filesystem.pausing, native.filesystem.pausing.pause, session.pass_on
+        pausing, pause, hand_over = (
+            native.filesystem.pausing,
+            native.filesystem.pausing.pause,
+            native.restarting.hand_over,
+        )
 
         async def watched_pause() -> None:
             self.point.reach("pausing")
@@ -198,12 +203,13 @@ class Server:
 
         async def watched_pass_on(keeps_waiting: Callable[[object], bool]) -> list[bytes]:
             self.point.reach("passing on")
-            backlog = await pass_on(keeps_waiting)
+            backlog = await takeover.pass_on(session, keeps_waiting)
             check_no_caches(self.point.kernel)
             self.point.reach("passed on")
             return backlog
 
-        pausing.pause, session.pass_on = watched_pause, watched_pass_on
+        pausing.pause = watched_pause
+        native.restarting.hand_over = lambda _pass_on, grace_ns: hand_over(watched_pass_on, grace_ns)
 
     def _abort(self) -> None:
         raise Violation(f"SIM-21 {self.process.name} aborts the connection, although the mount point must stay")

@@ -24,6 +24,7 @@ from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence import barrier
 from corral.fuse.mounting import MountError, mount_hidden_file
+from corral.real.proc import procfs
 
 PATIENCE_S: Final = 10.0  # This is the time for each step of the kernel.
 LOOK_S: Final = 0.001
@@ -120,10 +121,5 @@ class _Call(threading.Thread):
         looks, end = 0, time.monotonic() + PATIENCE_S
         while looks < LOOKS and self.is_alive() and time.monotonic() < end:
             time.sleep(LOOK_S)
-            looks = looks + 1 if self._sleeps_uninterruptibly() else 0
+            looks = looks + 1 if procfs.state_of(self.native_id or 0) == "D" else 0
         return looks == LOOKS
-
-    def _sleeps_uninterruptibly(self) -> bool:
-        with suppress(OSError), open(f"/proc/self/task/{self.native_id}/status", "rb") as status:
-            return b"\nState:\tD" in status.read()
-        return False

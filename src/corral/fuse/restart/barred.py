@@ -31,7 +31,7 @@ _BY_HANDLE: Final = frozenset(
 def _is_exempt(process: Process) -> bool:
     """The first process of the machine starts all others, and a worker of the kernel serves any process. The processes
     of a mount descend from the command that has made it, and have to go on."""
-    return process.pid in (1, os.getpid()) or process.is_kernel_worker or is_of_mount(f"/proc/{process.pid}")
+    return process.pid in (1, os.getpid()) or process.is_kernel_worker or is_of_mount(process.pid)
 
 
 def _signal(processes: Iterable[Process], number: int) -> None:

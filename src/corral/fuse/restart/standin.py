@@ -24,7 +24,8 @@ from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
 from corral.fuse.restart.losses import changed_files, count_loss, open_generations, remember_files, remember_sessions
 from corral.fuse.restart.victims import Losses, Victims, find_victims, mark_losses
-from corral.real.proc.tree import name_of, ticks_now
+from corral.real.proc.procfs import name_of
+from corral.real.proc.tree import ticks_now
 
 HELD_MAX: Final = 1 << 16  # While so many requests wait here, further ones wait in the kernel.
 TURN_REQUESTS: Final = 256

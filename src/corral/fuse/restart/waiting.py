@@ -12,6 +12,7 @@ import msgspec
 
 from corral.fuse.servername import connection_of
 from corral.ipc.restart import WaitingMount
+from corral.real.proc import procfs
 
 NAME: Final = "corral-waiting"
 SIZE: Final = 1 << 15
@@ -31,17 +32,14 @@ class ShownWait:
 def waiting_of(pid: int) -> WaitingMount | None:
     """Returns None if the process is no guardian that keeps a mount alone, or cannot be examined."""
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        for name in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(FileNotFoundError):
-                if os.readlink(f"/proc/{pid}/fd/{name}").startswith(f"/memfd:{NAME}"):
-                    with open(f"/proc/{pid}/fd/{name}", "rb") as file:
-                        return msgspec.json.decode(file.read(SIZE), type=WaitingMount)
+        if (shown := procfs.memory_file_of(pid, NAME)) is not None:
+            return msgspec.json.decode(shown[0].read_bytes(), type=WaitingMount)
     return None
 
 
 def waiting_mounts() -> dict[int, WaitingMount]:
     """Returns the waiting mounts of this machine, by the pids of their guardians."""
-    named = (int(name) for name in os.listdir("/proc") if name.isdecimal() and connection_of(f"/proc/{name}"))
+    named = filter(connection_of, procfs.pids())
     return {pid: waiting for pid in named if (waiting := waiting_of(pid)) is not None}
 
 

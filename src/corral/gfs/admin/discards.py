@@ -170,7 +170,7 @@ class Discards:
         at, end = max(0, wanted.first - rgrp.data0), min(rgrp.blocks, wanted.end - rgrp.data0)
         begun = 0  # The run that the last step has begun ends at this index.
         while at < end:
-            await volume.pace.step()
+            await volume.yielder.step()
             self._refuse()
             with ExitStack() as held:
                 held.callback((await volume.changes.enter()).leave)
@@ -181,7 +181,7 @@ class Discards:
                 for start, count in free_runs(rgrp, at, end):
                     if start < begun or (count >= wanted.least and hints & _pieces(start, count)):
                         break
-                    await volume.pace.step()
+                    await volume.yielder.step()
                 else:
                     return
                 number, begun = rgrp.data0 + start, start + count

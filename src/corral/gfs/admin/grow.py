@@ -33,29 +33,29 @@ from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import RESCAN, Superblock
 from corral.gfs.locking.features import GROW
 from corral.gfs.locking.glock import EX, NONDISK, NONDISK_GROW, RGRP, Glock
-from corral.gfs.space.superblocks import Sight, Superblocks, to_its_end
+from corral.gfs.space.superblocks import DeviceSize, Superblocks, to_its_end
 
 STEP: Final = 256  # headers written at a time: 1 MiB
 TRIES: Final = 10  # Step 4 is tried this often while mounts join and leave.
 
 
-async def see(device: Device, number: int) -> Sight:
+async def see(device: Device, number: int) -> DeviceSize:
     """Measures the device and reads one block of it. A block beyond its end has the checksum 0."""
     try:
         blocks = await measure(device.disk)
-        return Sight(0, blocks, crc32(await device.read(number)) if number < blocks else 0)
+        return DeviceSize(0, blocks, crc32(await device.read(number)) if number < blocks else 0)
     except (OSError, BlockDamaged) as error:
-        return Sight(0, 0, 0, str(error))
+        return DeviceSize(0, 0, 0, str(error))
 
 
-def plan(superblock: Superblock, sights: list[Sight], size: int | None, *, dry_run: bool) -> Growth:
+def plan(superblock: Superblock, reports: list[DeviceSize], size: int | None, *, dry_run: bool) -> Growth:
     """Plans a grow to `size` bytes, or to the end of the largest device. Raises OSError if it is impossible."""
-    old, largest = superblock.blocks, max(sight.blocks for sight in sights)
+    old, largest = superblock.blocks, max(report.blocks for report in reports)
     blocks = largest if size is None else size // BLOCK
-    _refuse_small(sights, old, "the filesystem has {} bytes, but", "The disk has shrunk: give it its former size")
+    _refuse_small(reports, old, "the filesystem has {} bytes, but", "The disk has shrunk: give it its former size")
     if blocks < old:
         raise OSError(EINVAL, f"the filesystem has {old * BLOCK:,} bytes, and cannot shrink")
-    _refuse_small(sights, blocks, "the new size is {} bytes, but", RESCAN)
+    _refuse_small(reports, blocks, "the new size is {} bytes, but", RESCAN)
     before, after = superblock.grown, _resized(superblock, blocks).grown
     if len(after) == len(before):
         blocks = old
@@ -80,12 +80,12 @@ def _resized(superblock: Superblock, blocks: int) -> Superblock:
     )
 
 
-def _name(sight: Sight) -> str:
-    return f"node {sight.node}" if sight.node else "this node"
+def _name(report: DeviceSize) -> str:
+    return f"node {report.node}" if report.node else "this node"
 
 
-def _refuse_small(sights: list[Sight], blocks: int, need: str, advice: str) -> None:
-    small = [f"{sight.blocks * BLOCK:,} bytes on {_name(sight)}" for sight in sights if sight.blocks < blocks]
+def _refuse_small(reports: list[DeviceSize], blocks: int, need: str, advice: str) -> None:
+    small = [f"{report.blocks * BLOCK:,} bytes on {_name(report)}" for report in reports if report.blocks < blocks]
     if small:
         sizes = " and ".join(dict.fromkeys(small))
         raise OSError(ENXIO, f"{need.format(f'{blocks * BLOCK:,}')} the device has only {sizes}. {advice}")
@@ -149,25 +149,28 @@ class Grower:
             round = await self._agree(blocks)
         raise OSError(EAGAIN, "mounts join or leave all the time: repeat this when `corral status` reports no recovery")
 
-    async def _look(self, number: int) -> list[Sight]:
-        """Returns the sights of all mounts, this one first. On return, the round in which they answered is current."""
+    async def _look(self, number: int) -> list[DeviceSize]:
+        """Returns the sizes that all mounts see, this one first. On return, the round in which they answered is
+        current."""
         await self.volume.features.require(GROW)  # an earlier version would not answer
         own = await see(self.volume.device, number)
-        sights = [own, *await self.superblocks.peers.look(number)]
-        for sight in sights:
-            if sight.error:
-                raise OSError(ENXIO, f"the device cannot be read on {_name(sight)} ({sight.error}): repair that first")
-        return sights
+        reports = [own, *await self.superblocks.peers.look(number)]
+        for report in reports:
+            if report.error:
+                raise OSError(
+                    ENXIO, f"the device cannot be read on {_name(report)} ({report.error}): repair that first"
+                )
+        return reports
 
     async def _agree(self, blocks: int) -> int:
         """Returns the round in which all mounts see the same content in the new last block (GFS-32)."""
-        sights = await self._look(blocks - 1)
-        _refuse_small(sights, blocks, "the new size is {} bytes, but", RESCAN)
-        for sight in sights:
-            if sight.checksum != sights[0].checksum:
+        reports = await self._look(blocks - 1)
+        _refuse_small(reports, blocks, "the new size is {} bytes, but", RESCAN)
+        for report in reports:
+            if report.checksum != reports[0].checksum:
                 raise OSError(
                     ENXIO,
-                    f"the new part of the device is not the same disk on this node and on {_name(sight)}: compare how "
+                    f"the new part of the device is not the same disk on this node and on {_name(report)}: compare how "
                     "the device is put together there, for example with `lsblk --inverse` and `dmsetup table`",
                 )
         return self.superblocks.peers.round

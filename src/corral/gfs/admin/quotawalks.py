@@ -171,7 +171,7 @@ class Walks:
             listing, following = await parent.directory.listing_at(cookie, volume.read_block)
             await self._fetch(listing)
             for entry in listing:
-                await volume.pace.step()
+                await volume.yielder.step()
                 if await self._count_entry(parent, entry, walk):
                     waiting.append((entry.number, entry.formal))
         except BlockDamaged as error:

@@ -18,7 +18,7 @@ from errno import EIO
 from typing import Any, Final, final
 
 from corral.base.world import Buffer, World
-from corral.gfs.cache.dirtylimit import PLACE, Room
+from corral.gfs.cache.dirtylimit import PLACE, DirtyLimit
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentOwner
 from corral.gfs.disk.extentnode import END
@@ -250,7 +250,7 @@ class FileData:
                 self.cache.drop(self, number)
         if self.load and not self.dirty_blocks:
             load, self.load = self.load, 0
-            self.cache.room.remove({self.inode.number: load})
+            self.cache.dirty_limit.remove({self.inode.number: load})
 
     def drop_all(self) -> None:
         """The glock is about to be given up. Nothing is dirty."""
@@ -306,9 +306,9 @@ class DataCache:
         "device",
         "dirty",
         "dirty_bytes",
+        "dirty_limit",
         "lru",
         "passes",
-        "room",
         "world",
     )
 
@@ -324,7 +324,7 @@ class DataCache:
         self.dirty: dict[int, FileData] = {}  # inode number -> data with dirty blocks
         self.lru: dict[tuple[int, int], FileData] = {}
         self.passes = 0
-        self.room = Room(world, self.start_pass)
+        self.dirty_limit = DirtyLimit(world, self.start_pass)
         self._running: Pass | None = None
         self._taken: Pass | None = None  # the running pass, if a commit writes it
         self._next: Pass | None = None  # begins when the running one ends
@@ -337,7 +337,7 @@ class DataCache:
         self.lru[key] = data
 
     def dirtied(self, data: FileData, blocks: int, load: int) -> None:
-        self.room.add(data.inode.number, load)
+        self.dirty_limit.add(data.inode.number, load)
         self.dirty_bytes += blocks * BLOCK
         self.dirty[data.inode.number] = data
 
@@ -375,7 +375,9 @@ class DataCache:
 
     @property
     def should_write(self) -> bool:
-        return self._running is None and (self.dirty_bytes >= DIRTY_START or self.room.load >= self.room.limit // 2)
+        return self._running is None and (
+            self.dirty_bytes >= DIRTY_START or self.dirty_limit.load >= self.dirty_limit.limit // 2
+        )
 
     def start_pass(self) -> None:
         """Begins to write back what is dirty, in the background."""
@@ -465,7 +467,7 @@ class DataCache:
     def _begin(self, begun: Pass) -> None:
         self._running = begun
         self.passes += 1
-        self.room.remove(begun.loads)
+        self.dirty_limit.remove(begun.loads)
 
     async def _run(self, running: Pass) -> None:
         failed: OSError | None = None
@@ -478,7 +480,7 @@ class DataCache:
             await writes.carry_out()
         except OSError as error:
             failed = error
-        self.room.passed(sum(running.loads.values()), self.world.now() - since)
+        self.dirty_limit.passed(sum(running.loads.values()), self.world.now() - since)
         # Not in a `finally`: after an unexpected exception this mount ends, and no caller may continue as if its data
         # were written (GFS-6).
         self._end(running, failed)
@@ -497,7 +499,7 @@ class DataCache:
                 waiter.set_result(None)
         if self._next is not None:
             self._start_next(self._next)
-        elif self.room.waiting:
+        elif self.dirty_limit.waiting:
             self.start_pass()
         self.shrink()
 

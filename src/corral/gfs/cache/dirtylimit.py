@@ -1,4 +1,4 @@
-"""Room for dirty file data: how much may wait for the next write-back pass, and which file writes next.
+"""The limit of dirty file data: how much may wait for the next write-back pass, and which file writes next.
 
 An fsync and a hand-over wait for the pass under way and for one more. So the limit is a time: as much as the device
 has lately written in PASS_NS. The unit is the *load*: the dirty blocks, and PLACE more for each run of them, because
@@ -37,7 +37,7 @@ class Waiter:
 
 
 @final
-class Room:
+class DirtyLimit:
     """Files are named by the numbers of their inodes. `make_room()` begins a pass unless one is under way."""
 
     __slots__ = ("_loads", "_make_room", "_queues", "_waking", "_world", "limit", "load", "waiting")

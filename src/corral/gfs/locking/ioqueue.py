@@ -14,7 +14,7 @@ TURNS: Final = 6
 
 
 @final
-class Turns:
+class DeviceQueue:
     def __init__(self, world: World) -> None:
         self._world: Final = world
         self._free = TURNS

@@ -16,7 +16,7 @@ NODE_STEPS: Final = 16  # The loading of one node of a tree counts as so many st
 
 
 @final
-class Pace:
+class Yielder:
     """Counts the steps of all walks of a mount together, so that a series of short walks gives turns too."""
 
     __slots__ = ("_steps", "_world")

@@ -153,7 +153,7 @@ class Clones:
         lie `shift` blocks further in their file. Its unwritten extents become holes."""
         volume, families, extents = self._volume, self._families, extents_of(source)
         first = at // BLOCK
-        await volume.pace.step(STEPS)
+        await volume.yielder.step(STEPS)
         await volume.load_extents(extents, first + shift, first + shift + 1)
         logical, physical, count, written = extents.find(first + shift)
         upto = min(logical + count - shift, (end + BLOCK - 1) // BLOCK)

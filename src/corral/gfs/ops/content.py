@@ -78,7 +78,7 @@ class Content:
         self.allocation: Final = allocation
         self.handles: Final = handles
         self._cache: Final = volume.data
-        self._room: Final = volume.data.room
+        self._dirty_limit: Final = volume.data.dirty_limit
         self._kernel: Final = volume.kernel
         self._changes: Final = volume.changes
         self.reading: Final = Reading(volume, handles)
@@ -163,8 +163,8 @@ class Content:
             # Appends of one program come in their order, and a changed page comes while this node still has the file.
             # So these writes wait later, with the glock held, and nothing can overtake them.
             if not (write.append or write.from_cache):
-                if not self._room.admits(inode.number):
-                    await self._room.wait(inode.number, write.length)
+                if not self._dirty_limit.admits(inode.number):
+                    await self._dirty_limit.wait(inode.number, write.length)
                 if volume.must_throttle:
                     await volume.throttle()
             if inode.view.sweeping and not direct and not write.from_cache:
@@ -351,7 +351,7 @@ class Content:
         completed first, so that the bytes it cuts off cannot come back. The file's grant is withdrawn (GFS-38)."""
         if inode.grant is not None:
             await self.volume.grants.withdraw(inode.number)
-        if not self._room.has_room(inode.number):
+        if not self._dirty_limit.has_room(inode.number):
             await self._wait_room(inode)
         inode.content_version += 1
         if inode.flags & fmt.CAPABLE:  # The capabilities were given to the former content.
@@ -362,7 +362,7 @@ class Content:
 
     async def _wait_room(self, inode: Inode) -> None:
         """Waits for room for dirty data. The caller holds the glock, and adds at most about ZERO_STEP blocks."""
-        await self._room.wait(inode.number, ZERO_STEP * BLOCK, first=True)
+        await self._dirty_limit.wait(inode.number, ZERO_STEP * BLOCK, first=True)
         self.volume.refuse()
 
     def _write_stuffed(self, inode: Inode, start: int, data: Buffer) -> None:
@@ -405,7 +405,7 @@ class Content:
             mapped, end = await volume.run_end(extents, block)
             if mapped:
                 end = min(end, end_block, block + ZERO_STEP)
-                if not self._room.has_room(inode.number):
+                if not self._dirty_limit.has_room(inode.number):
                     await self._wait_room(inode)
                 cache.put(block * BLOCK, bytes((end - block) * BLOCK), dirty=True)
             block = end

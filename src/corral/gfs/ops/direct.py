@@ -47,7 +47,7 @@ class Direct:
         self._volume: Final = content.volume
         self._grants: Final = content.volume.grants
         self._handles: Final = content.handles.by_number
-        self._turns: Final = content.volume.turns
+        self._queue: Final = content.volume.device_queue
 
     def read(
         self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False
@@ -124,16 +124,16 @@ class Direct:
 
     async def _begin(self, grant: Grant, size: int) -> bool:
         """Waits for a turn and begins a transfer. Returns False if the grant was withdrawn in the meantime."""
-        await self._turns.take(grant.number)
+        await self._queue.take(grant.number)
         if not grant.is_active:
-            self._turns.give()
+            self._queue.give()
             return False
         grant.begin(size)
         return True
 
     def _end(self, grant: Grant, size: int) -> None:
         grant.end(size)
-        self._turns.give()
+        self._queue.give()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 

@@ -47,7 +47,7 @@ class Freeing:
                 freed = self._free_step(inode, extents, space, end_block)
             finally:
                 space.done()
-            await self.volume.pace.step(freed)
+            await self.volume.yielder.step(freed)
         if inode.family and not end_block:
             await self._sharing.families.leave(inode)
         if inode.flags & fmt.TRUNCATING or not end_block:

@@ -261,7 +261,7 @@ class References:
         volume = self.volume
         found = 0
         for rgrp in volume.rgrps:
-            await volume.pace.step()
+            await volume.yielder.step()
             if not await self.allocation.count(rgrp) or not rgrp.unlinked:
                 continue
             if not await self.allocation.hold_sound(rgrp, SH):

@@ -116,7 +116,7 @@ async def _has_free(content: Content, count: int, according_to_totals: bool) -> 
     later."""
     fetched = 0
     for rgrp in content.volume.rgrps:
-        await content.volume.pace.step()
+        await content.volume.yielder.step()
         fetched += 0 if rgrp.counted else rgrp.bitmaps
         if fetched > FETCHED_MAX:
             return according_to_totals
@@ -175,7 +175,7 @@ async def _zeroed_run(content: Content, inode: Inode, at: int, end: int, *, keep
     assert inode.extents is not None
     first = at // BLOCK
     blocks = min(ZERO_STEP, (end - 1) // BLOCK - first + 1)
-    await volume.pace.step(blocks)
+    await volume.yielder.step(blocks)
     await volume.load_extents(inode.extents, first, first + blocks)
     logical, physical, count = inode.extents.places(first, blocks)[0]
     upto = (logical + count) * BLOCK

@@ -184,7 +184,7 @@ class Sharing:
         families = self.families
         logical, physical, _, _ = extents_of(inode).find(first)
         while end > first:
-            await self.volume.pace.step(STEPS)
+            await self.volume.yielder.step(STEPS)
             family = await families.hold(inode)
             try:
                 await families.divide(family, physical + first - logical)

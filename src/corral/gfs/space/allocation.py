@@ -201,7 +201,7 @@ class Allocation:
                 await volume.learn_size()
             for rgrp in self._candidates(goal):
                 if rgrp.counted and rgrp.glock.state == EX and rgrp.available < need:
-                    await volume.pace.step()
+                    await volume.yielder.step()
                     continue
                 if not await self.hold_sound(rgrp):
                     continue
@@ -256,7 +256,7 @@ class Allocation:
             await volume.learn_size()
         for rgrp in self._candidates(goal):
             if rgrp.counted and rgrp.glock.state == EX and rgrp.available < need:
-                await volume.pace.step()
+                await volume.yielder.step()
                 continue
             if await self.hold_sound(rgrp):
                 if rgrp.available >= need and rgrp.has_run(count):

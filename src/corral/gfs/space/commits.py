@@ -92,7 +92,7 @@ class PeriodicCommits:
         """Returns whether work goes on that the journal does not see. Writers wait for the disk, or writes under a
         grant, which set the times of their file once a second, are all that there is to commit."""
         volume, journal = self.volume, self.volume.journal
-        if volume.data.room.waiting or journal.durable < journal.running.number - 1:
+        if volume.data.dirty_limit.waiting or journal.durable < journal.running.number - 1:
             return True
         return volume.grants.is_written and journal.running.times_only and not volume.data.dirty
 

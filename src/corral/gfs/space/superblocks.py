@@ -46,7 +46,7 @@ async def to_its_end(world: World, work: Awaitable[T], name: str) -> T:
     return result
 
 
-class Sight(NamedTuple):
+class DeviceSize(NamedTuple):
     """The size in blocks of a mount's device, and the checksum of one block, as that mount sees them. `node` is 0 for
     this mount. `error` has the reason if the mount could not read."""
 
@@ -63,7 +63,7 @@ class Peers(Protocol):
     def round(self) -> int:
         """Returns a number that changes when a mount joins or leaves."""
 
-    async def look(self, number: int, /) -> list[Sight]:
+    async def look(self, number: int, /) -> list[DeviceSize]:
         """Makes every other mount of the current `round` read block `number`. If one does not answer, it raises OSError
         with a sentence that names the node."""
 
@@ -74,7 +74,7 @@ class Alone:
 
     round = 0
 
-    async def look(self, _number: int, /) -> list[Sight]:
+    async def look(self, _number: int, /) -> list[DeviceSize]:
         return []
 
 

@@ -8,7 +8,7 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.mount import mount
-from corral.gfs.space.superblocks import Sight
+from corral.gfs.space.superblocks import DeviceSize
 from corral.gfs.tools.claim import Claim
 
 
@@ -17,7 +17,7 @@ async def grow(world: World, disk: Disk, size: int | None, claim: Claim | None, 
     device too. Raises MountRefused, JournalDamaged, and OSError."""
     device = Device(world, disk)
     superblock, _ = await read_superblock(device)
-    planned = plan(superblock, [Sight(0, device.blocks, 0)], size, dry_run=dry_run)
+    planned = plan(superblock, [DeviceSize(0, device.blocks, 0)], size, dry_run=dry_run)
     if dry_run or not planned.added_groups:
         return planned
     if claim is not None:

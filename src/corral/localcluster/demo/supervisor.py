@@ -28,7 +28,8 @@ from corral.fuse.mounttable import MountEntry, mounts
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
 from corral.localcluster.underlay import Underlay
-from corral.real.proc.procfs import fields_of
+from corral.real.proc import procfs
+from corral.real.proc.tree import all_processes, with_descendants
 
 PR_SET_CHILD_SUBREAPER: Final = 36
 WHERE: Final = "/var/tmp"  # the default without TMPDIR; /tmp may be in memory, which does not support O_DIRECT
@@ -208,32 +209,13 @@ def _reap() -> None:
             pass
 
 
+def _mounts_in(directory: Path) -> list[MountEntry]:
+    return [one for one in mounts() if one.path.startswith(f"{directory}/")]
+
+
 def _descendants(ancestor: int) -> list[int]:
-    children: dict[int, list[int]] = {}
-    for name in os.listdir("/proc"):
-        if name.isdigit() and (parent := _parent(int(name))):
-            children.setdefault(parent, []).append(int(name))
-    found: list[int] = []
-    pending = [ancestor]
-    while pending:
-        born = children.get(pending.pop(), [])
-        found += born
-        pending += born
-    return sorted(found)
-
-
-def _parent(pid: int) -> int:
-    """The parent of a process; 0 if the process has ended."""
-    fields = fields_of(pid)
-    return int(fields[1]) if fields else 0
+    return sorted(each.pid for each in with_descendants([ancestor], all_processes(), lambda _: False)[1:])
 
 
 def _command(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-    except OSError:
-        return "gone"
-
-
-def _mounts_in(directory: Path) -> list[MountEntry]:
-    return [one for one in mounts() if one.path.startswith(f"{directory}/")]
+    return b" ".join(procfs.command_of(pid)).decode(errors="replace") or "gone"

@@ -12,20 +12,20 @@ from corral.cman.recovery_events import (
     LocalDone,
 )
 from corral.node.parts import NodeParts
-from corral.node.supervision.incarnations import EarlierWriters
+from corral.node.supervision.incarnations import LeftoverWriters
 
 
 @final
 class FencingHost:
     """Implements `Host` of service.py and `KeysNode` of keys/service.py, which describe its methods."""
 
-    def __init__(self, node: NodeParts, earlier: EarlierWriters) -> None:
+    def __init__(self, node: NodeParts, leftovers: LeftoverWriters) -> None:
         self.supervisor: Final = node.supervisor
         self.machine: Final = node.machine.control
         self.log: Final = node.event_log.add
         self.lease_until: Final = node.lease_until
         self.settled_view: Final = node.settled_view
-        self.left_behind: Final = earlier.not_gone
+        self.left_behind: Final = leftovers.not_gone
         self.witnesses: Final = node.fence_changes.witnesses
         self.keeping: Final = node.fence_changes.keeping
         self.deciding_disk: Final = node.fence_changes.deciding_disk

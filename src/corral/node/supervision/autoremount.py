@@ -52,7 +52,7 @@ class _Attempts:
 
 
 @final
-class MountReturns:
+class AutoRemount:
     """`due()` returns the dead mounts that are to come back, by mountpoint, and `look()` reads the mount tables from
     which they are known. `delay()` returns the state of the node that delays all returns, if any."""
 

@@ -87,7 +87,7 @@ async def end_participants(
 
 
 @final
-class EarlierWriters:
+class LeftoverWriters:
     """The processes of earlier incarnations that may still write. The list of the participants is lost with the state
     directory, so this class keeps a note of the writers outside of it.
 

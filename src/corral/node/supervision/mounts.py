@@ -43,7 +43,7 @@ from corral.ipc.condition import (
 )
 from corral.ipc.restart import WaitKind
 from corral.node.answers.metrics import ANSWER_NS
-from corral.node.supervision.autoremount import Due, MountAgain, MountReturns
+from corral.node.supervision.autoremount import AutoRemount, Due, MountAgain
 from corral.node.supervision.hostmounts import HostMounts, KernelMount, MountTables, Place, RemovedMount
 from corral.node.supervision.inquiries import Inquiries
 from corral.node.supervision.participants import Local
@@ -96,18 +96,18 @@ class MountWatch:
         self._closed = False
         self._looking: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._returns: MountReturns | None = None
+        self._autoremount: AutoRemount | None = None
         self._delay: Callable[[], ReturnWait | None] = lambda: None
 
     def bring_back(self, delay: Callable[[], ReturnWait | None], mount_again: MountAgain) -> None:
         """Lets removed mounts come back from now on. `delay()` returns why none may come back now, or None."""
         self._delay = delay
-        self._returns = MountReturns(self._world, self._due, self._look, delay, mount_again)
+        self._autoremount = AutoRemount(self._world, self._due, self._look, delay, mount_again)
         self._consider_returns()
 
     def _consider_returns(self) -> None:
-        if self._returns is not None:
-            self._returns.consider()
+        if self._autoremount is not None:
+            self._autoremount.consider()
 
     def _due(self) -> dict[str, Due]:
         """Returns the mounts that are to come back, also those whose guardian takes care of that while it lives."""
@@ -121,8 +121,8 @@ class MountWatch:
 
     def close(self) -> None:
         self._closed = True
-        if self._returns is not None:
-            self._returns.close()
+        if self._autoremount is not None:
+            self._autoremount.close()
         for task in (self._looking, self._watching):
             if task is not None:
                 task.cancel()
@@ -321,8 +321,8 @@ class MountWatch:
         still starting, because an empty report would state facts that are not known."""
         found = {place: self._shown(known) for place, known in self._ended.items() if known.shown}
         for path, due in self._due().items():
-            if self._returns is not None and not due.guarded and (place := Place(0, path)) in found:
-                found[place] = replace(found[place], returns=self._returns.state_of(due))
+            if self._autoremount is not None and not due.guarded and (place := Place(0, path)) in found:
+                found[place] = replace(found[place], returns=self._autoremount.state_of(due))
         detached = []  # they have no place, so another mount may have their mountpoint
         for member, (_, known) in self._living.items():
             report, condition = reports.get(member), known.condition

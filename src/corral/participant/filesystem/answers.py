@@ -86,7 +86,7 @@ class MountAnswers:
 
     def waits(self, *, public: bool = False) -> MountWaits:
         """Lists the waits of at least LISTED_NS. Requests have the ids of their threads in place of pids."""
-        volume, room = self._volume, self._volume.data.room
+        volume, room = self._volume, self._volume.data.dirty_limit
         requests = self._requests()
         flocks = [FlockUse(*use) for use in self._filesystem.flocks.contended()[:LISTED_MAX]]
         records: list[FileWait] = [] if self.records is None else self.records.listed()

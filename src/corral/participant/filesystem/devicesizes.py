@@ -12,7 +12,7 @@ from corral.base.view import Round
 from corral.gfs.admin.grow import see
 from corral.gfs.disk.device import Device
 from corral.gfs.locking.features import name_nodes
-from corral.gfs.space.superblocks import Sight
+from corral.gfs.space.superblocks import DeviceSize
 from corral.participant.filesystem.wire import CODEC, DeviceSeen, LookAtDevice, SizeMessage
 
 POLL: Final = 10 * MILLISECOND
@@ -20,7 +20,7 @@ ERROR_MAX: Final = 200  # characters
 
 
 @final
-class DeviceSights:
+class DeviceSizes:
     """Implements `Peers`. `send(peer, payload)` sends in the current round. `limit_ns()` bounds a wait for answers.
     This object must be closed before the mount leaves its group."""
 
@@ -50,7 +50,7 @@ class DeviceSights:
     def close(self) -> None:
         self._closed = True
 
-    async def look(self, number: int, /) -> list[Sight]:
+    async def look(self, number: int, /) -> list[DeviceSize]:
         """Implements `Peers.look`. Only one call may run at a time. A new round drops the messages under way, so the
         question is then sent again."""
         world, asked = self._world, 0
@@ -66,7 +66,8 @@ class DeviceSights:
             if self.round and not silent:
                 seen = ((member.node, self._answers[member]) for member in self._others)
                 return [
-                    Sight(node, each.blocks, each.checksum, shortened(each.error, ERROR_MAX)) for node, each in seen
+                    DeviceSize(node, each.blocks, each.checksum, shortened(each.error, ERROR_MAX))
+                    for node, each in seen
                 ]
             if world.now() >= end:
                 cause = (
@@ -89,9 +90,9 @@ class DeviceSights:
     async def _answer(self, peer: MemberId) -> None:
         while True:
             question = self._questions[peer]
-            sight = await see(self._device, question.block)
+            report = await see(self._device, question.block)
             if self._questions[peer] is question:
                 break
         del self._questions[peer]
         if not self._closed and (not self.round or peer in self._others):
-            self._send(peer, CODEC.encode(DeviceSeen(question.number, sight.blocks, sight.checksum, sight.error)))
+            self._send(peer, CODEC.encode(DeviceSeen(question.number, report.blocks, report.checksum, report.error)))

@@ -11,7 +11,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import Features
 from corral.participant.filesystem import wire
-from corral.participant.filesystem.devicesizes import DeviceSights
+from corral.participant.filesystem.devicesizes import DeviceSizes
 from corral.participant.filesystem.directwriters import DirectWriters
 from corral.participant.filesystem.gracekeeper import GraceKeeper
 from corral.participant.filesystem.parcels import Parcels
@@ -25,7 +25,7 @@ class Peers:
     def __init__(self, participant: Participant, group: str, device: Device, features: Features) -> None:
         me = participant.me
         self.send: Final[Callable[[MemberId, bytes], None]] = partial(participant.send, group)
-        self.sizes: Final = DeviceSights(device, me, self.send, lambda: 2 * participant.identity.recover_ns)
+        self.sizes: Final = DeviceSizes(device, me, self.send, lambda: 2 * participant.identity.recover_ns)
         self.writers: Final = DirectWriters(me, self.send, lambda: participant.identity.detect_ns)
         self.parcels: Final = Parcels(self.send, participant.queued_bytes)
         self.scrubs: Final = ScrubPeers(me, self.send)

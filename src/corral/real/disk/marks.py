@@ -11,10 +11,10 @@ import contextlib
 import os
 import re
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final, final
 
 from corral.base.world import ProcessId
+from corral.real.proc import procfs
 from corral.real.proc.procfs import fields_of
 from corral.real.workers import Workers
 
@@ -22,7 +22,6 @@ FIRST: Final = 3 << 61  # behind the other bytes of claim.py
 PID_BITS: Final = 22  # PID_MAX_LIMIT
 START_BITS: Final = 39  # 174 years of clock ticks
 MARK_LINE: Final = re.compile(rb"^\d+: OFDLCK +\S+ +READ +\S+ \S+ (\d{19}) \1$", re.MULTILINE)
-INNER_PID: Final = re.compile(rb"^NSpid:.*\t(\d+)$", re.MULTILINE)
 READ_SIZES: Final = (4096, 3072, 3584, 2560, 3840, 2816)  # bytes of each read, in each pass over the table
 PAUSE_SECONDS: Final = (0.005, 0.25)  # the first and the longest pause of a waiter
 REMEMBERED: Final = 4096  # processes
@@ -81,13 +80,10 @@ class Marks:
 
     def meet(self, process: ProcessId) -> None:
         """Notes the pid that a living process has in a pid namespace of its own, because its mark encodes that one."""
-        try:
-            found = INNER_PID.search(Path(f"/proc/{process.pid}/status").read_bytes())
-        except (FileNotFoundError, ProcessLookupError):
+        inner = int(procfs.status_of(process.pid).get("NSpid", [process.pid])[-1])
+        if inner == process.pid:
             return
-        if found is None or int(found[1]) == process.pid:
-            return
-        self._inner_pids[process] = int(found[1])
+        self._inner_pids[process] = inner
         if len(self._inner_pids) > REMEMBERED:
             oldest = next(iter(self._inner_pids))
             pid = self._inner_pids.pop(oldest)

@@ -20,7 +20,7 @@ from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.world import Completed, ProcessId, ProcessState, Registration
 from corral.real.disk import marks
-from corral.real.proc import participants, program
+from corral.real.proc import participants, procfs, program
 from corral.real.proc.procfs import fields_of, shows_end
 from corral.real.proc.procstates import states_of
 from corral.real.workers import Workers
@@ -116,11 +116,7 @@ class RealProcesses:
 
     @staticmethod
     def name_of(pid: int) -> str:
-        try:
-            name = Path(f"/proc/{pid}/comm").read_text(errors="replace")
-        except (FileNotFoundError, ProcessLookupError):
-            return ""
-        return printable(name.removesuffix("\n"))
+        return printable(procfs.name_of(pid).decode(errors="replace"))
 
     async def states_of(self, ids: Sequence[int]) -> dict[int, ProcessState]:
         states: dict[int, ProcessState] = await self._workers.submit(states_of, ids) if ids else {}

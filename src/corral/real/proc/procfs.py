@@ -1,22 +1,65 @@
-"""The state of a process, as /proc reports it. The guardian of a mount uses this module too, so it loads nothing
-else of corral."""
+"""The one reader of the processes in /proc. It follows no link, so it never waits for a mount that hangs. The
+guardian of a mount uses this module too, so it loads nothing else of corral."""
 
+import os
 import signal
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
 PF_EXITING: Final = 0x4  # among the flags of a thread
 
 
+def pids() -> list[int]:
+    return sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())
+
+
+def name_of(thread: int) -> bytes:
+    """Returns the name that `ps` shows, or b"" if the thread has ended."""
+    with suppress(OSError):
+        return Path(f"/proc/{thread}/comm").read_bytes().removesuffix(b"\n")
+    return b""
+
+
+def command_of(pid: int) -> list[bytes]:
+    """Returns the words of a command line, or none if the process has ended. This waits while its disk hangs."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/cmdline").read_bytes().removesuffix(b"\0").split(b"\0")
+    return []
+
+
+def status_of(thread: int) -> dict[str, list[str]]:
+    """Returns the words of each line of `status`, or nothing if /proc does not show the thread."""
+    with suppress(OSError):
+        # The kernel escapes line feeds in the name of the program, but no other line breaks.
+        lines = Path(f"/proc/{thread}/status").read_bytes().decode(errors="replace").split("\n")
+        return {key: value.split() for key, _, value in (line.partition(":") for line in lines)}
+    return {}
+
+
+def state_of(thread: int) -> str:
+    """Returns the letter that `ps` shows, or "" if /proc does not show the thread."""
+    return status_of(thread).get("State", [""])[0]
+
+
+def descriptors_of(pid: int) -> Iterator[tuple[Path, str]]:
+    """Yields the link in /proc of each open file, with its target. It yields none for a process of another user."""
+    with suppress(OSError):
+        for link in list(Path(f"/proc/{pid}/fd").iterdir()):
+            with suppress(OSError):  # It has been closed.
+                yield link, os.readlink(link)
+
+
+def memory_file_of(pid: int, name: str) -> tuple[Path, str] | None:
+    """Returns the link and the target of the first file of memfd_create(2) whose name begins in this way."""
+    return next((each for each in descriptors_of(pid) if each[1].startswith(f"/memfd:{name}")), None)
+
+
 def fields_of(pid: int | Literal["self"]) -> list[bytes]:
-    """The fields of /proc/PID/stat from the state on; empty if there is no such process."""
-    return fields_in(f"/proc/{pid}")
-
-
-def fields_in(directory: str) -> list[bytes]:
-    """Returns the same fields for the directory of a process in /proc."""
+    """Returns the fields of /proc/PID/stat from the state on, or none if there is no such process."""
     try:
-        content = Path(directory, "stat").read_bytes()
+        content = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
         return []
     # The command name before them may contain any character, also spaces and parentheses.

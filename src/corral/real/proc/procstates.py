@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from corral.base.world import ProcessState
+from corral.real.proc import procfs
 
 THREADS_MAX: Final = 32  # of one process
 ORDER: Final = "TtDRS"  # a process has the first of these states that one of its threads has
@@ -19,9 +20,7 @@ FUSE_WAITS: Final = ("request_wait_answer", "fuse_", "__fuse_")  # beginnings of
 
 def pid_of(thread: int) -> int:
     """Returns the pid of the process to which a thread belongs, or 0 if the thread has ended."""
-    with suppress(OSError, ValueError), open(f"/proc/{thread}/status", "rb") as status:
-        return next((int(line.split()[1]) for line in status if line.startswith(b"Tgid:")), 0)
-    return 0
+    return int(procfs.status_of(thread).get("Tgid", [0])[0])
 
 
 def states_of(ids: Sequence[int]) -> dict[int, ProcessState]:
@@ -35,19 +34,12 @@ def states_of(ids: Sequence[int]) -> dict[int, ProcessState]:
 
 
 def _state_of(pid: int) -> ProcessState:
-    process = Path(f"/proc/{pid}")
     states, in_fuse = set(), False
-    with os.scandir(process / "task") as threads:
+    with os.scandir(f"/proc/{pid}/task") as threads:
         for thread in islice(threads, THREADS_MAX):
+            states.add(procfs.state_of(int(thread.name)))
             with suppress(OSError):
-                states.add(_status(Path(thread))["State"][0])
                 in_fuse = in_fuse or Path(thread, "wchan").read_text().startswith(FUSE_WAITS)
-    state = next((each for each in ORDER if each in states), min(states - {"Z", "X"}, default=""))
-    name = (process / "comm").read_bytes().removesuffix(b"\n").decode(errors="backslashreplace")
-    return ProcessState(pid, name, state, int(_status(process)["PPid"]), in_fuse)
-
-
-def _status(directory: Path) -> dict[str, str]:
-    """The kernel escapes line feeds in the name of the program, but no other line breaks."""
-    lines = (directory / "status").read_bytes().decode(errors="replace").split("\n")
-    return {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
+    state = next((each for each in ORDER if each in states), min(states - {"Z", "X", ""}, default=""))
+    parent = int(procfs.status_of(pid).get("PPid", [0])[0])
+    return ProcessState(pid, procfs.name_of(pid).decode(errors="backslashreplace"), state, parent, in_fuse)

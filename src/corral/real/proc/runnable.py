@@ -7,12 +7,14 @@ just exited, and this waits until the mount has written its mapped pages.
 import os
 from pathlib import Path
 
+from corral.real.proc import procfs
+
 
 def time_if_runnable(thread: int) -> int | None:
     """Returns the processor time of a runnable thread in ns, or 0 if /proc does not show it. Returns None if the thread
     sleeps or has ended."""
     try:
-        if b"\nState:\tR" not in Path(f"/proc/{thread}/status").read_bytes():
+        if procfs.state_of(thread) not in ("R", ""):
             return None
         return int(Path(f"/proc/{thread}/schedstat").read_bytes().split()[0])
     except (OSError, ValueError, IndexError):

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from corral.real.proc import procfs
 from corral.real.proc.procfs import PF_EXITING, fields_of
 from corral.real.proc.procstates import pid_of
 
@@ -51,7 +52,7 @@ def process_of(thread: int) -> Process | None:
 
 def all_processes() -> dict[int, Process]:
     """Returns all processes by their pids."""
-    found = (read_process(int(name)) for name in os.listdir("/proc") if name.isdecimal())
+    found = map(read_process, procfs.pids())
     return {process.pid: process for process in found if process is not None}
 
 
@@ -69,15 +70,6 @@ def with_descendants(
             found[pid] = processes[pid]
             waiting += children.get(pid, [])
     return list(found.values())
-
-
-def name_of(thread: int) -> bytes:
-    """Returns the name that `ps` shows, or b"" if the thread has ended."""
-    try:
-        with open(f"/proc/{thread}/comm", "rb") as file:
-            return file.read().strip()
-    except OSError:
-        return b""
 
 
 def ticks_now() -> int:

@@ -9,7 +9,7 @@ from corral.api.gfs import O_DIRECT, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.cache import dirtylimit
 from corral.gfs.cache.data import Pass
-from corral.gfs.cache.dirtylimit import Room
+from corral.gfs.cache.dirtylimit import DirtyLimit
 from corral.gfs.disk.format import BLOCK
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import World
@@ -24,7 +24,7 @@ class Busy:
     def __init__(self) -> None:
         self.pair = Pair()
         self.world, self.one, self.two = self.pair.world, self.pair.one, self.pair.two
-        self.room = self.one.volume.data.room
+        self.room = self.one.volume.data.dirty_limit
         self.most_load = 0
         self.going = True
         self.is_cached = True  # Floods go through the cache, because their files are also open without O_DIRECT.
@@ -118,7 +118,7 @@ def test_an_fsync_and_a_hand_over_get_their_turn(busy: Busy, depth: int, is_cach
 
 @pytest.mark.interpreted
 def test_these_floods_exceed_a_room_without_a_limit(busy: Busy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Room, "has_room", lambda *_: True)
+    monkeypatch.setattr(DirtyLimit, "has_room", lambda *_: True)
     longest_waits(busy, 30)
     assert busy.most_load > 2 * 200
 
@@ -148,7 +148,7 @@ def test_all_writes_end_and_leave_no_load(busy: Busy) -> None:
 
 
 def test_the_limit_follows_the_speed_of_the_device() -> None:
-    limited = Room(World(), lambda: None)
+    limited = DirtyLimit(World(), lambda: None)
     limited.passed(dirtylimit.LOAD_MAX, 10 * dirtylimit.PASS_NS)
     assert limited.limit == dirtylimit.LOAD_MAX // 10
     limited.passed(10, dirtylimit.PASS_NS // 2)

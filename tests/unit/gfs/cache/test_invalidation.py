@@ -314,9 +314,9 @@ def throttled(pair: Pair, write: Any) -> Any:
     device."""
     volume, taken = pair.one.volume, pair.world.future()
     volume.device.guard = lambda: None if taken.done() else taken
-    load = 2 * volume.data.room.limit
-    volume.data.room.add(0, load)
-    taken.when_done(lambda: volume.data.room.remove({0: load}))
+    load = 2 * volume.data.dirty_limit.limit
+    volume.data.dirty_limit.add(0, load)
+    taken.when_done(lambda: volume.data.dirty_limit.remove({0: load}))
     pair.world.spawn(write, "write")
     pair.world.settle()
     return taken

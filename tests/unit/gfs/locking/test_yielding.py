@@ -117,4 +117,4 @@ def test_the_work_between_two_turns_does_not_grow_with_the_extents(image, name):
 def test_a_walk_never_pauses(monkeypatch):
     async def step(_pace, _count=1): ...
 
-    monkeypatch.setattr(yielding.Pace, "step", step)
+    monkeypatch.setattr(yielding.Yielder, "step", step)

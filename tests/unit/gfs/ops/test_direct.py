@@ -147,7 +147,7 @@ def test_an_image_that_grows_by_direct_writes_gets_long_extents():
 
 def test_files_take_turns_at_the_device():
     world, order = World(), []
-    gate = ioqueue.Turns(world)
+    gate = ioqueue.DeviceQueue(world)
 
     async def transfer(file):
         await gate.take(file)

@@ -122,7 +122,7 @@ class Walk:
         if not fmt.SUPERBLOCK_AT < number < self._end:
             raise BlockDamaged(parent or self._part.number, "points outside the filesystem")
         self._outcome.blocks += 1
-        await self._volume.pace.step(4)
+        await self._volume.yielder.step(4)
         block = await self._source(number)
         if fmt.fsid_of(block) not in (0, self._volume.fsid) and fmt.verified(bytes(block)):
             raise BlockDamaged(number, "belongs to another filesystem")

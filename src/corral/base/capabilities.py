@@ -1,0 +1,56 @@
+"""What a later release can do and an earlier one cannot. Nodes of all releases work in one cluster during an upgrade.
+
+Each branch for an earlier version names its entry. So a search for the name finds all code that can go when the
+releases before `since` are no longer supported. docs/operate/upgrade.md has this table for operators.
+"""
+
+from enum import Enum
+
+
+class Capability(Enum):
+    """Each entry has its first release, what it brings, and the sign by which the other side knows of it."""
+
+    GROUPS = "0.1.0", "process groups and events", "the service bit GROUP_SERVICE"
+    DEADLOCK_SEARCH = "0.1.0", "the search for deadlocks, and lists of waits", "an answer to its question"
+    MOUNT_NAMES = "0.1.0", "`umount` waits for the mount and reports a loss", "the name and the files of the process"
+    RELAY = "0.2.0", "status, health and `explain` for all nodes", "the feature bit FEATURE_RELAY"
+    LINKS = "0.2.0", "several networks", "the feature bit FEATURE_LINKS"
+    PORTS = "0.2.0", "ports and services for programs", "the feature bit FEATURE_PORTS"
+    KEYS = "0.2.0", "fencing by SCSI reservations and by watchdog", "the service bit KEY_SERVICE, and a named disk"
+    FENCE_CHECKS = "0.2.0", "the comparison of the `[fence]` tables", "a digest and fields that are not None"
+    CHANGES = "0.2.0", "`corral config`, `node`, `link` and `cert`", "the question config.check, and `Attach.follows`"
+    PORT_TESTS = "0.2.0", "fixed TCP ports, which are tested before a mount", "the question reach"
+    DISK_WATCH = "0.2.0", "`disk_timeout`", "`Attach.watches_disk`"
+    DISK_OWNER = "0.2.0", "the refusal of a copied LUN, and of a second cluster", "the owner record on the disk"
+    PROVIDERS = "0.2.0", "other transports and lock managers", "`Attach.transports`, and the size of a value block"
+    RESUMING = "0.2.0", "programs go on after a restart of corrald", "fields that are not None"
+    RESTART = "0.2.0", "a restart or an upgrade keeps the mounts", "`Attach.restarts`, and a feature lock"
+    GROW = "0.2.0", "`corral gfs grow`, and `jadd` beside other mounts", "a feature lock"
+    FREEZE = "0.2.0", "`corral gfs freeze`", "a feature lock"
+    TRIM = "0.2.0", "`corral gfs trim` and `fstrim`", "its ioctl"
+    CLONES = "0.2.0", "clones", "a feature lock"
+    QUOTAS = "0.2.0", "quotas", "a feature lock"
+    XATTRS = "0.2.0", "extended attributes and ACLs", "a feature lock"
+    PROTECTION = "0.2.0", "`chattr +i` and `+a`", "a feature lock"
+    UNWRITTEN = "0.2.0", "fast `fallocate`, and holes", "a feature lock"
+    LARGE_GROUPS = "0.2.0", "large resource groups", "a feature bit on the disk"
+    GLIMPSE = "0.2.0", "`stat` does not disturb a guest on another node", "a feature lock"
+    BLOCKS = "0.2.0", "blocks travel with their locks", "a feature lock"
+    RANGES = "0.2.0", "fast record locks on busy files", "a feature lock"
+    SCRUB = "0.3.0", "`corral gfs scrub`", "a feature lock"
+    FSID = "0.3.0", "blocks of a former filesystem are recognised", "a field of each block that is not 0"
+    SAFE_INODES = "0.3.0", "no inode is mistaken for another after a failure", "nothing, so it is always assumed"
+    BUSY_PROGRAMS = "0.3.0", "ETXTBSY across nodes", "a holder of the lock"
+    GUEST_LIMITS = "0.3.0", "limits for users without root", "nothing, so corrald is asked"
+    DEPARTURES = "0.3.0", "a node reports why it leaves", "an answer to its question"
+    STORED_RECIPES = "0.3.0", "recipes keep their data and the types of values", "the form of each message"
+
+    def __init__(self, since: str, brings: str, sign: str) -> None:
+        self.since = since
+        self.brings = brings
+        self.sign = sign
+
+    @property
+    def lacking(self) -> str:
+        """Returns the words for the releases without it, for messages."""
+        return f"a version before {self.since}"
