@@ -23,7 +23,7 @@ from corral.base.errors import (
     TimedOut,
     WouldBlock,
 )
-from corral.base.version import VERSION
+from corral.base.version import VERSION, compiled
 from corral.former import FormerNames
 
 if TYPE_CHECKING:
@@ -92,15 +92,6 @@ __all__ = [
     "recipes",
     "sync",
 ]
-
-
-def compiled() -> bool:
-    """Whether the engines of this installation are compiled, as in a wheel, or pure Python, which behaves the same but
-    is slower."""
-    from importlib.util import find_spec
-
-    spec = find_spec("corral.dlm.resource")
-    return spec is not None and spec.origin is not None and not spec.origin.endswith(".py")
 
 
 # A daemon that imports corral.base must not pay for parts that it does not use. "" stands for the module itself.

@@ -14,9 +14,8 @@ import logging
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from functools import partial
-from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 from weakref import WeakSet
 
 from corral.api.cman import ViewChanged
@@ -46,9 +45,6 @@ from corral.locks.space import LockSpace
 from corral.real.fork import FORKED
 from corral.real.logfiles import LogFiles
 from corral.real.world import RealWorld
-
-if TYPE_CHECKING:
-    from corral.node.inprocess import InProcessServices
 
 DEFAULT_SOCKET: Final = "/run/corral/corrald.sock"
 SOCKET_VARIABLE: Final = "CORRAL_SOCKET"
@@ -302,8 +298,9 @@ class LocalCluster:
         self._locks: LocalLocks
         self._spaces: dict[str, LockSpace] = {}
         self._closed = False
-        # Loaded by name and only here, because programs that connect to corrald must not load its code.
-        self._make_services: type[InProcessServices] = import_module("corral.node.inprocess").InProcessServices
+        from corral.node.inprocess import InProcessServices  # Programs that connect to corrald must not load its code.
+
+        self._make_services = InProcessServices
         self._services: InProcessServices
         self._groups = Groups(self._connect_groups)
         self._channels: Channels

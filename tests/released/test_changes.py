@@ -30,7 +30,7 @@ def test_a_change_is_refused_until_all_members_are_upgraded(release: Release, tm
         cluster.upgrade(2)
         with pytest.raises(changing.ChangeRefused, match=r"node 3.*upgrade"):
             change(1)
-        with pytest.raises(ClusterError, match="this node's corrald has an earlier version"):
+        with pytest.raises(ClusterError, match=r"this node's corrald has a version before 0\.2\.0"):
             change(3)
         assert file.read_text() == before
         (cluster.mount(3) / "file").write_text("goes on")

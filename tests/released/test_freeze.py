@@ -31,7 +31,7 @@ def test_a_released_mount_prevents_a_freeze_and_waits_during_one(release: Releas
         before = image.read_bytes()[SUPERBLOCK_AT * BLOCK :]
         mounting = cluster.old.start(*mount_old)
         status = ("--socket", cluster.socket(1), "cman", "status")
-        until(lambda: "an earlier version of corral mounts on node 2" in PRESENT.corral(*status), "the delay")
+        until(lambda: "a version before 0.2.0 mounts on node 2" in PRESENT.corral(*status), "the delay")
         assert (new / "file").read_text() == "before"
         assert image.read_bytes()[SUPERBLOCK_AT * BLOCK :] == before, "GFS-35"
         PRESENT.corral("gfs", "thaw", new)

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, Self, get_args
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.endpoints import port_of
 from corral.base.ids import MemberId, NodeId
 
@@ -181,7 +182,7 @@ class SilentDisk(WaitCause, frozen=True, tag="silent_disk"):
         outcome = {
             "answered": "; it answers other mounts, so this one is removed after disk_timeout",
             "silent": "; it answers no other mount either, so the filesystem pauses",
-            "older": "; a member has an earlier version, so disk_timeout does not apply",
+            "older": f"; a member has {Capability.DISK_WATCH.lacking}, so disk_timeout does not apply",
             "unknown": "",
         }
         return f"{disk}, which has not answered for {self.seconds:.0f} s{outcome[self.others]}"

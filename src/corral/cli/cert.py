@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 import click
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
@@ -200,7 +201,9 @@ def _extend_files(directory: Path, nodes: Sequence[str]) -> None:
     pki, config = directory / "pki", load(directory / "cluster.toml")
     authority.renew(pki, _nodes(config, nodes) or config.node_ids)
     copy = "" if _is_local(directory) else "; give each node ca.crt and its node-N.crt"
-    print_lines(f"the certificates in {pki} are renewed{copy}; only a corrald of an earlier version needs a restart")
+    print_lines(
+        f"the certificates in {pki} are renewed{copy}; only a corrald of {Capability.CHANGES.lacking} needs a restart"
+    )
 
 
 @cert.command()

@@ -7,6 +7,7 @@ import time
 import click
 
 from corral.asking import answer_to, ask
+from corral.base.capabilities import Capability
 from corral.base.limits import REASON_MAX
 from corral.base.text import encodable
 from corral.base.words import yes
@@ -121,12 +122,15 @@ def _fitted(reason: str) -> str:
 
 
 def warnings_of(setup: FenceSetup | None) -> list[str]:
-    """The lines that show whether fencing would work. An earlier corrald does not report its setup."""
+    """The lines that show whether fencing would work. A corrald without FENCE_CHECKS does not report its setup."""
     if setup is None:
         return []
     lines = [f"fencing may fail: {problem}" for problem in setup.problems]
     if not setup.checked:
         lines.append("the first check of the fence agents has not ended yet")
     if unknown := [f"node {each.node}" for each in setup.tables if each.table == "unknown"]:
-        lines.append(f"the [fence] table of {', '.join(unknown)} is not known: an earlier version does not report it")
+        lines.append(
+            f"the [fence] table of {', '.join(unknown)} is not known: {Capability.FENCE_CHECKS.lacking} does not "
+            "report it"
+        )
     return lines

@@ -26,7 +26,8 @@ def remark_on(node: ConfiguredNode, trouble: str) -> str:
 
 
 def vote_lines(status: MembershipState) -> list[str]:
-    """Returns the line about the votes, which an older corrald and a node without a quorum record cannot give."""
+    """Returns the line about the votes, which a corrald without RELAY and a node without a quorum record cannot
+    give."""
     return [] if status.votes is None else [status.votes.sentence(names_in(status).label)]
 
 

@@ -474,8 +474,8 @@ class LocalMember:
             self._note_held(status)
 
     def _note_held(self, status: Status) -> None:
-        """Notes a view that may show our pending change to be abandoned. An earlier version reports only its installed
-        view."""
+        """Notes a view that may show our pending change to be abandoned. A version without CHANGES reports only its
+        installed view."""
         theirs, newest = status.record, status.newest
         if theirs is None or (self.record is not None and theirs.version <= self.record.version):
             installed = status.installed if newest is not None and newest.id == status.installed else NO_VIEW

@@ -55,7 +55,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_MAX)]
     ticket: bytes
     process: ProcessId
-    reached: tuple[MemberId, ...] | None = None  # Their ports were tested. An earlier version tests none.
+    reached: tuple[MemberId, ...] | None = None  # Their ports were tested. A version without PORT_TESTS tests none.
 
 
 class Depart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
@@ -155,7 +155,7 @@ class Attachment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_number: int
     table: bytes  # group_table
     services: int = 0  # bits for the services of this corrald besides cman and fence: GROUP_SERVICE, KEY_SERVICE
-    fence_digest: bytes = b""  # of its [fence] table; empty in earlier versions
+    fence_digest: bytes = b""  # of its [fence] table; empty in versions without FENCE_CHECKS
     watchdog_ns: Nanoseconds = 0  # This incarnation promises this limit (see WatchdogLimit).
     preparations: tuple[str, ...] | None = None  # See Prepared.
 

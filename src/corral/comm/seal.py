@@ -3,8 +3,8 @@
 A datagram is a header, a payload and a 16-byte keyed BLAKE2b hash of both (docs/internals/format/wire.md, datagrams).
 The key is derived from two random halves, one from each side, which HELLO and WELCOME exchange over TLS. Each direction
 has its own key, so a datagram that is sent back to its sender is refused. The first connection of a session brings the
-keys (`key_id` is its attempt number). With a peer of an earlier version every connection does, and the previous keys
-stay valid for receiving, because datagrams may overtake the connection.
+keys (`key_id` is its attempt number). With a peer of a version without LINKS every connection does, and the previous
+keys stay valid for receiving, because datagrams may overtake the connection.
 
 Replays are detected by a counter and a window of 64 (RFC 4303, 3.4.3, describes such a window).
 """

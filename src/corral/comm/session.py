@@ -704,8 +704,8 @@ class SessionEngine:
         self._watch(now)
         self._dial(now, limits.stagger_ns)
         self._shared.counters.welcomed(self.peer.node)
-        # Earlier versions change the keys of datagrams with each connection. Then a WELCOME that is lost with its link
-        # would stop the heartbeats on all links.
+        # Versions without LINKS change the keys of datagrams with each connection. Then a WELCOME that is lost with its
+        # link would stop the heartbeats on all links.
         if self._sealer is None or not self.features & identity.features & wire.FEATURE_LINKS:
             key_id = self._seen_attempt
             me = identity.me

@@ -373,7 +373,7 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     nodes: tuple[NodeConfig, ...]
     fence: FenceConfig
     cman: CmanTable = CmanTable()
-    poll: bool | None = None  # None is not written, because earlier versions refuse a file with this key
+    poll: bool | None = None  # None is not written, because versions without CHANGES refuse a file with this key
     disk_timeout_ns: Nanoseconds | None = None  # None is not written here either.
     version: int = 0
     checksum: str = ""

@@ -620,7 +620,7 @@ def main() -> None:
     for option in ("--socket", "--listen", "--participants", "--state", "--certificates"):
         parser.add_argument(option, required=True)
     parser.add_argument("--node", required=True, type=int)
-    parser.add_argument("--no-poll", action="store_true")  # A corrald of an earlier version passes this.
+    parser.add_argument("--no-poll", action="store_true")  # A corrald of a version without CHANGES passes this.
     arguments = parser.parse_args()
     systemd.start_logging("corral-locks", node=arguments.node)
     try:

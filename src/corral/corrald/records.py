@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final, final
 
-import corral
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
+from corral.base.version import VERSION, compiled
 from corral.config.schema import ClusterConfig
 from corral.config.text import dumps
 from corral.ipc.report import LogEnd, NodeRecords, Software
@@ -32,8 +32,8 @@ READ_S: Final = 8.0  # below the longest limit of a question that is passed on
 def software() -> Software:
     system = os.uname()
     return Software(
-        version=corral.__version__,
-        compiled=corral.compiled(),
+        version=VERSION,
+        compiled=compiled(),
         python=f"{platform.python_implementation()} {platform.python_version()}",
         kernel=encodable(f"{system.sysname} {system.release} {system.version} {system.machine}"),
     )

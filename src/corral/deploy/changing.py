@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 from corral.asking import silence
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, NoAnswer, NotMember, OutcomeUnknown
 from corral.base.limits import NOTICE_MAX, REASON_MAX
 from corral.base.text import encodable
@@ -179,7 +180,8 @@ async def _configuration(corrald: CorraldClient) -> Configuration:
         if (await in_time(MEMBERSHIP.ask(corrald))).config_version is not None:
             raise
     raise ClusterError(
-        "this node's corrald has an earlier version, which keeps its configuration only in cluster.toml; upgrade all "
+        f"this node's corrald has {Capability.CHANGES.lacking}, which keeps its configuration only in "
+        "cluster.toml; upgrade all "
         "nodes first"
     )
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from corral.asking import connected
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.ipc.answers import RESTART_NODE, NodeState, RestartBegun
 from corral.ipc.condition import MountState
@@ -20,7 +21,8 @@ SERVED: Final = frozenset({MountState.MOUNTED, MountState.DETACHED})
 LOOK_SECONDS: Final = 0.2
 END_SECONDS: Final = QUEUE_SECONDS + 5.0 * HAND_OVER_SECONDS  # Each step of corrald has a shorter limit of its own.
 EARLIER_VERSION: Final = (
-    "its corrald has an earlier version, which cannot keep mounts: unmount them, and run `systemctl restart corrald`"
+    f"its corrald has {Capability.RESTART.lacking}, which cannot keep mounts: unmount them, and run `systemctl "
+    "restart corrald`"
 )
 
 

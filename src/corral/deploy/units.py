@@ -17,7 +17,9 @@ WEB: Final = "etc/systemd/system/corral-web.service"
 SCRUB: Final = "etc/systemd/system/corral-scrub.service"
 SCRUB_TIMER: Final = "etc/systemd/system/corral-scrub.timer"
 DROP_IN: Final = "etc/systemd/system/corrald.service.d/node.conf"
-RELOAD_DROP_IN: Final = "etc/systemd/system/corrald.service.d/reload.conf"  # A unit of an earlier version gets it.
+RELOAD_DROP_IN: Final = (
+    "etc/systemd/system/corrald.service.d/reload.conf"  # A unit of a version without RESTART gets it.
+)
 GROUP: Final = "etc/sysusers.d/corral.conf"
 
 RECOVER_NS: Final = 10 * SECOND  # of a cluster with the default `detect`

@@ -257,8 +257,8 @@ class Deadlocked:
 
 @final
 class WaitsListed:
-    """The answer to ListWaits, in order of the locks; None if the member did not answer, because it is gone or of an
-    earlier version."""
+    """The answer to ListWaits, in order of the locks; None if the member did not answer, because it is gone or of a
+    version without DEADLOCK_SEARCH."""
 
     __slots__ = ("number", "waits")
 

@@ -562,7 +562,8 @@ def _record(lock: LockEntry, left: ResourceValue | None) -> RecoverLock:
         lock.owner or lock.address & HANDLE_MAX,
         granted,
         requested,
-        lock.flags & FLAGS_ALL,  # RECORD matters only until the grant, and an earlier version would drop the lock.
+        lock.flags
+        & FLAGS_ALL,  # RECORD matters only until the grant, and a version without RANGES would drop the lock.
         operation,
         lock.token,
         lock.value,

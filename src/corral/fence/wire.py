@@ -41,12 +41,14 @@ class TurnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     victim: NodeIncarnation
     turn: Count
     text: Text
-    operator: bool | None = None  # the last method waits for a person; None: the sender is of an earlier version
+    operator: bool | None = (
+        None  # the last method waits for a person; None: the sender is of a version without FENCE_CHECKS
+    )
 
 
 def waits_for_operator(message: TurnFailed) -> bool:
-    """Returns whether the turn has ended with a method that waits for a person. Released versions mark this only by the
-    fixed beginning of their text."""
+    """Returns whether the turn has ended with a method that waits for a person. Versions without FENCE_CHECKS mark this
+    only by the fixed beginning of their text."""
     return message.text.startswith("waiting for ") if message.operator is None else message.operator
 
 

@@ -84,11 +84,12 @@ class Report(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     entries that it has.
 
     `complete`: in an earlier change the sender has sent Complete to all other members of the view `previous`, so one of
-    them may have ended it. Older versions do not report this.
+    them may have ended it. Versions without RESUMING do not report this.
     `part`: 0 if the view `previous` began.
     Otherwise only the members that reached it together have it, and `part` is the lowest of them.
     `heritage`: see order.py.
-    `bound`: in an earlier change the sender has sent Complete, and it has submitted entries. None: an older version.
+    `bound`: in an earlier change the sender has sent Complete, and it has submitted entries. None: a version without
+    RESUMING.
     """
 
     view: ViewId

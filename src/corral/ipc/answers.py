@@ -158,7 +158,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[ConfiguredNode]
     config_version: int | None = None  # This is None for a corrald that cannot change while it runs.
     config_coming: int | None = None  # the version that is proposed
-    votes: VoteState | None = None  # This is None while the node has no quorum record, and for older versions.
+    votes: VoteState | None = None  # This is None while the node has no quorum record, and for versions without RELAY.
 
 
 class PendingVictim(msgspec.Struct, frozen=True):
@@ -332,7 +332,7 @@ class ParticipantSettings(msgspec.Struct, frozen=True):
     node: NodeId
     participants: str
     certificates: str
-    one_host: bool = True  # the first release behaves like this
+    one_host: bool = True  # versions without GROUPS behave like this
     poll: bool = True
 
 

@@ -68,7 +68,8 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     transports: bool = False
 
     def described(self) -> tuple[ParticipantKind, MountRequest | None]:
-        """Returns the kind and the mount. An earlier version sends only its purpose, in which a path may be cut."""
+        """Returns the kind and the mount. A version without RELAY sends only its purpose, in which a path may be
+        cut."""
         if self.kind == ParticipantKind.MOUNT and self.mount is not None:
             return ParticipantKind.MOUNT, self.mount
         if not self.kind and self.purpose.startswith(MOUNT):

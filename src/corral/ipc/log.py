@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.causes import ClosedPort, FenceOperator, KilledProcess, Label, Others, SilentDisk
 from corral.base.ids import MemberId, NodeId, ViewId
 from corral.base.time import Instant
@@ -361,7 +362,7 @@ class MountRefused(LogEvent, frozen=True, tag="node.mount_refused"):
 
 class DiskNotNamed(LogEvent, frozen=True, tag="node.disk_unknown"):
     def sentence(self, label: Label = str) -> str:
-        return "a program of an earlier version opens a filesystem; it is not known whether keys guard its disk"
+        return f"a program of {Capability.KEYS.lacking} opens a filesystem; it is not known whether keys guard its disk"
 
 
 # --- service groups and participants -------------------------------------------------------------------------------
@@ -474,7 +475,7 @@ EVENTS: Final = _coded(LogEvent.__subclasses__() + ParticipantEvent.__subclasses
 
 class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     """A row of the answer to `history`. `at` is CLOCK_BOOTTIME of this machine, so the times of different processes on
-    one machine can be compared. An older corrald sends no code."""
+    one machine can be compared. A corrald without RELAY sends no code."""
 
     at: Instant
     kind: str

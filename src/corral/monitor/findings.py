@@ -9,6 +9,7 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.causes import ClosedPort, Probation, unpacked
 from corral.base.ids import NodeId
 from corral.base.text import shell_word, shell_words
@@ -173,7 +174,9 @@ class Unchecked(HealthFinding, frozen=True):
 
     def cause(self, site: Site, node: NodeId) -> str:
         return {
-            "version": f"corrald of {site.node(node)} has an earlier version, which reports too little for the checks",
+            "version": (
+                f"corrald of {site.node(node)} has {Capability.RELAY.lacking}, which reports too little for the checks"
+            ),
             "mounts": f"the mount table and /etc/fstab of {site.node(node)} are not known: {self.detail}",
             "space": f"no mount has reported the free space of filesystem {self.detail}",
             "waits": f"the waits of {self.detail} on {site.node(node)} are not known: it is stalled, or too old",
@@ -186,7 +189,7 @@ class Unchecked(HealthFinding, frozen=True):
             text = "install this version, unmount its filesystems, and restart corrald"
             return site.with_restart(node, site.step(node, text, ""))
         if self.what == "space":
-            return NextStep("ask again; if the mounts have an earlier version, unmount one and mount it again")
+            return NextStep(f"ask again; if the mounts have {Capability.RELAY.lacking}, unmount one and mount it again")
         return site.step(node, "ask again; if this lasts, read the log", site.log(node))
 
 
@@ -217,7 +220,7 @@ class PortOutside(HealthFinding, frozen=True):
     def cause(self, site: Site, node: NodeId) -> str:
         return (
             f"process {self.pid} ({self.purpose}) on {site.node(node)} listens at {self.address}, outside the "
-            "configured ports, because it started before they were set or has an earlier version"
+            f"configured ports, because it started before they were set or has {Capability.PORT_TESTS.lacking}"
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
@@ -283,7 +286,7 @@ class ConfigDifference(HealthFinding, frozen=True):
             for group in self.groups
         )
         text = (
-            "run `corral config apply` on a node with the right file; while a node has an earlier version of corral, "
+            f"run `corral config apply` on a node with the right file; while a node has {Capability.CHANGES.lacking}, "
             f"give all nodes the same file, then unmount and restart corrald, one node at a time, {cases}"
         )
         first = next(filter(None, map(site.before_restart, nodes)), "")

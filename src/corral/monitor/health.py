@@ -131,7 +131,7 @@ def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Si
 
 
 def _condition(state: NodeState) -> NodeCondition:
-    """An earlier corrald has an empty one, which `_not_checked` reports."""
+    """A corrald without RELAY has an empty one, which `_not_checked` reports."""
     return state.condition or NodeCondition()
 
 
@@ -159,7 +159,7 @@ def _needed(snapshot: Snapshot) -> dict[NodeId, list[NodeId]]:
 
 
 def _record_of(view: MembershipState) -> QuorumRecord:
-    """Returns the votes in effect. Every node of an older version has one."""
+    """Returns the votes in effect. Every node of a version without RELAY has one."""
     voters = tuple((each.id, 1 if each.votes is None else each.votes) for each in view.nodes)
     deciding = () if view.votes is None or view.votes.tie_breaker is None else (view.votes.tie_breaker,)
     return QuorumRecord(NO_VIEW, voters, sum(votes for _, votes in voters), 0, deciding)

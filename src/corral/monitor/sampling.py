@@ -15,6 +15,7 @@ import msgspec
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.api.dlm import ResourceUse
 from corral.api.gfs import FileUse
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.words import count
@@ -32,7 +33,7 @@ USES_MIN: Final = 16
 USES_TOGETHER: Final = 4096  # of all participants, in one table
 SPACES_MAX: Final = 32  # lockspaces that are looked at, the first by name
 NAMED_MAX: Final = 4  # nodes in one note
-SILENT: Final = "not known: a process is stalled, recovers, or has an earlier version"
+SILENT: Final = f"not known: a process is stalled, recovers, or has {Capability.DEADLOCK_SEARCH.lacking}"
 
 
 class Sample(msgspec.Struct):
@@ -139,7 +140,8 @@ class Sampler:
             self.sample.lacks("some locks", master.node, SILENT)
 
     def _masters(self, groups: list[str]) -> Iterator[tuple[str, MemberId]]:
-        """An older corrald passes no question on, but the lock manager of the asked node reaches its participants."""
+        """A corrald without RELAY passes no question on, but the lock manager of the asked node reaches its
+        participants."""
         reached = {*self._snapshot.known, *self._older}
         for group in groups:
             yield from ((group, member) for member in self.sample.waits.members_of(group) if member.node in reached)

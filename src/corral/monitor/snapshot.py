@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from corral.asking import Corrald, silence
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
@@ -27,7 +28,7 @@ OWN_LIMIT_S: Final = 4.0  # in addition, for the asked corrald
 CAUSES: Final = {
     answers.NO_LINK: "there is no link to it",
     answers.NO_ANSWER: "it did not answer in time",
-    answers.OLDER_VERSION: "an older version of corrald does not pass questions on",
+    answers.OLDER_VERSION: f"{Capability.RELAY.lacking} does not pass questions on",
     answers.OVERLOADED: "too many questions wait for it",
     answers.TOO_LARGE: "its answer is too large",
     answers.FAILED: "it could not answer",
@@ -177,7 +178,7 @@ async def _passes_questions(corrald: Askable) -> bool:
 async def _ask_older(
     corrald: Askable, question: Question[T], nodes: Collection[NodeId] | None, arguments: dict[str, Any]
 ) -> dict[NodeId, T | NotKnown]:
-    """An older corrald answers only for its own node."""
+    """A corrald without RELAY answers only for its own node."""
     membership = await answers.MEMBERSHIP.ask(corrald)
     asked = sorted((node.id for node in membership.nodes) if nodes is None else nodes)
     found: dict[NodeId, T | NotKnown] = dict.fromkeys(asked, NotKnown(answers.OLDER_VERSION))
@@ -190,7 +191,7 @@ async def _ask_older(
 
 
 async def _own_state(corrald: Askable, membership: MembershipState) -> NodeState:
-    """Puts the state of an older corrald together from the questions that it knows."""
+    """Puts the state of a corrald without RELAY together from the questions that it knows."""
     participants = await answers.PARTICIPANTS.ask(corrald)
     deadlocks = []
     with suppress(ClusterError, TimeoutError):  # a stopped process delays this answer

@@ -56,8 +56,8 @@ def waiting_at(mounted: MountEntry | None) -> WaitingMount | None:
 
 
 def ledger_of(process: ProcessId) -> int:
-    """Returns a number that all processes of one mount point share, or 0 for a mount of an earlier version. Unlike the
-    number of the connection, no later mount gets it."""
+    """Returns a number that all processes of one mount point share, or 0 for a mount of a version without RESTART.
+    Unlike the number of the connection, no later mount gets it."""
     with contextlib.suppress(OSError):
         if (ledger := procfs.memory_file_of(process.pid, LEDGER)) is not None:
             return ledger[0].stat().st_ino

@@ -1,6 +1,6 @@
 """The services of corrald for `corral.local()`, where one program forms a cluster by itself.
 
-`corral.cluster` loads this module by its name when a program calls `local()`, so other programs load no server code.
+`corral.cluster` imports this module only when a program calls `local()`, so other programs load no server code.
 """
 
 import logging

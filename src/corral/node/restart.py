@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 from corral.base.version import VERSION
@@ -234,7 +235,9 @@ class Restart:
         self, local: Local, what: str, arguments: dict[str, Any], limit_ns: Nanoseconds = ANSWER_NS
     ) -> Objection | None:
         if not local.restarts:
-            return Objection(f"{_name(local)} is served by an earlier version, which cannot keep it: unmount it first")
+            return Objection(
+                f"{_name(local)} is served by {Capability.RESTART.lacking}, which cannot keep it: unmount it first"
+            )
         try:
             answer = await self._node.parts.control.inquiries.ask(local, RESTART, what, arguments, limit_ns)
             delay = None if answer is None else msgspec.convert(answer, Delay)

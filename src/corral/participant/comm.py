@@ -226,7 +226,8 @@ class NativeComm:
 
     def follow(self, identity: Attached) -> None:
         """Takes the times and links of a started participant from the settings that its corrald has sent. It goes on
-        listening at the addresses that it may have announced, because members of earlier versions know no others."""
+        listening at the addresses that it may have announced, because members of versions without LINKS know no
+        others."""
         if self._closed or not self._port:
             return
         self.retime(identity.detect_ns, identity.recover_ns)
@@ -243,8 +244,8 @@ class NativeComm:
         self._engine.retired = retired
 
     def connected_to(self, node: NodeId) -> str | None:
-        """The address of that node's corrald on the link that carries the session. It is empty if a caller of an
-        earlier version has not named it, and None without a connection."""
+        """The address of that node's corrald on the link that carries the session. It is empty if a caller of a version
+        without LINKS has not named it, and None without a connection."""
         session = self._engine.corrald_of(node)
         return session.via if session is not None and session.connection else None
 

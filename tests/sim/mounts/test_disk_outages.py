@@ -130,7 +130,7 @@ def test_no_mount_is_removed_beside_a_member_of_an_earlier_version() -> None:
         cluster.disk.begin_outage(Outage("n2"))
         await cluster.sleep(DISK_TIMEOUT + RECOVER)
         assert undisturbed(cluster)
-        assert "a member has an earlier version" in cluster.waits(2)
+        assert "a member has a version before 0.2.0" in cluster.waits(2)
 
     run(body)
 

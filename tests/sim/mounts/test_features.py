@@ -52,7 +52,7 @@ async def reserve_the_old_way(filesystem: Any) -> None:
     await filesystem.fallocate(entry.ino, opened.handle, 0, 40_960, 0)
     await filesystem.fallocate(entry.ino, opened.handle, 4096, 4096, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
     assert sum(count for _, _, count in filesystem.volume.inodes.known(entry.ino).extents.written()) == 9
-    with pytest.raises(OSError, match="an earlier version"):
+    with pytest.raises(OSError, match=r"a version before 0\.2\.0"):
         await filesystem.fallocate(entry.ino, opened.handle, 0, 4096, FALLOC_ZERO_RANGE)
     await filesystem.release(entry.ino, opened.handle, None)
 
@@ -142,7 +142,7 @@ def test_an_earlier_version_waits_for_a_claim_while_the_others_work() -> None:
         await cluster.sleep(2 * cluster.oracle.nodes[1].parts.timing.recover_ns)
         assert 3 not in cluster.mounted, "GFS-35"
         assert not cluster.members[3]._wrote, "GFS-35"
-        assert "the end of the freeze, because an earlier version of corral mounts on node 3" in cluster.waits(1)
+        assert "the end of the freeze, because a version before 0.2.0 mounts on node 3" in cluster.waits(1)
         await cluster.work(1, b"one")
         await cluster.work(2, b"two")
         assert (await cluster.on(1, refusal(claim.seal()))).nodes == [3]
@@ -180,7 +180,7 @@ def test_recovery_breaks_a_claim_instead_of_waiting() -> None:
         await cluster.sleep(SECOND)
         cluster.kill(2)
         await cluster.wait_mount(3)
-        assert reasons == ["an earlier version of corral mounts on node 3 while a failed mount is recovered"]
+        assert reasons == ["a version before 0.2.0 mounts on node 3 while a failed mount is recovered"]
 
     run(body)
 

@@ -151,7 +151,7 @@ def test_an_earlier_participant_keeps_every_address_from_going_away() -> None:
         local.follows = False
         for number in (2, 3):
             refusal = " ".join(await cluster.objections(moved("b:7400", number)))
-            assert f"process {local.process.pid} (worker) has an earlier version" in refusal, "COMM-15"
+            assert f"process {local.process.pid} (worker) has a version before 0.2.0" in refusal, "COMM-15"
             assert f"the address n{number}a" in refusal
         assert not await cluster.objections(on("ab", port=7500))
 

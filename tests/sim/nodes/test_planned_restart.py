@@ -215,7 +215,7 @@ def test_force_stops_a_mount_that_cannot_be_kept(cause):
         cluster = Plain(sim, 3, None)
         cluster.restarts, cluster.objections[cause] = cause != "earlier mount", "it is an earlier one"
         await cluster.served()
-        assert "earlier" in await cluster.restart(3, installed)
+        assert "a version before 0.2.0" in await cluster.restart(3, installed)
         begun = await cluster.restart(3, installed, force=True)
         assert (begun.kept, begun.stopped, len(cluster.asked_to_end)) == ([], ["/srv"], 1)
         await cluster.pause_of(3)

@@ -99,7 +99,7 @@ def test_an_earlier_participant_gets_no_new_message_and_keeps_the_times_from_cha
         for caller in node.parts.control.callers:
             caller._follows = False
         objections = await node.roster.objections(replace(node.config, recover_ns=9 * SECOND))
-        assert any(f"process {local.process.pid} (worker) has an earlier version" in each for each in objections)
+        assert any(f"process {local.process.pid} (worker) has a version before 0.2.0" in each for each in objections)
         assert not settings.older_participants([local], node.config, replace(node.config, ports=4))
         await cluster.change(ports=4)
         assert [len(each.identity.ports) for _, each in sorted(cluster.participants.items())] == [4, 0, 4]

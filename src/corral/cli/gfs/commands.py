@@ -9,6 +9,7 @@ from uuid import UUID
 import click
 
 from corral.asking import answer_to
+from corral.base.capabilities import Capability
 from corral.cli.commands import Commands
 from corral.cli.gfs.clone import clone
 from corral.cli.gfs.disks import check_device
@@ -72,7 +73,7 @@ gfs.add_command(thaw)
 @click.option(
     "--small-groups",
     is_flag=True,
-    help="Keep resource groups at 62 MiB or less, so that earlier releases can mount it.",
+    help=f"Keep resource groups at 62 MiB or less, so that {Capability.LARGE_GROUPS.lacking} can mount it.",
 )
 @click.option("--yes", is_flag=True, help="Overwrite the data on DEVICE without a question. A blank one needs none.")
 @json_option
@@ -92,7 +93,10 @@ def mkfs(
     line = f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals"
     print_result(as_json, made._asdict() | {"uuid": str(UUID(bytes=made.uuid))}, line)
     if made.large_groups:
-        tell("The resource groups are large. If a node of an earlier release must mount it, repeat with --small-groups")
+        tell(
+            f"The resource groups are large. If a node of {Capability.LARGE_GROUPS.lacking} must mount it, repeat "
+            "with --small-groups"
+        )
     if made.partitions:
         tell(
             f"{device} has a partition table, which was left there. Other programs may still use its partitions, and "

@@ -46,7 +46,7 @@ def quota() -> None:
 def on(path: Path, as_json: bool) -> None:
     """Turn quotas on, and count all files. All nodes go on working.
 
-    Earlier releases of corral cannot mount the filesystem afterwards."""
+    Versions before 0.2.0 cannot mount the filesystem afterwards."""
     _switch(path, QuotaRequest("on"), as_json=as_json)
 
 

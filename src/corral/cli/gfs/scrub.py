@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from corral.api.scrubs import RATE, RATE_MAX, Finding, Progress, ScrubOptions
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.cli.gfs.signals import killed_by_ctrl_c
@@ -128,7 +129,8 @@ def _summary(mountpoint: Path, progress: Progress) -> list[str]:
         lines.append("Repeat the scrub for the unchecked blocks, when all nodes have this version and work.")
     if progress.older:
         lines.append(
-            f"An earlier version has it mounted on node {', '.join(map(str, progress.older))}. The files of such a "
+            f"A version before {Capability.SCRUB.since} has it mounted on node "
+            f"{', '.join(map(str, progress.older))}. The files of such a "
             "node were read from the disk, but not compared with its memory."
         )
     if not progress.recorded:

@@ -189,7 +189,8 @@ def _space(mount: MountCondition) -> str:
 
 
 def _from_mount_table(state: NodeState, socket: str) -> tuple[MountCondition, ...]:
-    """An older corrald does not report its mounts. They are those of its participants, and those without a process."""
+    """A corrald without RELAY does not report its mounts. They are those of its participants, and those without a
+    process."""
     pids, serving, found = {each.pid for each in state.participants}, servers.servers(), []
     for each in mounts():
         server = serving.get(each.device)

@@ -346,7 +346,8 @@ class Group:
     def _confirmed(self, item: wire.Confirmed) -> None:
         batch = self.unconfirmed.pop(item.batch)
         self.window.release(batch.size + BATCH_COST)
-        # An older corrald does not report `unknown`. It confirms a skipped batch after a change without a quorum.
+        # A corrald without RESUMING does not report `unknown`. It confirms a skipped batch after a change without a
+        # quorum.
         skipped = batch.flags & QUORUM and not item.certain and not self._quorate
         if not item.position:
             self._fail(batch, NoQuorum(f"the present nodes are not a quorum: nothing was sent to {self.name}"))

@@ -62,7 +62,8 @@ PREFIX/bin/pip install -q --no-index --no-deps "$new"/*.whl
 PREFIX/bin/pip install -q --no-index --no-deps --force-reinstall "$new"/last/*.whl
 """
 
-# An earlier version restarts only if nothing stays mounted. The script prints the places that it has mounted again.
+# A version without RESTART restarts only if nothing stays mounted. The script prints the places that it has mounted
+# again.
 UNMOUNT_AND_RESTART: Final = r"""
 places=$(findmnt --fstab -ln -t corral,fuse.corral -o TARGET | while read -r place; do
     ! findmnt -t fuse.corral --mountpoint "$place" >/dev/null || echo "$place"
@@ -78,7 +79,7 @@ fi
 systemctl restart corrald && each start && echo "$places"
 """
 
-# This brings the files up to date that `corral init` of an earlier version has written.
+# This brings the files up to date that `corral init` of a version without RESTART has written.
 REFRESH: Final = r"""
 set -e
 [ PREFIX = PACKAGE ] || PREFIX/bin/corral install-mount-helper >/dev/null

@@ -13,11 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from corral.api.gfs import CLONE_MIN, Cloning
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
-OLDER: Final = "an older corral has mounted the filesystem on this node; unmount it, mount it again, then repeat"
+OLDER: Final = (
+    f"{Capability.CLONES.lacking} has mounted the filesystem on this node; unmount it, mount it again, then repeat"
+)
 
 
 async def serve(filesystem: Cloning, *, kernel_asks: bool) -> bytes:

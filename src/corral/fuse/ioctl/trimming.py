@@ -7,6 +7,7 @@ from struct import Struct
 from typing import Final
 
 from corral.api.gfs import Trimming
+from corral.base.capabilities import Capability
 from corral.fuse.ioctl.framing import Ioctl, opened
 
 RANGE: Final = Struct("=QQQ")  # struct fstrim_range has the start, the length and the shortest run, in bytes.
@@ -14,6 +15,7 @@ IOCTL: Final = Ioctl(121, RANGE.size, "X")
 LONGEST: Final = (1 << 64) - 1
 
 _CAUSES: Final = {
+    errno.ENOTTY: f"{Capability.TRIM.lacking} has mounted it: mount it again, then repeat",
     errno.EOPNOTSUPP: "its device does not support discard. If it is a thin LUN, enable UNMAP for it on the array",
     errno.EBUSY: "another trim is under way on this mount: wait for its end. During a freeze it waits for the thaw; "
     "`corral explain` shows whether it waits",

@@ -65,8 +65,8 @@ class Journals:
         """Adds journals, and returns their new number. It ends with its caller while it waits for a thaw before the
         first journal, and afterwards continues to its end.
 
-        Raises OSError with ENOSPC, with EMLINK beyond JOURNALS_MAX, or with EOPNOTSUPP if a mount of an earlier version
-        could not find the journal.
+        Raises OSError with ENOSPC, with EMLINK beyond JOURNALS_MAX, or with EOPNOTSUPP if a mount of a version without
+        GROW could not find the journal.
         """
         volume = self.volume
         if volume.options.read_only:
@@ -153,7 +153,7 @@ class Journals:
             raise failure
 
     async def _allow_slot_directories(self) -> None:
-        """Sets the feature bit. Raises Unsupported if a mount of an earlier version does not know it (GFS-33)."""
+        """Sets the feature bit. Raises Unsupported if a mount of a version without GROW does not know it (GFS-33)."""
         volume = self.volume
         if not volume.superblock.incompatible & fmt.SLOT_DIRECTORIES:
             with await volume.features.claim(GROW, "the addition of a journal") as claim:

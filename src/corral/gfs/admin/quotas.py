@@ -10,6 +10,7 @@ from typing import Final, final
 
 from corral.api.gfs import ROOT, FilesystemUsage
 from corral.api.quotas import ID_MAX, LIMIT_MAX, Kind, Quota, State
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.gfs.admin.quotawalks import Walks
 from corral.gfs.cache.quota import (
@@ -112,7 +113,7 @@ class QuotaCommands:
             if not await self._switch.turn_on():
                 raise OSError(
                     EOPNOTSUPP,
-                    "a node had it mounted with an earlier version of corral within the last hour, and could not mount "
+                    f"a node had it mounted with {Capability.QUOTAS.lacking} within the last hour, and could not mount "
                     "it again; upgrade corral there and mount it, or repeat this later",
                 )
 

@@ -4,8 +4,8 @@ The dinode, or the header of a resource group, is the value block of the lock (v
 a *parcel* to the mounts that have asked for them, and count only together with the value that names the parcel. The
 device has every such block before it is sent. So a mount that gets nothing, or doubts what it gets, reads the device.
 
-A mount that leaves EX either writes the value or marks it as not valid. Earlier versions and the replay of a journal do
-neither, but each needs a new round first. So a value counts only in the rounds in which it was written.
+A mount that leaves EX either writes the value or marks it as not valid. Versions without BLOCKS and the replay of a
+journal do neither, but each needs a new round first. So a value counts only in the rounds in which it was written.
 
 Invariants:
   GFS-72  A block that a mount takes from a value block, from a parcel or from `KnownBlocks` has the newest committed

@@ -54,12 +54,12 @@ class Writer(NamedTuple):
         return f"a local mount on host {self.host.decode(errors='replace')!r}"
 
 
-UNNAMED: Final = Writer(bytes(16))  # earlier versions, commands, and the loser of a race for the record
+UNNAMED: Final = Writer(bytes(16))  # versions without DISK_OWNER, commands, and the loser of a race for the record
 
 
 class Record(NamedTuple):
     """The content of the owner record. `ticket` is new in every write of the record. `lockproto` names the lock
-    manager of the mounts, and is empty for that of earlier versions."""
+    manager of the mounts, and is empty for that of versions without DISK_OWNER."""
 
     writer: Writer
     is_open: bool
@@ -210,8 +210,8 @@ class Ownership:
         return self._world.now() < min(self._valid_until, self._paused_at)
 
     async def _resume(self) -> None:
-        """Confirms the right to write. Earlier versions replay a journal without a look at the record, so after a pause
-        the journal is read too."""
+        """Confirms the right to write. Versions without DISK_OWNER replay a journal without a look at the record, so
+        after a pause the journal is read too."""
         if self._world.now() >= self._paused_at and self.is_replayed is not None and await self.is_replayed():
             self.lose("another cluster or a repair has replayed the journal of this mount while it was paused")
         await self.verify()

@@ -1,8 +1,9 @@
 """Protocols between mounts that begin only when all mounts support them (docs/internals/design/recovery.md).
 
 The mounts of a filesystem are the members of its lockspace. Each holds one lock for each feature that it supports.
-Mounts of earlier versions hold none, and cannot be refused with a true message. But they begin to work only when their
-first round has finished, and a round finishes only when every member has ended its start. So one mount can delay them.
+Mounts without a feature do not hold its lock, and cannot be refused with a true message. But they begin to work only
+when their first round has finished, and a round finishes only when every member has ended its start. So one mount can
+delay them.
 
     with await features.claim(FREEZE, "the freeze") as claim:     # raises Unsupported
         ...                    # a mount without the feature may join and read, but waits before its first write
@@ -16,6 +17,7 @@ first round has finished, and a round finishes only when every member has ended 
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar, final
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
@@ -34,7 +36,7 @@ RESTART: Final = "restart"
 SCRUB: Final = "scrub"
 UNWRITTEN: Final = "unwritten"
 XATTRS: Final = "xattrs"
-# This version supports these features. A name is never reused for anything else.
+# This version supports these features. Each is a `Capability`, and its name is never reused.
 SUPPORTED: Final = (
     BLOCKS,
     CLONES,
@@ -51,7 +53,7 @@ SUPPORTED: Final = (
 )
 
 POLL: Final = 50 * MILLISECOND
-RETURN_TIME: Final = 3600 * SECOND  # A node that has left with an earlier version may return with it for this long.
+RETURN_TIME: Final = 3600 * SECOND  # A node that has left without a feature may return without it for this long.
 
 T = TypeVar("T")
 Holders = Callable[[bytes], Awaitable[set[MemberId]]]
@@ -71,7 +73,7 @@ class Unsupported(ClusterError):
 
     def __init__(self, feature: str, nodes: list[NodeId]) -> None:
         super().__init__(
-            f"an earlier version of corral, which does not support {feature}, has the filesystem mounted on "
+            f"{Capability[feature.upper()].lacking}, which does not support {feature}, has the filesystem mounted on "
             f"{name_nodes(nodes)}; upgrade corral there and mount it again, or unmount it there"
         )
         self.feature: Final = feature
@@ -136,7 +138,7 @@ class Features:
 
     async def is_common(self, feature: str) -> bool:
         """Returns whether the feature may begin without an operator's request. All mounts must support it, and no node
-        may be expected back with an earlier version, for example after a reboot. It does not wait for a new mount to
+        may be expected back without the feature, for example after a reboot. It does not wait for a new mount to
         take its locks."""
         supporting = await self.supporting(feature)
         self._note(feature, supporting, self._mounts - supporting)
@@ -189,7 +191,8 @@ class Features:
         if any(older.values()) and not round.failed:
             go_on()
         for claim in [each for each in self.claims if older.get(each.feature)]:
-            cause = f"an earlier version of corral mounts on {name_nodes(each.node for each in older[claim.feature])}"
+            nodes = name_nodes(each.node for each in older[claim.feature])
+            cause = f"{Capability[claim.feature.upper()].lacking} mounts on {nodes}"
             if round.failed:
                 claim.broken(f"{cause} while a failed mount is recovered")
             while not round.failed and claim in self.claims:

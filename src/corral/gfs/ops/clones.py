@@ -11,6 +11,7 @@ from errno import EBADF, EFBIG, EINVAL, EOPNOTSUPP
 from typing import Final, final
 
 from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
+from corral.base.capabilities import Capability
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.family import Family
@@ -45,7 +46,7 @@ class Clones:
         await self._volume.throttle()
         if not await self._switch.turn_on():
             raise _unshared(
-                "an earlier version of corral has the filesystem mounted, or had it mounted in the last hour; upgrade "
+                f"{Capability.CLONES.lacking} has the filesystem mounted, or had it mounted in the last hour; upgrade "
                 "corral on that node and mount it again"
             )
 

@@ -19,8 +19,8 @@ STORED: Final = {
 
 @final
 class FileFlags:
-    """Implements `corral.api.gfs.Flagged`. The first protected file sets `switch`, because earlier versions would
-    change that file. The kernel may hold its lock of the inode during both calls, so they need the flag IO."""
+    """Implements `corral.api.gfs.Flagged`. The first protected file sets `switch`, because versions without PROTECTION
+    would change that file. The kernel may hold its lock of the inode during both calls, so they need the flag IO."""
 
     def __init__(self, volume: Volume, switch: FeatureSwitch) -> None:
         self._volume: Final = volume

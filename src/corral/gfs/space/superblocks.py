@@ -170,7 +170,7 @@ class FeatureSwitch:
             if not self.is_on and await volume.features.is_common(self._feature):
                 await self._publish()
         except Unsupported:
-            pass  # An earlier version has mounted since the question.
+            pass  # A mount without the feature has joined since the question.
         finally:
             self._next_try = volume.world.now() + REFUSAL_VALID
             volume.changes.leave()

@@ -11,6 +11,7 @@ from typing import Any, Final
 from prometheus_client.core import Metric
 
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
+from corral.base.capabilities import Capability
 from corral.base.text import encodable
 from corral.comm.engine import Statistics as Traffic
 from corral.ipc.answers import FencingState, NetworkLink, ParticipantFigures
@@ -154,7 +155,10 @@ def _fencing(found: Families, fencing: FencingState) -> None:
     if (setup := fencing.fence_setup) is not None:
         text = "Causes for which fencing may fail, such as a missing agent; `corral status` names them."
         found.gauge("corral_fence_problems", text, len(setup.problems) if setup.checked or setup.problems else None)
-        text = "Members of an earlier version, whose [fence] table cannot be compared with that of this node."
+        text = (
+            f"Members of {Capability.FENCE_CHECKS.lacking}, whose [fence] table cannot be compared with that of "
+            "this node."
+        )
         found.gauge("corral_fence_tables_unknown", text, sum(each.table == "unknown" for each in setup.tables))
 
 

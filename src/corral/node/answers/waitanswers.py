@@ -121,7 +121,7 @@ class WaitAnswers:
             except Unanswered:
                 found.silent = True
             except ClusterError:
-                return  # it has an earlier version, or has not joined the group yet
+                return  # it has a version without DEADLOCK_SEARCH, or has not joined the group yet
 
         if local.answers and not found.silent:
             await asyncio.gather(*map(ask, sorted(local.groups)))

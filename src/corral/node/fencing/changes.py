@@ -10,6 +10,7 @@ from typing import Final, Protocol, final
 
 from msgspec.structs import replace
 
+from corral.base.capabilities import Capability
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.view import View
 from corral.cman.recovery import RecoveryEngine
@@ -55,7 +56,7 @@ def fenced_in(config: ClusterConfig, node: NodeId) -> Fenced:
 def why_no_keys(local: Local) -> str:
     """Returns why reservations cannot guard a writer that was admitted without them, or ""."""
     if not local.disks or not local.watches_disk:
-        return f"process {local.process.pid} ({local.purpose}) is of an earlier version"
+        return f"process {local.process.pid} ({local.purpose}) is of {Capability.KEYS.lacking}"
     return next((f"{disk.path} is an image file" for disk in local.disks if not disk.number), "")
 
 

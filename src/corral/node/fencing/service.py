@@ -259,7 +259,7 @@ class Fencing:
     def admit(self, use: Callable[[], None], refuse: Callable[[str], None], disk: MountedDisk | None) -> None:
         """Calls `use`, which adds a user of the shared storage, when the fence devices let this node write there and
         can bar it from `disk`; otherwise calls `refuse` with a sentence. The call is immediate if no device has to be
-        asked. A program of an earlier version names no disk."""
+        asked. A program of a version without KEYS names no disk."""
         if disk is None and self._keys is not None:
             refuse("this program does not name its disk, so reservations cannot guard it: upgrade its corral")
             return

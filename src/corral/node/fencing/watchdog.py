@@ -152,7 +152,7 @@ class Feeder:
 
     async def _unguarded_disk(self) -> str:
         """Returns why the watchdog cannot guard the disk of a writer (FENCE-29). The writer is admitted all the same,
-        because earlier versions have admitted it."""
+        because versions without KEYS have admitted it."""
         if self._settings is None or self._machine is None:
             return ""
         for disk in sorted({disk for local in self._writers() for disk in local.disks}):

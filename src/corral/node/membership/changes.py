@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar, final
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, OutcomeUnknown
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import shortened
@@ -53,7 +54,7 @@ CHECK_NS: Final = 60 * SECOND  # for all checks of one member
 ANSWER_NS: Final = LIMIT_MAX_NS // 2  # A member answers after this time that its checks still run.
 CHECKS_MAX: Final = 8  # that run on one node at once
 REASONS_MAX: Final = 8  # of one member
-OLDER: Final = "its corrald has an earlier version, which cannot change while it runs; upgrade it first"
+OLDER: Final = f"its corrald has {Capability.CHANGES.lacking}, which cannot change while it runs; upgrade it first"
 
 
 class ChangingNode(NodeHost, Protocol):

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol, final
 
 from corral.api.comm import PeerDown, PeerUp
+from corral.base.capabilities import Capability
 from corral.base.endpoints import bare, host_of
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
@@ -53,7 +54,7 @@ def links_between(config: ClusterConfig, here: NodeId, there: NodeId) -> tuple[L
 def left_behind(
     participants: Iterable[Local], members: Collection[NodeId], old: ClusterConfig, new: ClusterConfig
 ) -> str:
-    """Returns the sentence that refuses the change, or "". A participant of an earlier version listens only at its
+    """Returns the sentence that refuses the change, or "". A participant of a version without LINKS listens only at its
     first address, and dials only the first address of each peer. So it depends on the hosts of all members."""
     older = next((local for local in participants if not local.follows), None)
     gone = [
@@ -66,7 +67,8 @@ def left_behind(
     if older is None or not gone:
         return ""
     return (
-        f"process {older.process.pid} ({older.purpose}) has an earlier version, which may go on using the address "
+        f"process {older.process.pid} ({older.purpose}) has {Capability.LINKS.lacking}, which may go on using the "
+        "address "
         f"{gone[0]}; unmount it or end it, and start it with this version"
     )
 

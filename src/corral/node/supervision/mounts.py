@@ -223,7 +223,7 @@ class MountWatch:
         if not known.shown:
             known.namespace = self._tables.namespaces.get(local.process.pid, known.namespace)
         found = [each for each in self._tables.mounts if each.server == local.process.pid]
-        # The table may show its death before its socket does. A process of the first release never has a name.
+        # The table may show its death before its socket does. A process without MOUNT_NAMES has no name.
         if known.shown or (not local.answers and local.has_files):
             here = (each for each in self._tables.mounts if each.place == known.place)
             found += [each for each in here if not each.server or each.waiting is not None]
@@ -355,7 +355,8 @@ def _ended(known: KnownMount, state: MountState, reason: str, since: int, remova
 
 
 def _at(condition: MountCondition, entry: KernelMount) -> MountCondition:
-    """Adds the facts of the table. A mount of an earlier version has reported neither its device nor its options."""
+    """Adds the facts of the table. A mount of a version without RELAY has reported neither its device nor its
+    options."""
     return replace(
         condition,
         mountpoint=entry.place.path,

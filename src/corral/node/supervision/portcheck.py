@@ -268,7 +268,8 @@ class PortTests:
         return result._replace(closed=list(dict.fromkeys(result.closed)))
 
     async def _ask_to_connect(self, join: LocalJoin, nodes: Iterable[NodeId]) -> dict[NodeId, answers.Reached | None]:
-        """Returns the answers by node. A corrald of an earlier version has None, and a silent one is missing."""
+        """Returns the answers by node. A corrald of a version without PORT_TESTS has None, and a silent one is
+        missing."""
         arguments = {"node": join.member.node, "port": port_of(join.address)}
         question = {"question": answers.REACH.what, "arguments": arguments, "limit_ns": 2 * self._connect_ns()}
         found: dict[NodeId, answers.Reached | None] = {}
@@ -284,8 +285,8 @@ class PortTests:
     async def _ask_deputies(
         self, join: LocalJoin, asked: Sequence[NodeId], found: dict[NodeId, answers.Reached | None]
     ) -> tuple[NodeId, str] | None:
-        """A corrald of an earlier version cannot connect on request, so the other nodes stand in for it. Returns the
-        node and the error of the best result, or None if there is no such node."""
+        """A corrald of a version without PORT_TESTS cannot connect on request, so the other nodes stand in for it.
+        Returns the node and the error of the best result, or None if there is no such node."""
         view, me = self._recovery.view, join.member.node
         assert view is not None
         found = found | await self._ask_to_connect(join, set(view.nodes) - {me, *asked})

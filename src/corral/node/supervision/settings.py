@@ -1,7 +1,7 @@
 """Passes a change of the settings on to the participants, and refuses one that they would not follow.
 
-A participant of an earlier version keeps the times with which it has attached. Its signs of life could become too rare,
-its requests to the disk could fail before `disk_timeout`, and it could forget a value block too early.
+A participant of a version without CHANGES keeps the times with which it has attached. Its signs of life could become
+too rare, its requests to the disk could fail before `disk_timeout`, and it could forget a value block too early.
 
   SETTINGS-2  The times do not change while a participant runs that would keep the old ones.
 """
@@ -9,6 +9,7 @@ its requests to the disk could fail before `disk_timeout`, and it could forget a
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from corral.base.capabilities import Capability
 from corral.config.schema import ClusterConfig
 from corral.node.parts import NodeParts
 from corral.node.supervision.participants import Local
@@ -44,6 +45,7 @@ def older_participants(participants: Iterable[Local], old: ClusterConfig, new: C
         return ""
     more = f", like {len(older) - 1} more," if older[1:] else ""
     return (
-        f"process {older[0].process.pid} ({older[0].purpose}){more} has an earlier version, which cannot follow a "
+        f"process {older[0].process.pid} ({older[0].purpose}){more} has {Capability.CHANGES.lacking}, which cannot "
+        "follow a "
         f"change of {', '.join(changed)}; unmount it or end it, and start it with this version"
     )

@@ -6,6 +6,7 @@ sent. So the last message decides, however late the process reads it.
 
 from typing import Final, final
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.time import to_seconds
 from corral.base.world import World
@@ -34,7 +35,7 @@ class Writers:
         name = f"process {local.process.pid} ({local.purpose})"
         if not local.watches_disk:
             raise ClusterError(
-                f"{name} is of an earlier version, which cannot hold its writes; end it and start it anew"
+                f"{name} is of {Capability.DISK_WATCH.lacking}, which cannot hold its writes; end it and start it anew"
             )
         is_new = holder not in local.holders
         local.holders.add(holder)

@@ -2,8 +2,8 @@
 (docs/internals/design/disk.md).
 
 All of it uses locks alone, and the admission ends before the mount joins `gfs:NAME`. So a refused mount has never had a
-slot, has never counted as a survivor, and leaves nothing to recover. Mounts of earlier versions do not know these
-locks, and are not disturbed by them.
+slot, has never counted as a survivor, and leaves nothing to recover. Mounts of versions without DISK_OWNER do not know
+these locks, and are not disturbed by them.
 
     ENTRY     EX  held by the one mount that is being admitted
     MEMBERS   PR  held by every admitted mount to its end; a request that it blocks asks the holder for a proof

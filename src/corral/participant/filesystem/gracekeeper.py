@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, final
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.time import FOREVER, Nanoseconds
@@ -89,8 +90,8 @@ class GraceKeeper:
                 self._begin_time(grace)
 
     async def start(self, round: Round) -> None:
-        """Gives the graces to the mounts that join. A mount of an earlier version would not keep them, so they all end
-        when one joins."""
+        """Gives the graces to the mounts that join. A mount of a version without RESTART would not keep them, so they
+        all end when one joins."""
         for id in self._own_releases:
             self._to(self._others, Release(id))
         if not round.joined or not self._others:
@@ -156,7 +157,7 @@ class GraceKeeper:
         if any(id and id not in self._graces.kept for id in ids):
             raise GraceLost(
                 "the other mounts no longer keep its locks: its grace time has ended, they have all been unmounted, or "
-                "an earlier version of corral has mounted the filesystem"
+                f"{Capability.RESTART.lacking} has mounted the filesystem"
             )
 
     async def lost(self, id: int) -> None:

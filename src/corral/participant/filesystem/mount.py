@@ -243,7 +243,7 @@ class NativeMount:
                     return str(error)
                 finally:
                     await self._give_up()
-        if misfit.value_size == VALUE_SIZES[0]:  # The first release does not take the lock `identity`.
+        if misfit.value_size == VALUE_SIZES[0]:  # A mount without DISK_OWNER does not take the lock `identity`.
             return str(other_lockproto(b"", self._choice.stored))
         return _name_in_use(self.superblock.name, misfit)
 

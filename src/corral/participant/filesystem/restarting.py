@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND, Nanoseconds
 from corral.base.world import World
@@ -106,7 +107,7 @@ class Restarting:
     def _call_off(self, grace: int) -> None:
         """Decides RESTART-22. The other mounts keep the files until this one has shown again which it uses."""
         if grace and grace not in self._volume.graces.kept:
-            self._filesystem.withdraw("an earlier version of corral has mounted the filesystem during its hand-over")
+            self._filesystem.withdraw(f"{Capability.RESTART.lacking} has mounted the filesystem during its hand-over")
         elif grace and self._volume.refuses():
             self._keeper.release(grace)
         elif grace:

@@ -7,7 +7,7 @@ devices and the `mkfs` of other filesystems all request this. Of several corral 
 it; the others see its CLAIMED mark and continue without.
 record lock  On bytes far behind the end of the disk, held by the open file. The processes of corral detect each other
 by it.
-flock        Shared. The first release of corral checks only this one. udev and `udevadm lock` take a flock too, so a
+flock        Shared. A version without MOUNT_NAMES checks only this one. udev and `udevadm lock` take a flock too, so a
 flock of any other program is ignored.
 
 A second record lock names the process, and outlasts it while one of its requests is under way (marks.py).
@@ -146,7 +146,7 @@ def _flock(kind: int, byte: int) -> bytes:
 
 
 def _has_flock_of_corral(fd: int) -> bool:
-    """A mount of corral's first release has no other mark. All of corral's processes run in Python."""
+    """A mount without MOUNT_NAMES has no other mark. All of corral's processes run in Python."""
     try:
         with open("/proc/locks", encoding="ascii") as file:
             locks = FLOCK_LINE.findall(file.read())

@@ -197,7 +197,7 @@ def test_a_mount_of_an_earlier_version_keeps_the_feature_off() -> None:
     m.write("a", CONTENT)
     m.volume.features = Features(m.world, no_holders)  # type: ignore[arg-type]
     m.volume.features._mounts = {MemberId(2, 1, 1)}
-    with pytest.raises(OSError, match="an earlier version") as raised:
+    with pytest.raises(OSError, match="a version before") as raised:
         clone(m, "a", "b")
     assert raised.value.errno == EOPNOTSUPP
     assert not m.remount().volume.superblock.incompatible & fmt.CLONES

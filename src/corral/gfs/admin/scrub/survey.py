@@ -105,7 +105,7 @@ class Survey:
             (outcome,) = await self._ask_holders([part])
             if outcome is not None:
                 return outcome
-            # A mount never gives up some of its system files, and an earlier version may keep a file for a guest.
+            # A mount never gives up some of its system files, and a version without SCRUB may keep a file for a guest.
             waits = attempt >= PASSING_AFTER and (part.kind < FILE or (part.kind == FILE and not self._progress.older))
             outcome = await self._holder.check(part, 0 if waits else TRY, rewrite=self.rewrite)
             if outcome is None and attempt >= PASSING_AFTER:
