@@ -195,7 +195,7 @@ def members(sim: Simulation) -> Maker:
         await eventually(cluster.settled, "the nodes form a cluster")
         running = cluster.oracle.nodes[node]
         me = running.me
-        yield fence.FencingNode(running.fencing, me, lambda: not cluster.is_fenced(me))
+        yield fence.FencingNode(running.parts.fencing, me, lambda: not cluster.is_fenced(me))
 
     return maker
 

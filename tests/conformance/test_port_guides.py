@@ -173,7 +173,7 @@ def test_health_and_explain_name_the_member_that_misses_a_barrier(nodes: rigs.Co
 
 def test_the_store_of_the_guide_recovers_in_its_turn(nodes: rigs.Corralds) -> None:
     assert STORE.read_text() in programs_of("services.md")
-    (watching,) = programs_of("nodes.md")
+    (watching,) = programs_of("members.md")
     with ExitStack() as stack, corral.sync.connect(nodes.layout.node(1).socket) as cluster:
         one, two, three = (stack.enter_context(program(nodes, node, STORE.read_text())) for node in (1, 2, 3))
         assert [say(each) for each in (one, two, three)] == ["ready"] * 3
