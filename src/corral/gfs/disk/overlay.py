@@ -80,6 +80,10 @@ class Overlay(DiskWrapper):
         if number // ROW in self._rows:
             self._rows[number // ROW][number % ROW] = 0
 
+    def may_have(self, first: int, end: int) -> bool:
+        """Returns False only if none of these blocks was written."""
+        return not self._rows.keys().isdisjoint(range(first // ROW, (end - 1) // ROW + 1))
+
     def numbers(self) -> Iterator[int]:
         """Yields the blocks that were written, in order."""
         for index in sorted(self._rows):

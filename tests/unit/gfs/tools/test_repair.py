@@ -42,6 +42,23 @@ def test_random_damage(seed: int) -> None:
     wrecks.run(seed)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(500002009, id="only a copy of an earlier filesystem is left"),
+        pytest.param(500271009, id="only the superblock of an earlier filesystem is left"),
+        pytest.param(500258009, id="the only superblock predates a grow"),
+        pytest.param(500081009, id="all superblocks are lost, and the header of the first grown group"),
+        pytest.param(500591009, id="all superblocks are lost, and most of a journal's files"),
+        pytest.param(500635006, id="a replay writes into a hole of the device"),
+        pytest.param(500257008, id="an inode has the highest epoch of quotas"),
+    ],
+)
+def test_rare_damage(seed: int) -> None:
+    wrecks.hunt(aged(seed // 1000), seed)
+
+
 def damaged() -> Mounted:
     """Returns a filesystem that has crashed and lost a directory, a header of a group and a leaf of an image."""
     m = Mounted(4096, journal_blocks=64)

@@ -2,7 +2,8 @@
 
 Its places are tried in the order of their cost: the superblock and the copies that it names, the last block of the
 device, the first block of each resource group that mkfs can have made, and then every block. If none is
-left, remains.py rebuilds it.
+left, remains.py rebuilds it. A superblock that is the only one left may be outdated, or that of an earlier filesystem
+on this device, so the other blocks must confirm it.
 """
 
 from collections import Counter
@@ -19,11 +20,11 @@ from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLUSTER, SUPERBLOCK_AT, BlockDamaged
-from corral.gfs.disk.superblock import MountRefused, Superblock, is_left_over, lock_table, parse
+from corral.gfs.disk.superblock import MountRefused, Superblock, lock_table, parse
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck.blocks import corrected
 from corral.gfs.tools.fsck.findings import Progress
-from corral.gfs.tools.fsck.remains import Remains
+from corral.gfs.tools.fsck.remains import Remains, is_outvoted, with_lost_grows
 from corral.gfs.tools.fsck.scan import PIECE, metadata_in
 
 PROBES: Final = 256  # places that are read at a time
@@ -100,7 +101,7 @@ class _Search:
 
     async def current(self) -> dict[int, Superblock]:
         """Returns the superblocks that are not known to be those of an earlier filesystem."""
-        return {number: each for number, each in self.found.items() if not await is_left_over(self.device, each)}
+        return {number: each for number, each in self.found.items() if not await is_outvoted(self.device, each)}
 
     def _likely(self) -> Iterator[int]:
         """Yields the first data block of each group of the sizes that mkfs chooses by itself."""
@@ -150,6 +151,8 @@ async def locate(device: Device, choice: Choice, progress: Progress, is_empty: I
         rebuilt = await _rebuild(search, choice.table)
         return Located(rebuilt, "is lost with both its copies, and is rebuilt", is_overwritten=True)
     superblock = _newest(found)
+    if len(found) == 1:
+        superblock = await with_lost_grows(device, superblock)
     problem = search.problems.get(SUPERBLOCK_AT, "")
     if not problem and found.get(SUPERBLOCK_AT) != superblock:
         problem = "is outdated, or differs from both copies"
@@ -161,13 +164,15 @@ async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[
     # The last block counts beside a sound superblock only if it is of the same filesystem, which may have grown.
     made = {each.created_ns for each in (await search.current()).values()}
     await search.look(search.device.blocks - 1)
-    if not await search.current():
+    is_whole = len(search.found) >= 3 and len({each.created_ns for each in search.found.values()}) == 1
+    if not is_whole and not await search.current():
         await search.probe(progress)
-    if not search.found and search.refusal is None:
+    if not is_whole and not await search.current() and search.refusal is None:
         await search.read_all(progress, is_empty)
     found = {at: each for at, each in (await search.current()).items() if not made or each.created_ns in made}
-    found = found or search.found  # Otherwise the master directory is the block that is left over.
-    if SUPERBLOCK_AT in search.found:
+    if not found and (is_whole or not search.remains.are_enough):
+        found = search.found
+    if found and SUPERBLOCK_AT in search.found:
         found[SUPERBLOCK_AT] = search.found[SUPERBLOCK_AT]
     if not found and search.refusal is not None:
         raise search.refusal
@@ -179,9 +184,11 @@ async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[
 
 async def _rebuild(search: _Search, table: str) -> Superblock:
     if search.remains.are_enough and not table:
+        others = "; ".join(f"block {number}: {_describe(each)}" for number, each in sorted(search.found.items()))
         raise MountRefused(
-            "no superblock found in any block, but other blocks of a corral filesystem are left. fsck can rebuild the "
-            "superblock, except for the name of the filesystem: give that with --table CLUSTER:NAME"
+            f"no superblock found in any block{f' except those of an earlier filesystem ({others})' * bool(others)}, "
+            "but other blocks of a corral filesystem are left. fsck can rebuild the superblock, except for the name of "
+            "the filesystem: give that with --table CLUSTER:NAME"
         )
     superblock = await search.remains.superblock(search.device, lock_table(table)) if table else None
     if superblock is not None:

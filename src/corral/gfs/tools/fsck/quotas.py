@@ -122,7 +122,7 @@ class Quotas:
     async def settle(self, space: Space, *, has_changed: bool) -> None:
         """`has_changed`: the repair has changed files, so their use may differ from what the walk has counted."""
         survey, head = self._survey, self._head
-        newest = max((key[0] for key in survey.charges), default=0)
+        newest = max((key[0] for key in survey.charges if key[0] < ID_MASK), default=0)
         last_directory = max((key[3] for key in survey.charges), default=0)
         if head.epoch < newest or head.last_directory < last_directory:
             self._found(head.inode.number, "the quota table is lost, or older than the inodes: check all limits")

@@ -1,11 +1,12 @@
-"""Rebuilds a superblock from the rest of a filesystem, if all three are overwritten. mkfs.xfs often does that, because
-it puts its log in the middle of the device.
+"""What the rest of a filesystem shows of its superblock. That confirms a superblock, or rebuilds it if all three are
+overwritten. mkfs.xfs often does that, because it puts its log in the middle of the device.
 
 The headers of the groups show the geometry, and those of the journals the uuid. A wrong guess of the size or of the
 number of journals costs no file, because a repair derives everything else from the claims.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any, Final, final
 
 import msgspec
@@ -15,13 +16,14 @@ from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import HEADER_SIZE, SUPERBLOCK_AT
-from corral.gfs.disk.grown import Entry
+from corral.gfs.disk.grown import BLOCKS_MIN, Entry, GrownArea, bitmaps_for
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.tools import mkfs
-from corral.gfs.tools.fsck.blocks import corrected
+from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of
 
 _POLYNOMIAL: Final = 0x82F63B78  # This is CRC-32C, with its bits in reverse order.
 _ONES: Final = 0xFFFFFFFF
+WITNESSES: Final = 16  # So many headers of groups are enough to confirm a superblock or a size at mkfs.
 
 
 def crc_before(checksum: int, count: int) -> int:
@@ -35,6 +37,57 @@ def crc_before(checksum: int, count: int) -> int:
 def groups_in(superblock: Superblock) -> list[Entry]:
     made = mkfs.groups_of(superblock)
     return [*map(made.entry, range(len(made))), *superblock.grown]
+
+
+async def _sound(device: Device, numbers: list[int]) -> dict[int, bytes]:
+    """Returns those of these blocks that are metadata at its own address."""
+    numbers = [number for number in numbers if number < device.blocks]
+    pairs = zip(numbers, (corrected(bytes(each)) for each in await device.read_blocks(numbers)), strict=True)
+    return {number: block for number, block in pairs if block is not None and number_of(block) == number}
+
+
+async def is_outvoted(device: Device, superblock: Superblock) -> bool:
+    """Returns whether most of the headers and system files that a superblock leads to are of another filesystem."""
+    groups, plan = mkfs.groups_of(superblock), mkfs.planned(superblock, 1, mkfs.JOURNAL_LEAST)
+    places = [groups.entry(index)[0] for index in range(0, len(groups), 1 + len(groups) // WITNESSES)]
+    places += [superblock.master, *(number for _, number in (plan.names.values() if plan else ()))]
+    votes = []
+    for block in (await _sound(device, places)).values():
+        head = fmt.DINODE_HEAD.read(block, HEADER_SIZE)
+        if fmt.fsid_of(block):
+            votes.append(fmt.fsid_of(block) == superblock.fsid)
+        elif kind_of(block) == fmt.DINODE and head["flags"] & fmt.SYSTEM:
+            votes.append(head["btime_ns"] == superblock.created_ns)
+    return votes.count(False) > votes.count(True)
+
+
+async def with_lost_grows(device: Device, superblock: Superblock) -> Superblock:
+    """Returns the superblock with the groups whose headers lie behind its end, in case it predates a grow."""
+    possible = [*GrownArea(superblock.blocks_at_mkfs, device.blocks - 1, large=superblock.has_large_groups)]
+    beyond = {entry[0]: entry for entry in possible[len(superblock.grown) :]}
+    headers = await _sound(device, list(beyond))
+    ours = [
+        at for at, block in headers.items() if kind_of(block) == fmt.RGRP and fmt.fsid_of(block) in (0, superblock.fsid)
+    ]
+    if not ours:
+        return superblock
+    last = beyond[max(ours)]
+    blocks = device.blocks if last == possible[-1] else last[1] + last[2] + 1
+    features, made = superblock.incompatible | fmt.GROWN, superblock.blocks_at_mkfs
+    return msgspec.structs.replace(
+        superblock, incompatible=features, blocks=blocks, copy_1=blocks - 1, made_blocks=made
+    )
+
+
+def _grown_before(header: int, *, large: bool) -> Iterator[int]:
+    """Yields the places where the groups before a grown one can have begun, the nearest first."""
+    for _ in range(WITNESSES):
+        counts = {1, bitmaps_for(header), max(1, bitmaps_for(header) - 1)}
+        sizes = (*range(BLOCKS_MIN, fmt.RGRP_BLOCKS_MAX, fmt.CLUSTER), fmt.RGRP_BLOCKS_MAX)
+        places = (at for count in sorted(counts) for size in sizes if (at := header - count * (1 + size)) > 0)
+        header = next((at for at in places if GrownArea(at, at, large=large).next_end == header), 0)
+        if header:
+            yield header
 
 
 @final
@@ -115,7 +168,7 @@ class Remains:
         odd = [entry for entry in sorted(self._groups) if entry[2] != size or (entry[0] - SUPERBLOCK_AT - 1) % stride]
         sizes = [device_blocks]
         for header, first, blocks in odd[:4]:  # mkfs leaves up to three blocks before the last one unused.
-            sizes += [header, *range(first + blocks + 1, first + blocks + 5)]
+            sizes += [header, *range(first + blocks + 1, first + blocks + 5), *_grown_before(header, large=bitmaps > 1)]
         end = max(first + blocks + 1 for _, first, blocks in self._groups)
         options = [
             _geometry(made, total, bitmaps, size)

@@ -4,6 +4,8 @@ the geometry, or is derived from the claims, or is a journal."""
 from contextlib import suppress
 from typing import Final, final
 
+import msgspec
+
 from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import SHARE
@@ -52,8 +54,11 @@ class System:
         self.problems: Final[list[tuple[int, str]]] = []
 
     async def find(self) -> None:
-        superblock = self._survey.superblock
         await self._read_directories()
+        while b"journal%d" % self._survey.superblock.journals in self.names:  # A mount would count it too (jadd.py).
+            superblock = self._survey.superblock
+            self._survey.superblock = msgspec.structs.replace(superblock, journals=superblock.journals + 1)
+        superblock = self._survey.superblock
         for name in sorted(self.names):
             await self._read_file(name)
         if self.directories and all(name in self.files for name in required(superblock)):

@@ -73,6 +73,12 @@ class Repair:
         blocks = Blocks(means.world, overlay, self.superblock, pending, self._disk.unreadable)
         return Survey(blocks, self.superblock, groups_in(self.superblock), self.findings, progress)
 
+    def _is_empty(self, first: int, end: int) -> bool:
+        """A replay may have written where the device has a hole."""
+        return self._means.is_empty(first, end) and not any(
+            o.may_have(first, end) for o in (self.replayed, self.repaired)
+        )
+
     def reader(self, overlay: Overlay) -> Reader:
         return self._survey(overlay, {}, "").reader
 
@@ -93,7 +99,7 @@ class Repair:
         await self._restore_master(survey)
         system = System(survey)
         await system.find()
-        journals = Journals(Device(self._means.world, overlay), self.superblock)
+        journals = Journals(Device(self._means.world, overlay), survey.superblock)
         await journals.replay(survey, system)
         self.rings_found = self.rings_found or journals.rings
         self.report.journals_replayed += journals.replayed
@@ -130,7 +136,7 @@ class Repair:
         survey.next_formal = formals.first_unused(survey, system)
         orphans, counted = bytearray(), system.statfs()
         if await groups.judge(None if counted is None else counted[1]):
-            found = await scan(survey, groups, self._means.is_empty)
+            found = await scan(survey, groups, self._is_empty)
             root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
             adoption = Adoption(survey, groups, walk, journals, found, root_formal)
             await adoption.run()
