@@ -14,10 +14,10 @@ from corral.base.text import quoted
 from corral.base.units import read_boolean, read_seconds
 from corral.config.fence import Device, FenceConfig, NodeFencing
 from corral.config.names import NodeNames, find
-from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, NodeConfig, of_table
+from corral.config.schema import STAMP, ClusterConfig, ClusterTable, CmanTable, NodeConfig, of_table
 from corral.config.secrets import masked, redactor_for, secrets_of, unmasked
 from corral.config.settings import dotted as header_of
-from corral.config.tables import STAMP, Key, Table, differences, dotted, merged, table_of
+from corral.config.tables import Key, Table, differences, dotted, merged, table_of
 from corral.config.toml import Document, UnknownSetting, WrongSetting, WrongType
 from corral.config.toml import parse as parse_toml
 from corral.config.tomlwrite import value_text

@@ -8,8 +8,8 @@ from tomlkit.exceptions import TOMLKitError
 from tomlkit.items import Array, InlineTable
 
 from corral.base.errors import ConfigurationError
-from corral.config.schema import ClusterConfig, parse
-from corral.config.tables import STAMP, UNORDERED, Key, Table, table_of
+from corral.config.schema import STAMP, ClusterConfig, parse
+from corral.config.tables import UNORDERED, Key, Table, table_of
 from corral.config.text import dumps
 
 

@@ -1,15 +1,15 @@
 """The cluster's configuration: one TOML file, the same on every node. docs/reference/configuration.md describes it.
 
-An option is declared once, as a field of `ClusterTable` or `NodeConfig` with its `setting`. Reading, checking, writing
-and the tables of the manual follow from that declaration. `ClusterConfig` has a field of the same name for each option
-of `ClusterTable`; an option in seconds is an integer `NAME_ns` there. config/text.py writes the file.
+An option is declared once, as a field of `ClusterConfig`, `NodeConfig` or another table with its `setting`. Reading,
+checking, writing and the tables of the manual follow from that declaration. A field `NAME_ns` is the key `NAME` in the
+file, where it has seconds. config/text.py writes the file.
 """
 
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final, final
+from typing import Annotated, Any, Final, final, get_args, get_origin
 
 import msgspec
 
@@ -23,7 +23,7 @@ from corral.config.agents import check_parameters, with_declared_proofs
 from corral.config.fence import FenceConfig, parse_fencing
 from corral.config.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.config.providertables import check_form, check_settings
-from corral.config.settings import convert, setting, wrong
+from corral.config.settings import convert, setting, switch, wrong
 from corral.config.toml import Document, WrongSetting, decode
 from corral.config.toml import parse as parse_toml
 
@@ -39,6 +39,7 @@ LINKS_MAX: Final = 4
 PRIORITY_MAX: Final = 255
 PROVIDERS: Final = ("native", "corosync", "heartbeat", "tipc", "program")
 TCP: Final = DEFAULT_TRANSPORT
+STAMP: Final = ("version", "checksum")  # corrald sets these keys of [cluster].
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CLUSTER_NAME_MAX}}}")
 _PROVIDER: Final = re.compile(r"[A-Za-z0-9_.+-]{1,64}")
@@ -60,135 +61,13 @@ def is_host(host: str) -> bool:
     return 0 < len(host) <= 253 and all(c.isascii() and (c.isalnum() or c in "-._") for c in host)
 
 
-class ClusterTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The table `[cluster]` as it is in the file."""
-
-    name: Annotated[
-        str,
-        setting(
-            "the cluster's name; a filesystem belongs to the cluster of one name",
-            f"1 to {CLUSTER_NAME_MAX} letters, digits, `-` and `_`",
-            lambda name: _NAME.fullmatch(name) is not None,
-            example="home",
-        ),
-    ]
-    uuid: Annotated[
-        str,
-        setting(
-            "identifies this cluster; `corral init` and `corral up` generate it",
-            "a UUID",
-            lambda uuid: _UUID.fullmatch(uuid) is not None,
-            example="7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27",
-            missing="copy it from the file of another node; for a new cluster, `uuidgen` prints one",
-        ),
-    ]
-    detect: Annotated[
-        Seconds,
-        setting(
-            "seconds until a silent node counts as failed; every timer follows from it",
-            f"{DETECT_MIN:g} to {DETECT_MAX:g}",
-            lambda seconds: DETECT_MIN <= seconds <= DETECT_MAX,
-            example=1.5,
-        ),
-    ] = 2.0
-    recover: (
-        Annotated[
-            Seconds,
-            setting(
-                "seconds that bound a round of recovery, a hung participant and a flapping link",
-                f"2 x `detect` to {RECOVER_MAX:g}",
-                lambda seconds: 0 < seconds <= RECOVER_MAX,
-                example=9.0,
-                default="5 x `detect`",
-            ),
-        ]
-        | None
-    ) = None
-    disk_timeout: (
-        Annotated[
-            Seconds,
-            setting(
-                "seconds until a mount is removed whose [disk is silent](../recover/disk-outages.md) while it "
-                "answers other nodes",
-                f"2 x `recover` to {DISK_TIMEOUT_MAX:g}",
-                lambda seconds: 0 < seconds <= DISK_TIMEOUT_MAX,
-                example=120.0,
-                default="60, or 2 x `recover` if that is more",
-            ),
-        ]
-        | None
-    ) = None
-    poll: (
-        Annotated[
-            bool,
-            setting(
-                "busy mounts and lock services [poll](../operate/timing.md#polling) for the next request "
-                "instead of sleeping",
-                "`true`, `false`",
-                lambda value: True,
-                example=False,
-                default="`true`",
-            ),
-        ]
-        | None
-    ) = None
-    ports: (
-        Annotated[
-            int,
-            setting(
-                "the number of TCP ports after that of each node at which its mounts and its lock service listen "
-                "([firewall](../install/firewall.md)); `corral init` sets 16",
-                f"2 to {PORTS_MAX}",
-                lambda number: 2 <= number <= PORTS_MAX,
-                example=16,
-                default="any port",
-            ),
-        ]
-        | None
-    ) = None
-    link_priorities: (
-        Annotated[
-            list[int],
-            setting(
-                "the priorities of the [links](../install/second-network.md), from link 0 on; traffic uses the "
-                "working link with "
-                "the highest, and among equals that with the lowest number",
-                f"an array of at most {LINKS_MAX} numbers from 0 to {PRIORITY_MAX}",
-                lambda numbers: len(numbers) <= LINKS_MAX and all(0 <= each <= PRIORITY_MAX for each in numbers),
-                example=[0, 10],
-                default="0 for each",
-            ),
-        ]
-        | None
-    ) = None
-    version: Annotated[
-        int,
-        setting(
-            "the number of changes up to this configuration; corrald writes it",
-            "as corrald has written it",
-            lambda version: 0 <= version < 1 << 32,
-            example=7,
-        ),
-    ] = 0
-    checksum: Annotated[
-        str,
-        setting(
-            "shows whether the file was edited since corrald has written it",
-            "as corrald has written it",
-            lambda text: len(text) <= 64 and text.isprintable(),
-            example="3fa9c2d17be04a11",
-            default="none",
-        ),
-    ] = ""
-
-
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One table `[[node]]`."""
 
     id: Annotated[
         NodeId,
         setting(
-            "the node's permanent number",
+            "the node ID, which never changes",
             f"1 to {NODE_MAX}, different for each node",
             lambda number: 1 <= number <= NODE_MAX,
             example=1,
@@ -223,22 +102,13 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             example=2,
         ),
     ] = 1
-    witness: Annotated[
-        bool,
-        setting(
-            "the node only votes; it has no locks and no mounts", "`true`, `false`", lambda value: True, example=True
-        ),
-    ] = False
-    standby: Annotated[
-        bool,
-        setting("the node is in maintenance, and has no mounts", "`true`, `false`", lambda value: True, example=True),
-    ] = False
+    witness: Annotated[bool, switch("the node only votes; it has no locks and no mounts")] = False
+    standby: Annotated[bool, switch("the node is in maintenance, and has no mounts")] = False
     links: Annotated[
         list[str],
         setting(
             "the node's hosts on [further networks](../install/second-network.md), from link 1 on; `address` is "
-            "link 0, and has "
-            "the port of all links",
+            "link 0, and has the port of all links",
             f"an array of at most {LINKS_MAX - 1} hosts, an IPv6 address in `[]`, an empty text for a link that the "
             "node is not on",
             lambda hosts: len(hosts) < LINKS_MAX and all(not host or is_host(host) for host in hosts),
@@ -272,8 +142,8 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     provider: Annotated[
         str,
         setting(
-            "the source of the membership; `native` is corral's own heartbeats ([the "
-            "others](../operate/membership.md))",
+            "the source of the membership; `native` is corral's own heartbeats "
+            "([the others](../operate/membership.md))",
             ", ".join(f"`{name}`" for name in PROVIDERS)
             + ", or [that of an installed package](../python/providers.md)",
             lambda name: name.isprintable() and 0 < len(name.encode()) <= NODE_NAME_MAX,
@@ -300,13 +170,7 @@ class CmanTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ),
     ] = False
     last_man_standing: Annotated[
-        bool,
-        setting(
-            "the quorum shrinks when nodes have left or were fenced, and have been away for `recover`",
-            "`true`, `false`",
-            lambda value: True,
-            example=True,
-        ),
+        bool, switch("the quorum shrinks when nodes have left or were fenced, and have been away for `recover`")
     ] = False
     tie_breaker: Annotated[
         str,
@@ -343,7 +207,7 @@ class CertificatesTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     authorities: Annotated[
         list[str],
         setting(
-            "the trusted authorities; without any, each node trusts its `ca.crt`",
+            "the trusted CAs; without any, each node trusts its `ca.crt`",
             f"an array of at most {AUTHORITIES_MAX} certificates, each as DER in base64",
             lambda texts: len(texts) <= AUTHORITIES_MAX and all(map(_BASE64.fullmatch, texts)),
             example=[],
@@ -352,34 +216,113 @@ class CertificatesTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     revoked_before: dict[NodeId, Annotated[int, msgspec.Meta(ge=0, le=1 << 37)]] = {}
 
 
-class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    cluster: ClusterTable
-    node: list[NodeConfig]
-    cman: CmanTable = CmanTable()
-    fence: dict[str, Any] = {}
-    certificates: CertificatesTable = CertificatesTable()
-    comm: CommTable = CommTable()
-    lockproto: dict[str, dict[str, Any]] = {}
-
-
 @final
 class ClusterConfig(msgspec.Struct, frozen=True):
-    """A checked configuration: its users need no checks of their own."""
+    """A checked configuration: its users need no checks of their own. An option that is None is not written to the
+    file, because versions without CHANGES refuse its key."""
 
-    name: str
-    uuid: str
-    detect_ns: Nanoseconds
-    recover_ns: Nanoseconds
+    name: Annotated[
+        str,
+        setting(
+            "the cluster's name; a filesystem belongs to the cluster of one name",
+            f"1 to {CLUSTER_NAME_MAX} letters, digits, `-` and `_`",
+            lambda name: _NAME.fullmatch(name) is not None,
+            example="home",
+        ),
+    ]
+    uuid: Annotated[
+        str,
+        setting(
+            "identifies this cluster; `corral init` and `corral up` generate it",
+            "a UUID",
+            lambda uuid: _UUID.fullmatch(uuid) is not None,
+            example="7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27",
+            missing="copy it from the file of another node; for a new cluster, `uuidgen` prints one",
+        ),
+    ]
+    detect_ns: Annotated[
+        Nanoseconds,
+        setting(
+            "seconds until a silent node counts as failed; every timer follows from it",
+            f"{DETECT_MIN:g} to {DETECT_MAX:g}",
+            lambda seconds: DETECT_MIN <= seconds <= DETECT_MAX,
+            example=1.5,
+        ),
+    ]
+    recover_ns: Annotated[
+        Nanoseconds,
+        setting(
+            "seconds that bound a round of recovery, a hung participant and a flapping link",
+            f"2 x `detect` to {RECOVER_MAX:g}",
+            lambda seconds: 0 < seconds <= RECOVER_MAX,
+            example=9.0,
+            default="5 x `detect`",
+        ),
+    ]
     nodes: tuple[NodeConfig, ...]
     fence: FenceConfig
     cman: CmanTable = CmanTable()
-    poll: bool | None = None  # None is not written, because versions without CHANGES refuse a file with this key
-    disk_timeout_ns: Nanoseconds | None = None  # None is not written here either.
-    version: int = 0
-    checksum: str = ""
-    ports: int | None = None  # None stands for any port.
+    poll: Annotated[
+        bool | None,
+        switch(
+            "busy mounts and lock services [poll](../operate/timing.md#polling) for the next request instead of "
+            "sleeping",
+            default="`true`",
+        ),
+    ] = None
+    disk_timeout_ns: Annotated[
+        Nanoseconds | None,
+        setting(
+            "seconds until a mount is removed whose [disk is silent](../recover/disk-outages.md) while it answers "
+            "other nodes",
+            f"2 x `recover` to {DISK_TIMEOUT_MAX:g}",
+            lambda seconds: 0 < seconds <= DISK_TIMEOUT_MAX,
+            example=120.0,
+            default="60, or 2 x `recover` if that is more",
+        ),
+    ] = None
+    version: Annotated[
+        int,
+        setting(
+            "the number of changes up to this configuration; corrald writes it",
+            "as corrald has written it",
+            lambda version: 0 <= version < 1 << 32,
+            example=7,
+        ),
+    ] = 0
+    checksum: Annotated[
+        str,
+        setting(
+            "shows whether the file was edited since corrald has written it",
+            "as corrald has written it",
+            lambda text: len(text) <= 64 and text.isprintable(),
+            example="3fa9c2d17be04a11",
+            default="none",
+        ),
+    ] = ""
+    ports: Annotated[
+        int | None,
+        setting(
+            "the number of TCP ports after that of each node at which its mounts and its lock service listen "
+            "([firewall](../install/firewall.md)); `corral init` sets 16",
+            f"2 to {PORTS_MAX}",
+            lambda number: 2 <= number <= PORTS_MAX,
+            example=16,
+            default="any port",
+        ),
+    ] = None
     certificates: CertificatesTable = CertificatesTable()
-    link_priorities: list[int] | None = None
+    link_priorities: Annotated[
+        list[int] | None,
+        setting(
+            "the priorities of the [links](../install/second-network.md), from link 0 on; traffic uses the working "
+            "link with the highest, and among equals that with the lowest number",
+            f"an array of at most {LINKS_MAX} numbers from 0 to {PRIORITY_MAX}",
+            lambda numbers: len(numbers) <= LINKS_MAX and all(0 <= each <= PRIORITY_MAX for each in numbers),
+            example=[0, 10],
+            default="0 for each",
+        ),
+    ] = None
     comm: CommTable = CommTable()
     lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
 
@@ -434,6 +377,29 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     @property
     def node_ids(self) -> tuple[NodeId, ...]:
         return tuple(entry.id for entry in self.nodes)
+
+
+def _cluster_keys() -> Iterator[tuple[str, Any, Any]]:
+    """Yields the key, the type and the default of each option of `[cluster]`. Those that corrald writes come last."""
+    defaults = {"detect": 2.0, "recover": None}  # `_options` completes them.
+    for field in sorted(msgspec.structs.fields(ClusterConfig), key=lambda field: field.name in STAMP):
+        if get_origin(field.type) is Annotated:
+            key, (kind, described) = field.name.removesuffix("_ns"), get_args(field.type)
+            kind = kind if key == field.name else Seconds | None
+            yield key, Annotated[kind, described], defaults.get(key, field.default)
+
+
+ClusterTable: Final[Any] = msgspec.defstruct("ClusterTable", _cluster_keys(), frozen=True, forbid_unknown_fields=True)
+
+
+class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    cluster: ClusterTable
+    node: list[NodeConfig]
+    cman: CmanTable = CmanTable()
+    fence: dict[str, Any] = {}
+    certificates: CertificatesTable = CertificatesTable()
+    comm: CommTable = CommTable()
+    lockproto: dict[str, dict[str, Any]] = {}
 
 
 def load(path: Path, *, for_node: bool = True) -> ClusterConfig:
@@ -518,16 +484,16 @@ def of_table(table: dict[str, Any]) -> ClusterConfig:
 
 def _of_table(table: dict[str, Any]) -> ClusterConfig:
     file = convert(table, _File)
-    cluster = _complete(file.cluster)
+    options = _options(file.cluster)
     _check_nodes(file.node)
-    _check_ports(cluster.ports, file.node)
+    _check_ports(options.get("ports"), file.node)
     nodes = tuple(sorted(file.node, key=lambda node: node.id))
     witnesses = [node.id for node in nodes if node.witness]
     ids = [node.id for node in nodes]
     decided = bool(file.cman.tie_breaker) or len({node.votes for node in nodes}) > 1
     fence = parse_fencing(with_declared_proofs(file.fence), ids, witnesses=witnesses, votes_decide=decided)
     _check_provider(file.cman, fence, nodes)
-    config = ClusterConfig(**_in_memory(cluster), nodes=nodes, fence=fence, cman=file.cman)
+    config = ClusterConfig(**options, nodes=nodes, fence=fence, cman=file.cman)
     lockproto = {name: settings for name, settings in file.lockproto.items() if settings}
     config = msgspec.structs.replace(config, certificates=file.certificates, comm=file.comm, lockproto=lockproto)
     _check_votes(config)
@@ -597,8 +563,8 @@ def _check_provider(cman: CmanTable, fence: FenceConfig, nodes: tuple[NodeConfig
         )
 
 
-def _complete(cluster: ClusterTable) -> ClusterTable:
-    """Adds the defaults that depend on other options."""
+def _options(cluster: ClusterTable) -> dict[str, Any]:
+    """Returns the options as the fields of ClusterConfig, with the defaults that depend on other options."""
     recover = 5 * cluster.detect if cluster.recover is None else cluster.recover
     if recover < 2 * cluster.detect:
         accepted = f"2 x detect ({2 * cluster.detect:g}) to {RECOVER_MAX:g} seconds"
@@ -606,7 +572,10 @@ def _complete(cluster: ClusterTable) -> ClusterTable:
     if cluster.disk_timeout is not None and cluster.disk_timeout < 2 * recover:
         accepted = f"2 x recover ({2 * recover:g}) to {DISK_TIMEOUT_MAX:g} seconds"
         raise wrong(("cluster", "disk_timeout"), accepted, cluster.disk_timeout)
-    return msgspec.structs.replace(cluster, recover=recover)
+    given = {key: value for key, value in msgspec.structs.asdict(cluster).items() if value is not None}
+    given["recover"] = recover
+    times = [key for key in given if key not in ClusterConfig.__struct_fields__]
+    return {f"{key}_ns": from_seconds(given.pop(key)) for key in times} | given
 
 
 def _check_nodes(nodes: list[NodeConfig]) -> None:
@@ -653,14 +622,3 @@ def _endpoint(address: str) -> tuple[str, int]:
     """Two spellings of one address give the same endpoint."""
     host, port = endpoints.host_of(address), endpoints.port_of(address)
     return (str(ipaddress.ip_address(host[1:-1])) if host.startswith("[") else host.lower()), port
-
-
-def _in_memory(cluster: ClusterTable) -> dict[str, Any]:
-    """The options as the fields of ClusterConfig. An option without such a field raises TypeError for every file."""
-    options = {key: getattr(cluster, key) for key in cluster.__struct_fields__}
-    known = ClusterConfig.__struct_fields__
-    return {
-        f"{key}_ns" if f"{key}_ns" in known else key: from_seconds(value) if f"{key}_ns" in known else value
-        for key, value in options.items()
-        if value is not None
-    }

@@ -3,8 +3,8 @@
     class Cluster(msgspec.Struct, forbid_unknown_fields=True):
         size: Annotated[int, setting("how many nodes it has", "1 to 32", lambda size: 1 <= size <= 32, example=3)]
 
-`convert` raises WrongSetting, a sentence that names the key, what is accepted and the nearest known key. `reference` is
-the table for the manual. A field without `setting` is checked by its type alone.
+`convert` raises WrongSetting, a sentence that names the key, what is accepted and the nearest known key. A field
+without `setting` is checked by its type alone.
 """
 
 import difflib
@@ -46,6 +46,11 @@ def setting(
 ) -> msgspec.Meta:
     """Describes a field for `Annotated`: its meaning, and the values that it accepts."""
     return msgspec.Meta(extra={_SETTING: Setting(meaning, accepted, valid, example, default, missing)})
+
+
+def switch(meaning: str, *, default: str = "") -> msgspec.Meta:
+    """Describes a field that is true or false."""
+    return setting(meaning, "`true`, `false`", lambda _: True, example=not default, default=default)
 
 
 def convert(value: object, kind: type[T], path: Path = ()) -> T:
@@ -164,31 +169,3 @@ def _nearest(key: str, known: Iterable[str]) -> str:
     names = list(known)
     near = difflib.get_close_matches(key.casefold(), names, n=1)
     return (f"did you mean {near[0]}? " if near else "") + f"Accepted: {', '.join(names)}"
-
-
-# --- for the manual --------------------------------------------------------------------------------------------------
-
-
-def settings_of(kind: type[msgspec.Struct]) -> dict[str, Setting]:
-    """The described fields of a Struct, by their keys in the file."""
-    info = inspect.type_info(kind)
-    assert isinstance(info, inspect.StructType)
-    found: dict[str, Setting] = {}
-    for field in info.fields:
-        options = field.type.types if isinstance(field.type, inspect.UnionType) else (field.type,)
-        for option in options:
-            if isinstance(option, inspect.Metadata) and option.extra and _SETTING in option.extra:
-                found[field.encode_name] = option.extra[_SETTING]
-    return found
-
-
-def reference(kind: type[msgspec.Struct]) -> str:
-    """A Markdown table with one line for each setting."""
-    rows = ["| key | accepted | default | meaning |", "|---|---|---|---|"]
-    fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
-    for key, described in settings_of(kind).items():
-        value = fields[key].default
-        written = str(value).lower() if isinstance(value, bool) else value  # as in TOML
-        default = described.default or ("" if fields[key].required else f"`{written}`")
-        rows.append(f"| `{key}` | {described.accepted} | {default} | {described.meaning} |")
-    return "\n".join(rows) + "\n"

@@ -12,13 +12,12 @@ import msgspec
 
 from corral.base.time import from_seconds
 from corral.config.fence import FenceConfig
-from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig
+from corral.config.schema import STAMP, ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig
 from corral.config.text import tables_in_file
 
 Table: TypeAlias = dict[str, Any]
 Key: TypeAlias = tuple[str, ...]
 
-STAMP: Final = ("version", "checksum")  # corrald sets these keys of [cluster].
 # The order of these arrays has no meaning. Each has the field that names its elements.
 UNORDERED: Final[dict[Key, str]] = {("node",): "id", ("fence", "devices"): "name"}
 

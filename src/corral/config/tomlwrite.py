@@ -1,21 +1,17 @@
-"""Writes plain tables as TOML text, in linear time.
+"""Writes plain tables as TOML text, in linear time. tomli-w writes the keys and the values, and this module arranges
+them as the manual does: each table has a header, and an array stands within its line.
 
 corrald writes its configuration on the event loop, where tomlkit would take a tenth of a second for a large cluster.
-Each table gets a header, unless it stands in an array beside other values or has nothing but tables.
 """
 
-import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
-_BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
-_ESCAPES: Final = {code: f"\\u{code:04x}" for code in (*range(0x20), 0x7F)} | {
-    ord(character): f"\\{letter}" for character, letter in zip('"\\\b\t\n\f\r', '"\\btnfr', strict=True)
-}
+import tomli_w
 
 
 def text_of(table: Mapping[str, Any]) -> str:
-    """Returns a text from which tomllib reads `table`. Dates and times are not supported."""
+    """Returns a text from which tomllib reads `table`."""
     sections: list[str] = []
     _add(sections, "", table, "")
     return "\n".join(sections)
@@ -42,19 +38,13 @@ def _has_headers(value: object) -> bool:
 
 
 def _key(key: str) -> str:
-    return key if _BARE.fullmatch(key) else value_text(key)
+    return tomli_w.dumps({key: 0}).removesuffix(" = 0\n")
 
 
 def value_text(value: object) -> str:
     """Returns a value as it stands within a line."""
-    if isinstance(value, str):
-        return f'"{value.translate(_ESCAPES)}"'
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(value_text, value))}]"
     if isinstance(value, dict):
         return "{" + ", ".join(f"{_key(key)} = {value_text(each)}" for key, each in value.items()) + "}"
-    raise TypeError(f"TOML has no value of the type {type(value).__name__}")
+    return tomli_w.dumps({"key": value}).removeprefix("key = ").removesuffix("\n")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import msgspec.inspect
 import pytest
 import tomlkit
 
@@ -14,7 +15,6 @@ from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing
 from corral.base.errors import ConfigurationError
 from corral.base.time import SECOND
 from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
-from corral.config.settings import reference, settings_of
 from corral.config.text import dumps, write
 from tests.support import manual
 
@@ -76,6 +76,24 @@ def test_a_written_configuration_reads_back_the_same(tmp_path: Path) -> None:
 
 
 # --- every option ----------------------------------------------------------------------------------------------------
+
+
+def settings_of(kind):
+    """Returns the described fields of a table by their keys."""
+    fields = msgspec.inspect.type_info(kind).fields
+    return {each.encode_name: each.type.extra["setting"] for each in fields if hasattr(each.type, "extra")}
+
+
+def reference(kind):
+    """Returns the table of the manual."""
+    rows = ["| key | accepted | default | meaning |", "|---|---|---|---|"]
+    fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
+    for key, described in settings_of(kind).items():
+        value = fields[key].default
+        written = str(value).lower() if isinstance(value, bool) else value  # as in TOML
+        default = described.default or ("" if fields[key].required else f"`{written}`")
+        rows.append(f"| `{key}` | {described.accepted} | {default} | {described.meaning} |")
+    return "\n".join(rows) + "\n"
 
 
 def examples(kind: type[msgspec.Struct]) -> dict[str, Any]:
