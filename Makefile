@@ -125,10 +125,10 @@ costs: $(STAMP)  ## count the requests, messages, disk operations and calls of u
 sim: $(STAMP)  ## one simulated seed again, with its story: SEED=n [BODY=mounts.shared] [TRACE=file]; or SEED=0..99
 	$(BIN)/python -m tests.sim.replay $(BODY) $(SEED) $(if $(TRACE),--trace $(TRACE))
 
-campaign: $(STAMP)  ## seed after seed of every simulated body, recorded in campaign/results.jsonl; SECONDS=600 [ONLY=body]
+campaign: $(STAMP)  ## seed after seed of every simulated body, with the totals in campaign/totals.json; SECONDS=600 [ONLY=body]
 	$(BIN)/python -m tests.sim.campaign --seconds $(SECONDS) $(if $(ONLY),--body $(ONLY))
 
-campaign-report: $(STAMP)  ## what the campaign has run so far, and what failed
+campaign-report: $(STAMP)  ## the totals of the campaign
 	$(BIN)/python -m tests.sim.campaign --report
 
 dlm-model: $(STAMP)  ## the lock engine against a dumb second one, random stories, going on where it stopped: SECONDS=600

@@ -2,8 +2,8 @@
 
     python -m tests.linear.run --minutes 10      `make linear MINUTES=10`
 
-Each round has new lockspaces and new clients and is a seed; a line of JSON of each goes to `campaign/linear.jsonl`, and
-a later run goes on after the last seed there. A round that fails leaves its records in the directory that is printed.
+Each round has new lockspaces and new clients and is a seed; `campaign/totals.json` counts them, and
+a later run goes on after the last seed. A round that fails leaves its records in the directory that is printed.
 """
 
 import argparse
@@ -25,11 +25,12 @@ from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
+from tests.sim.campaign import RESULTS, read_totals, record
+from tests.simulator.harness import commit
 from tests.support.models import history
 from tests.support.models.checker import check
 
 ROOT: Final = Path(__file__).parents[2]
-RESULTS: Final = ROOT / "campaign" / "linear.jsonl"
 DETECT: Final = 0.5
 NODES: Final = (1, 2, 3)
 TIMEOUT: Final = 40.0
@@ -216,11 +217,6 @@ def one_round(cluster: Cluster, directory: Path, seed: int, seconds: float) -> d
     return result
 
 
-def next_seed() -> int:
-    seeds = [json.loads(line)["seed"] for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
-    return max(seeds, default=0) + 1
-
-
 def main() -> int:
     parser = argparse.ArgumentParser()
     parser.add_argument("--minutes", type=float, default=10)
@@ -231,7 +227,7 @@ def main() -> int:
     cluster = Cluster(root / "c")
     try:
         while time.monotonic() < end:
-            seed = next_seed()
+            seed = read_totals(RESULTS)["linear"]["next_seed"]
             directory = root / f"round{seed}"
             directory.mkdir()
             begun = time.monotonic()
@@ -242,8 +238,8 @@ def main() -> int:
                 failed = f"{type(error).__name__}: {error}"
                 result = {"seed": seed, "failed": failed[:2000]}
             result["seconds"] = round(time.monotonic() - begun, 1)
-            with RESULTS.open("a") as file:
-                file.write(json.dumps(result) + "\n")
+            faults = sum(result.get("faults", {}).values())
+            record(RESULTS, "linear", commit(), seed, {"seeds": 1, "failed": bool(failed), "faults": faults})
             print(json.dumps(result) if not failed else f"seed {seed}: {failed}\nrecords in {directory}", flush=True)
             if failed:
                 cluster.local.keep_logs(directory)

@@ -3,20 +3,22 @@
     python -m tests.sim.campaign [--seconds S] [--body NAME ...]     run (`make campaign SECONDS=600`)
     python -m tests.sim.campaign --report                            what has been run (`make campaign-report`)
 
-One line of JSON per batch goes to `campaign/results.jsonl`. A later run of a body goes on after the last seed in that
-file, whatever its commit: every seed is a new one. The body that is farthest behind its target at this commit goes
-next, after the seeds that failed once. SIGINT ends it after the seed at work; each run is recorded. A seed that fails
-goes to `tests/sim/seeds.txt`; from then on every campaign begins with it, and tests run it if it is quick.
+`campaign/totals.json` has the totals of each body, and its next seed: every seed is a new one. The body that is
+farthest behind its target at this commit goes next, after the seeds that failed once. SIGINT ends it after the seed at
+work. A seed that fails goes to `tests/sim/seeds.txt`; from then on every campaign begins with it, and tests run it if
+it is quick.
 
 The campaign writes no story. A seed that fails is run once more with its story, and explained (`tests.sim.replay`).
 """
 
 import argparse
+import fcntl
 import json
 import signal
 import sys
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from time import monotonic, process_time
@@ -29,40 +31,35 @@ from tests.sim.replay import cause, replay
 from tests.simulator import harness
 
 ROOT: Final = Path(__file__).parent.parent.parent
-RESULTS: Final = ROOT / "campaign" / "results.jsonl"
-TEXT_MAX: Final = 400  # characters of a failure that the record keeps
+RESULTS: Final = ROOT / "campaign" / "totals.json"
+SUMS: Final = ("seeds", "full", "virtual_seconds", "operations", "faults", "cpu_seconds", "failed")
 
 
 # --- the record ------------------------------------------------------------------------------------------------------
 
 
-def read_results(path: Path) -> list[dict[str, Any]]:
-    """A last line that was cut off by the end of its writer is passed over."""
-    found = []
-    for line in path.read_text().splitlines() if path.exists() else []:
-        try:
-            batch = json.loads(line)
-        except ValueError:
-            continue
-        found.append({**batch, "body": present_name(batch["body"])})
-    return found
+def read_totals(path: Path) -> dict[str, dict[str, Any]]:
+    empty = {"next_seed": 1, **dict.fromkeys(SUMS, 0), "commit": "", "seeds_at_commit": 0}
+    return defaultdict(empty.copy, json.loads(path.read_text()) if path.exists() else {})
 
 
-def append(path: Path, line: str) -> None:
-    with path.open("ab+") as file:
-        if file.tell():
-            file.seek(-1, 2)
-            if file.read(1) != b"\n":
-                file.write(b"\n")  # an earlier writer was killed within its line
-        file.write(line.encode() + b"\n")
+def record(path: Path, body: str, commit: str, first: int, sums: Mapping[str, float]) -> None:
+    """Adds a batch of seeds to the totals. Several campaigns may run at once."""
+    path.parent.mkdir(exist_ok=True)
+    with path.with_suffix(".lock.tmp").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        totals = read_totals(path)
+        mine = totals[body]
+        mine |= {key: round(mine[key] + value) for key, value in sums.items()}
+        mine["next_seed"] = max(mine["next_seed"], first + sums["seeds"])
+        mine["seeds_at_commit"], mine["commit"] = seeds_at(mine, commit) + sums["seeds"], commit
+        rows = ",\n".join(f" {json.dumps(name)}: {json.dumps(each)}" for name, each in sorted(totals.items()))
+        path.with_suffix(".tmp").write_text(f"{{\n{rows}\n}}\n")
+        path.with_suffix(".tmp").replace(path)
 
 
-def next_seed(results: Iterable[Mapping[str, Any]], body: str) -> int:
-    return max((batch["first_seed"] + batch["count"] for batch in results if batch["body"] == body), default=1)
-
-
-def seeds_run(results: Iterable[Mapping[str, Any]], body: str, commit: str = "") -> int:
-    return sum(b["count"] for b in results if b["body"] == body and commit in ("", b["commit"]))
+def seeds_at(totals: Mapping[str, Any], commit: str) -> int:
+    return totals["seeds_at_commit"] if totals["commit"] == commit else 0
 
 
 # --- running ---------------------------------------------------------------------------------------------------------
@@ -84,9 +81,9 @@ class Campaign:
 
     def go(self, until: float) -> None:
         while not self.stopped and monotonic() < until:
-            results = read_results(self.results)
-            name = min(self.bodies, key=lambda body: seeds_run(results, body, self.commit) / self.bodies[body].seeds)
-            self.batch(name, next_seed(results, name), until)
+            totals = read_totals(self.results)
+            name = min(self.bodies, key=lambda body: seeds_at(totals[body], self.commit) / self.bodies[body].seeds)
+            self.batch(name, totals[name]["next_seed"], until)
 
     def kept(self) -> None:
         """The seeds that failed once, before any new one: a campaign at a commit vouches for them too."""
@@ -101,39 +98,26 @@ class Campaign:
 
     def batch(self, name: str, first: int, until: float) -> None:
         body = self.bodies[name]
-        began, count = process_time(), 0
-        virtual_ns = faults = operations = full = 0
-        failed: list[dict[str, Any]] = []
-        while count < body.batch and not self.stopped and monotonic() < until:
-            seed = first + count
-            count += 1
+        began, sums = process_time(), Counter()
+        while sums["seeds"] < body.batch and not self.stopped and monotonic() < until:
+            seed = first + sums["seeds"]
+            sums["seeds"] += 1
             try:
                 run = body.run(seed)
             except Exception as error:  # whatever a body raises is what the campaign is after
-                failed.append({"seed": seed, "error": f"{type(error).__name__}: {error}"[:TEXT_MAX]})
+                sums["failed"] += 1
                 self.fail(name, seed, error)
                 continue
-            virtual_ns += run.virtual_ns
-            faults += run.faults
-            operations += run.operations
-            full += run.full
-        if not count:
-            return
-        line = {
-            "commit": self.commit,
-            "body": name,
-            "first_seed": first,
-            "count": count,
-            "full": full,
-            "virtual_seconds": round(virtual_ns / SECOND, 1),
-            "operations": operations,
-            "faults": faults,
-            "cpu_seconds": round(process_time() - began, 2),
-            "failures": failed,
-        }
-        self.results.parent.mkdir(exist_ok=True)
-        append(self.results, json.dumps(line))
-        print(f"{name}: {count} seeds from {first}, {line['cpu_seconds']} CPU s, {len(failed)} failed", flush=True)
+            sums.update(
+                virtual_seconds=run.virtual_ns / SECOND, faults=run.faults, operations=run.operations, full=run.full
+            )
+        if sums["seeds"]:
+            sums["cpu_seconds"] = round(process_time() - began, 2)
+            record(self.results, name, self.commit, first, sums)
+            print(
+                f"{name}: {sums['seeds']} seeds from {first}, {sums['cpu_seconds']} CPU s, {sums['failed']} failed",
+                flush=True,
+            )
 
     def fail(self, name: str, seed: int, error: Exception) -> None:
         self.failures += 1
@@ -147,33 +131,11 @@ class Campaign:
 # --- reporting -------------------------------------------------------------------------------------------------------
 
 
-def report(results: list[dict[str, Any]]) -> str:
-    """Totals over all commits, with the newest one's share. *full*: seeds that `Run.full` says were large enough, which
-    matters for whole nodes; older lines do not have this, and count as none."""
-    newest = results[-1]["commit"] if results else ""
-    heads = ("seeds", "target", newest, "full", "virtual s", "ops", "faults", "CPU s")
-    lines = ["body".ljust(14) + "".join(head.rjust(11) for head in heads) + "  failed"]
-    for name, body in BODIES.items():
-        mine = [batch for batch in results if batch["body"] == name]
-        figures = (
-            seeds_run(mine, name),
-            body.seeds,
-            seeds_run(mine, name, newest),
-            sum(batch.get("full", 0) for batch in mine),
-            *(round(sum(b[what] for b in mine)) for what in ("virtual_seconds", "operations", "faults", "cpu_seconds")),
-        )
-        failed = sum(len(batch["failures"]) for batch in mine)
-        lines.append(name.ljust(14) + "".join(str(figure).rjust(11) for figure in figures) + f"  {failed}")
-    for kind, whole in (("engines", False), ("whole nodes", True)):
-        names = {name for name, body in BODIES.items() if body.whole == whole}
-        mine = [batch for batch in results if batch["body"] in names]
-        target = sum(BODIES[name].seeds for name in names)
-        lines.append(f"{kind}: {sum(b['count'] for b in mine)} of {target} seeds")
-    for batch in results:
-        for failure in batch["failures"]:
-            first = (failure["error"].splitlines() or [""])[0]
-            lines.append(f"failed at {batch['commit']}: {batch['body']} {failure['seed']}: {first}")
-    return "\n".join(lines)
+def report(totals: dict[str, dict[str, Any]]) -> str:
+    """*full* counts the seeds that `Run.full` says were large enough, which matters for whole nodes."""
+    rows = [("body", "target", "seeds", "full", "virtual s", "ops", "faults", "CPU s", "failed")]
+    rows += [(name, body.seeds, *(totals[name][key] for key in SUMS)) for name, body in BODIES.items()]
+    return "\n".join(name.ljust(22) + "".join(str(each).rjust(11) for each in figures) for name, *figures in rows)
 
 
 def main() -> int:
@@ -187,7 +149,7 @@ def main() -> int:
     parser.add_argument("--report", action="store_true")
     asked = parser.parse_args()
     if asked.report:
-        print(report(read_results(asked.results)))
+        print(report(read_totals(asked.results)))
         return 0
     bodies = {name: body for name, body in BODIES.items() if not asked.body or name in asked.body}
     if asked.fresh:
@@ -197,7 +159,7 @@ def main() -> int:
     until = monotonic() + asked.seconds
     campaign.kept()
     campaign.go(until)
-    print(report(read_results(asked.results)))
+    print(report(read_totals(asked.results)))
     return 1 if campaign.failures else 0
 
 
@@ -215,13 +177,13 @@ def fresh(seconds: float, seeds: Path, bodies: Mapping[str, Body]) -> int:
 def _fresh(first: int, seconds: float, seeds: Path, bodies: Mapping[str, Body]) -> tuple[int, int]:
     """How many seeds were run, and how many failed."""
     with tempfile.TemporaryDirectory() as directory:
-        results = Path(directory) / "results.jsonl"
+        results = Path(directory) / "totals.json"
         for name in bodies:
-            append(results, json.dumps({"commit": "", "body": name, "first_seed": first, "count": 0}))
+            record(results, name, "", first, {"seeds": 0})
         campaign = Campaign(results, seeds, harness.commit(), bodies)
         signal.signal(signal.SIGINT, campaign.stop)
         campaign.go(monotonic() + seconds)
-        return sum(batch["count"] for batch in read_results(results)), campaign.failures
+        return sum(each["seeds"] for each in read_totals(results).values()), campaign.failures
 
 
 if __name__ == "__main__":

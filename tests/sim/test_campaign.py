@@ -7,7 +7,7 @@ import pytest
 
 from corral.base.time import SECOND
 from tests.sim.bodies import BODIES, SEEDS, Body, Run
-from tests.sim.campaign import Campaign, next_seed, read_results, report, seeds_run
+from tests.sim.campaign import Campaign, read_totals, report
 from tests.sim.replay import replay
 from tests.simulator import harness
 
@@ -22,40 +22,25 @@ class Counted(Body):
 
 
 def campaign_of(tmp_path: Path, commit: str = "abc") -> Campaign:
-    body = Counted("", 8, 4, False)
-    return Campaign(tmp_path / "campaign" / "results.jsonl", tmp_path / "seeds.txt", commit, {"comm": body})
+    body = Counted("", 8, 4)
+    return Campaign(tmp_path / "campaign" / "totals.json", tmp_path / "seeds.txt", commit, {"comm": body})
 
 
 def test_it_goes_on_where_it_stopped_and_keeps_what_failed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first = campaign_of(tmp_path)
-    first.batch("comm", next_seed(read_results(first.results), "comm"), 1e18)
-    with first.results.open("a") as file:
-        file.write('{"commit": "abc", "bo')  # its writer was killed
-    assert json.loads(first.results.read_text().splitlines()[0]) | {"cpu_seconds": 0} == {
-        "commit": "abc",
-        "body": "comm",
-        "first_seed": 1,
-        "count": 4,
-        "full": 0,
-        "virtual_seconds": 6.0,
-        "operations": 30,
-        "faults": 3,
-        "cpu_seconds": 0,
-        "failures": [{"seed": 3, "error": "AssertionError: X-1: broken\nand more"}],
-    }
+    first.batch("comm", read_totals(first.results)["comm"]["next_seed"], 1e18)
+    assert json.loads(first.results.read_text())["comm"] | {"cpu_seconds": 0} == {
+        "next_seed": 5, "seeds": 4, "full": 0, "virtual_seconds": 6, "operations": 30, "faults": 3, "cpu_seconds": 0,
+        "failed": 1, "commit": "abc", "seeds_at_commit": 4,
+    }  # fmt: skip
     assert harness.kept_seeds(first.seeds, "comm") == [3]
     failure, *_ = capsys.readouterr().out.partition("\ncomm: 4 seeds")
     assert failure.startswith("FAILED comm 3: X-1: broken\n")
     assert failure.endswith("make sim BODY=comm SEED=3 TRACE=/tmp/comm-3.txt")
-    results = read_results(first.results)
-    assert (next_seed(results, "comm"), seeds_run(results, "comm", "abc"), seeds_run(results, "comm", "def")) == (
-        5,
-        4,
-        0,
-    )
-    assert "failed at abc: comm 3: AssertionError: X-1: broken" in report(results).splitlines()
-    first.batch("comm", 5, 1e18)
-    assert seeds_run(read_results(first.results), "comm") == 8
+    campaign_of(tmp_path, "def").batch("comm", 5, 1e18)
+    totals = read_totals(first.results)
+    assert [totals["comm"][key] for key in ("next_seed", "seeds", "seeds_at_commit", "failed")] == [9, 8, 4, 1]
+    assert ["8", "0", "14", "70", "7"] in [line.split()[2:7] for line in report(totals).splitlines()]
 
 
 def test_a_seed_that_was_too_short_too_quiet_or_too_idle_is_not_full() -> None:
@@ -78,7 +63,7 @@ def test_sigint_ends_it_after_the_seed_at_work(tmp_path: Path) -> None:
     one = campaign_of(tmp_path)
     one.stop()
     one.go(1e18)
-    assert read_results(one.results) == []
+    assert read_totals(one.results) == {}
 
 
 @pytest.mark.parametrize("name", [name for name in BODIES if not BODIES[name].whole])
