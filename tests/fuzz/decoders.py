@@ -25,7 +25,6 @@ from corral.fence import wire as fence_wire
 from corral.fuse import protocol as fuse
 from corral.gfs.disk import format as gfs_format
 from corral.gfs.disk import superblock
-from corral.gfs.filelocks import wire as gfs_wire
 from corral.group import wire as group_messages
 from corral.ipc import control as ipc_wire
 from corral.ipc import events as event_wire
@@ -321,8 +320,7 @@ def targets() -> list[Target]:
         messages("fence-messages", fence_wire.CODEC),
         messages("dlm-messages", dlm_wire.CODEC),
         decoder("dlm-batches", dlm_batch, dlm_wire.BATCHES.decode, peer),
-        messages("mount-messages", gfs_wire.CODEC),
-        messages("mounts", mount_wire.CODEC),
+        messages("mount-messages", mount_wire.CODEC),
         messages("ipc-to-corrald", ipc_wire.TO_CORRALD),
         messages("ipc-from-corrald", ipc_wire.FROM_CORRALD),
         messages("ipc-to-locks", ipc_wire.TO_LOCK_SERVICE),

@@ -103,7 +103,7 @@ def test_the_types_in_messages_have_the_documented_fields() -> None:
 def test_every_question_is_documented() -> None:
     class Nobody: ...
 
-    known = {*Answers(Nobody())._table, "restart"}  # type: ignore[arg-type]  # node/restart.py adds that one.
+    known = {*Answers(Nobody(), None)._table, "restart"}  # type: ignore[arg-type]  # node/restart.py adds that one.
     assert {row[0] for row in table(IPC, "Questions")} == known
 
 

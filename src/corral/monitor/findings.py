@@ -551,7 +551,7 @@ class LinkFault(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         where = f"of {site.node(node)}" if node else "of that network"
         text = f"check the cables, addresses and firewall rules {where}; this shows all links"
-        return NextStep(text, site.corral(site.asked, "cman", "links"))
+        return NextStep(text, site.corral(site.asked, "link", "list"))
 
 
 class KernelLack(HealthFinding, frozen=True):

@@ -42,7 +42,7 @@ def test_a_hold_fails_while_a_write_waits_in_the_host_and_leaves_nothing_held() 
 @pytest.mark.parametrize("keeps_keys", [False, True])
 def test_a_conflict_ends_the_mount_unless_corrald_brings_the_key_back(keeps_keys: bool) -> None:
     async def body(cluster: MountsByHand) -> None:
-        node = cluster.oracle.nodes[1]
+        node = cluster.oracle.nodes[1].parts
         attached = node.attached
         node.attached = lambda member, slot: replace(attached(member, slot), keeps_keys=keeps_keys)
         await cluster.mount(1)

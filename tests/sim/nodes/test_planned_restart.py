@@ -209,11 +209,11 @@ def test_plant_a_failed_restart_keeps_participants_out(patch):
 def test_force_stops_a_mount_that_cannot_be_kept(cause):
     async def installed(_lock_managers):
         if cause == "earlier installation":
-            raise NoSuccessor("it is an earlier one", keeps_mounts=False)
+            raise NoSuccessor("it has a version before 0.2.0", keeps_mounts=False)
 
     async def body(sim):
         cluster = Plain(sim, 3, None)
-        cluster.restarts, cluster.objections[cause] = cause != "earlier mount", "it is an earlier one"
+        cluster.restarts, cluster.objections[cause] = cause != "earlier mount", "it has a version before 0.2.0"
         await cluster.served()
         assert "a version before 0.2.0" in await cluster.restart(3, installed)
         begun = await cluster.restart(3, installed, force=True)

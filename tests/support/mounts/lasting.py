@@ -20,6 +20,7 @@ from corral.fuse import replies
 from corral.fuse.coherence.barrier import FileBarrier
 from corral.fuse.device import FuseDevice
 from corral.fuse.negotiation import FuseLimits
+from corral.fuse.requests import OpenRequests
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import STAMP, Ledger
 from corral.fuse.restart.standin import StandIn
@@ -262,7 +263,7 @@ class Notifications:
     def __init__(self, kernel: LastingKernel, process: Process) -> None:
         self.setattrs: Any = Ignoring()
         self.barrier = FileBarrier()  # No thread enters it.
-        self.held_threads: Callable[[], set[int]] = set
+        self.requests = OpenRequests()
         self.waits_for_writes = self.drops_overwritten = False
         self.under_way: dict[asyncio.Future[Any], Any] = {}  # Each has its result after `detach`.
         self._kernel, self._process = kernel, process
@@ -329,7 +330,7 @@ class Notifications:
             await self._send(self._kernel.setattr_applied(ino))
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
-        held = dict.fromkeys(self.held_threads().intersection(threads), REPLY_HELD)
+        held = dict.fromkeys(self.requests.held_threads().intersection(threads), REPLY_HELD)
         found = await self._send(self._kernel.runnable([each - THREADS for each in threads]), {})
         return {pid + THREADS: used for pid, used in found.items()} | held
 

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from corral.base.time import SECOND
-from corral.fuse import protocol, replies, session, window
+from corral.fuse import intake, protocol, replies, window
 from corral.fuse import protocol as p
 from corral.fuse.coherence.notify import KernelNotifier, _Writers
 from corral.fuse.device import FuseDevice
@@ -284,7 +284,7 @@ async def test_a_stalled_notification_gets_the_request_behind_a_full_window() ->
     with (
         mock.patch.object(window, "PAYLOAD_MAX", 20_000),
         mock.patch.object(window, "STALLED_NS", 1),
-        mock.patch.object(session, "STALLED_NS", SECOND // 100),
+        mock.patch.object(intake, "STALLED_NS", SECOND // 100),
     ):
         async with Kernel(filesystem) as kernel:
             await flooded(kernel, filesystem)

@@ -72,4 +72,3 @@ def test_the_bytes_of_version_1(message: msgspec.Struct, golden: str) -> None:
 
 def test_every_message_has_golden_bytes() -> None:
     assert {type(message) for message, _ in VERSION_1} == set(CODEC.types)
-    assert all(issubclass(kind, msgspec.Struct) for kind in wire.CODEC.types)

@@ -7,6 +7,7 @@ import pytest
 
 from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.operations import FuseOperations
+from corral.fuse.requests import OpenRequests
 from corral.fuse.restart.ledger import Ledger
 from tests.support.gfs.mounted import Mounted
 
@@ -26,7 +27,7 @@ HEAD = (0, 0, 1, 0, 1000, 100, 1, 0, 0)
 )
 def test_a_file_is_mappable_for_both_while_it_is_open_for_reading_and_writing(flags: int, *, mappable: bool) -> None:
     m = Mounted(journal_blocks=64)
-    operations = FuseOperations(m.fs, SetattrReplies(lambda _node, _thread: Future()), Ledger())
+    operations = FuseOperations(m.fs, SetattrReplies(lambda _node, _thread: Future(), OpenRequests()), Ledger())
     m.write("file", b"data")
     node = m.ino("file")
     inode = m.volume.inodes.known(node)

@@ -16,6 +16,7 @@ from corral.api.gfs import ROOT
 from corral.fuse import protocol as p
 from corral.fuse.coherence.applied import SetattrReplies
 from corral.fuse.operations import FuseOperations
+from corral.fuse.requests import OpenRequests
 from corral.fuse.restart.ledger import Ledger
 from tests.support.gfs.mounted import ME, Mounted
 
@@ -69,7 +70,7 @@ def usual(opcode: int, handle: int, valid: int) -> list[int]:
 @pytest.mark.parametrize("opcode", sorted({code for code, layout in enumerate(p.LAYOUTS) if layout} - LEFT_OUT))
 def test_values_at_the_ends_of_their_ranges_end_no_mount(opcode: int) -> None:
     m = Mounted(journal_blocks=64)
-    operations = FuseOperations(m.fs, SetattrReplies(lambda _node, _thread: Future()), Ledger())
+    operations = FuseOperations(m.fs, SetattrReplies(lambda _node, _thread: Future(), OpenRequests()), Ledger())
     handler = operations.table[opcode]
     assert handler is not None
     names = (b"new%d" % number for number in count())
