@@ -53,8 +53,6 @@ class Step(NamedTuple):
 class ViewAttempt:
     """One proposal of this node as coordinator."""
 
-    __slots__ = ("accepts", "change", "due", "id", "members", "promises", "proposal")
-
     def __init__(self, view_id: ViewId, members: tuple[NodeIncarnation, ...], change: Step | None = None) -> None:
         self.id: Final = view_id
         self.members: Final = members

@@ -20,8 +20,6 @@ BUDGET: Final = 3_000  # expansions; matrices of real faults need fewer than a h
 class ViewSearch:
     """One search in one matrix. Node number i of the sorted list is bit i."""
 
-    __slots__ = ("_adjacent", "_best", "_best_score", "_budget", "_kept", "_tallies")
-
     def __init__(self, adjacent: list[int], tallies: list[tuple[list[int], int]], kept: int) -> None:
         self._adjacent: Final = adjacent
         self._tallies: Final = tallies

@@ -60,23 +60,6 @@ UP_MAX: Final = 64  # nodes in one heartbeat's list
 class HeartbeatLink:
     """The state of one peer in its present incarnation."""
 
-    __slots__ = (
-        "ack",
-        "ack_at",
-        "counter",
-        "counter_at",
-        "echo",
-        "flags",
-        "incarnation",
-        "node",
-        "peer",
-        "received_at",
-        "round_trip_ns",
-        "seen_up",
-        "session",
-        "up",
-    )
-
     def __init__(self, peer: MemberId, session: int) -> None:
         self.peer: Final = peer
         self.node: Final[NodeId] = peer.node

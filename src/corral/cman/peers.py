@@ -14,22 +14,6 @@ from corral.cman.secondvote import SecondVote
 class Peers:
     """The other nodes. `rows` also has the row of this node."""
 
-    __slots__ = (
-        "barred",
-        "dropped",
-        "epoch_seen",
-        "expelled",
-        "fencing",
-        "introduced",
-        "leaving",
-        "me",
-        "nodes",
-        "rows",
-        "second_vote",
-        "sessions",
-        "stalled",
-    )
-
     def __init__(self, me: NodeIncarnation, nodes: tuple[NodeId, ...], second_vote: SecondVote) -> None:
         self.me: Final = me
         self.nodes = nodes  # all configured nodes

@@ -90,20 +90,6 @@ PresenceEvent = (
 class PresenceLink:
     """The connection to one corrald in its present incarnation, and the last state that it has sent."""
 
-    __slots__ = (
-        "answers",
-        "incarnation",
-        "next_probe",
-        "peer",
-        "probed_at",
-        "seen_up",
-        "session",
-        "silent_since",
-        "state",
-        "unanswered_ns",
-        "up",
-    )
-
     def __init__(self, peer: MemberId, session: int) -> None:
         self.peer: Final = peer
         self.incarnation: Final[Incarnation] = peer.incarnation

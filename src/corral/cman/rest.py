@@ -18,8 +18,6 @@ class Rest:
     """The services run twice as long as they were stopped, but at most for REST_MAX. A recovery that does not finish
     delays a change only for `recover`, because that change may be its remedy. `ends` is the end of the rest."""
 
-    __slots__ = ("_recovering", "_stopped_at", "_timing", "ends")
-
     def __init__(self, timing: Timing) -> None:
         self.ends: Instant = 0
         self._timing: Final = timing

@@ -42,8 +42,6 @@ def target_of(rows: Mapping[NodeId, Row], record: QuorumRecord | None, kept: fro
 class LastTarget:
     """Saves the search while its input stays the same, which is so after most events."""
 
-    __slots__ = ("_input", "_target")
-
     def __init__(self) -> None:
         self._input: object = None
         self._target: WantedView | None = None

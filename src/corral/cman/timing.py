@@ -42,25 +42,6 @@ def guard_of(lease_ns: Nanoseconds) -> Nanoseconds:
 class Timing:
     """The derived lengths, all in nanoseconds. A node has one such object, which follows the configuration."""
 
-    __slots__ = (
-        "_heartbeats_per_detect",
-        "detect_ns",
-        "disk_ns",
-        "form_ns",
-        "guard_ns",
-        "heartbeat_ns",
-        "late_ns",
-        "lease_ns",
-        "lull_ns",
-        "patience_ns",
-        "phase_ns",
-        "probe_ns",
-        "recover_ns",
-        "retry_ns",
-        "settle_ns",
-        "wait_ns",
-    )
-
     def __init__(
         self,
         detect_ns: Nanoseconds,
@@ -132,8 +113,6 @@ class Timing:
 class Awake:
     """Measures the time in which this node ran, for an engine that waits for its peers. If this node or the whole
     machine was stalled, the peers are not blamed for missing messages of that time."""
-
-    __slots__ = ("_lost", "_stepped_at", "_timing")
 
     def __init__(self, timing: Timing, now: Instant) -> None:
         self._timing = timing

@@ -119,21 +119,6 @@ class Limits:
     is closed at once.
     """
 
-    __slots__ = (
-        "ack_delay_ns",
-        "ack_frames",
-        "backoff_max_ns",
-        "backoff_min_ns",
-        "guests",
-        "guests_per_node",
-        "handshake_ns",
-        "queue_bytes",
-        "reconnect_max_ns",
-        "session_timeout_ns",
-        "stall_ns",
-        "user_queue_bytes",
-    )
-
     def __init__(
         self,
         *,
@@ -190,19 +175,6 @@ DETAIL_MAX: Final = 200
 class CommCounters:
     """The traffic and mistakes that one process's comm has seen, summed over all peers. The engine chooses the kinds of
     rejects, so their number is limited."""
-
-    __slots__ = (
-        "_logged",
-        "_out",
-        "bytes_received",
-        "bytes_sent",
-        "duplicates",
-        "frames_received",
-        "frames_sent",
-        "rejects",
-        "resends",
-        "sessions",
-    )
 
     def __init__(self, out: "list[Action]") -> None:
         self._out = out

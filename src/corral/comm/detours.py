@@ -36,8 +36,6 @@ class Detours:
     """One object serves one peer. The owner calls `look` at `deadline`. `acked` and `sent` are the numbers of the
     session's newest acknowledged and newest sent message."""
 
-    __slots__ = ("_acked", "_avoided", "_holds", "_interval", "_sent", "_slowdowns", "_stage", "deadline")
-
     def __init__(self) -> None:
         self.deadline: Instant = FOREVER
         self._interval: Nanoseconds = 0

@@ -35,8 +35,6 @@ class Dialer:
     """The owner calls `tick` at `deadline`. `backoff` is the next pause.
     `errors` has the last failure for each address."""
 
-    __slots__ = ("_node", "_shared", "_tries", "backoff", "deadline", "errors")
-
     def __init__(self, shared: Shared, node: NodeId) -> None:
         self._shared = shared
         self._node = node

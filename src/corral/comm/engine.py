@@ -70,8 +70,6 @@ class Statistics(NamedTuple):
 
 @final
 class CommEngine:
-    __slots__ = ("_by_connection", "_guests", "_members", "_nodes", "_shared", "deadline", "me", "out", "retired")
-
     def __init__(self, identity: Identity, limits: Limits) -> None:
         self._shared = Shared(identity, limits)
         self.me = identity.me

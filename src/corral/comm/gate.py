@@ -39,8 +39,6 @@ class _Held:
 
 @final
 class RoundGate:
-    __slots__ = ("_bytes_max", "_frames_max", "_held", "dropped", "round_id")
-
     def __init__(self, round_id: int = 0, *, frames_max: int = FRAMES_MAX, bytes_max: int = BYTES_MAX) -> None:
         self.round_id = round_id
         self.dropped = 0  # frames of older rounds

@@ -74,8 +74,6 @@ def derive(caller_half: bytes, callee_half: bytes, from_caller: bool) -> bytes:
 class Sealer:
     """Seals outgoing datagrams under one key."""
 
-    __slots__ = ("_base", "_counter", "_key_id", "_node", "_serial")
-
     def __init__(self, key: bytes, key_id: int, node: int, serial: int) -> None:
         self._base = hashlib.blake2b(key=key, digest_size=TAG)
         self._key_id = key_id & 0xFFFFFFFF
@@ -96,8 +94,6 @@ class Sealer:
 @final
 class Opener:
     """Checks incoming datagrams under one key. `seen` has a bit for each of the WINDOW counters up to `highest`."""
-
-    __slots__ = ("_base", "highest", "key_id", "seen")
 
     def __init__(self, key: bytes, key_id: int) -> None:
         self._base = hashlib.blake2b(key=key, digest_size=TAG)

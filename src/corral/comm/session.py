@@ -73,46 +73,6 @@ class SessionEngine:
     """One peer. The runner calls `tick` at `deadline` or earlier.
     `deadline` may be too early, but is never too late."""
 
-    __slots__ = (
-        "_ack_at",
-        "_acked",
-        "_age_at",
-        "_age_marks",
-        "_bytes_received",
-        "_bytes_sent",
-        "_detours",
-        "_dialer",
-        "_foreign",
-        "_greeting",
-        "_greeting_at",
-        "_half",
-        "_head",
-        "_hint",
-        "_lost_at",
-        "_openers",
-        "_received",
-        "_received_acked",
-        "_refusal",
-        "_route",
-        "_sealer",
-        "_seen_attempt",
-        "_sent",
-        "_shared",
-        "_unacked",
-        "_unacked_bytes",
-        "alive",
-        "announced",
-        "caller",
-        "connection",
-        "contact",
-        "deadline",
-        "features",
-        "life",
-        "peer",
-        "session",
-        "via",
-    )
-
     def __init__(self, shared: Shared, peer: MemberId, contact: Contact) -> None:
         me = shared.identity.me
         self._shared = shared

@@ -34,8 +34,6 @@ CHECKED_MAX: Final = 8192  # locks in one step
 class Departure:
     """The side of the member that leaves."""
 
-    __slots__ = ("_first", "_rest", "_space", "begun", "reported")
-
     def __init__(self, space: Space) -> None:
         self._space = space
         # By member: resources whose values it has not received yet; None when it has only to answer the last message.

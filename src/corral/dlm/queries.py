@@ -172,23 +172,6 @@ class PendingQuery:
     `since`.
     """
 
-    __slots__ = (
-        "asked",
-        "bits",
-        "client",
-        "cookie",
-        "extent",
-        "handle",
-        "limit",
-        "mode",
-        "name",
-        "operation",
-        "others",
-        "since",
-        "steps",
-        "waiting",
-    )
-
     def __init__(self, client: int, handle: int, cookie: int, name: bytes, bits: int, mode: int, limit: int) -> None:
         self.client = client
         self.handle = handle

@@ -21,8 +21,6 @@ CLIENT_SHIFT: Final = 32 - PAGE_SHIFT  # of a page's number
 class ResourceTable:
     """Resources by name, in no defined order: code whose decisions depend on the order must sort."""
 
-    __slots__ = ("_shards",)
-
     def __init__(self) -> None:
         self._shards: list[dict[bytes, Resource]] = [{} for _ in range(SHARDS)]
 
@@ -64,8 +62,6 @@ class ResourceTable:
 @final
 class LockTable:
     """Locks of this process by address, grouped by client. A client is known from its first lock until `forget`."""
-
-    __slots__ = ("_clients", "_pages")
 
     def __init__(self) -> None:
         self._pages: dict[int, dict[int, LockEntry]] = {}
@@ -135,8 +131,6 @@ class LockTable:
 @final
 class OrphanTable:
     """Granted locks of dead clients, by the name of their resource, the longest orphaned first."""
-
-    __slots__ = ("_by_name", "count")
 
     def __init__(self) -> None:
         self._by_name: dict[bytes, list[LockEntry]] = {}

@@ -52,8 +52,6 @@ class LongWaits:
     breakable locks, known deadlocks and long waits; 0 if there is nothing to look after. `closing`: waits of owners for
     whom another wait has ended. Its grant can close a cycle."""
 
-    __slots__ = ("_kinds", "_owners", "_waits", "breakable", "closing", "count", "cycles")
-
     def __init__(self) -> None:
         self._waits: dict[int, LongWait] = {}
         self._owners: dict[tuple[int, int], dict[int, LongWait]] = {}

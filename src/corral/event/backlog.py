@@ -9,8 +9,6 @@ from corral.event.retained import RetainedEvent, RetainedRow
 class Backlog:
     """The events after the place `_read` of the row, up to `_until`."""
 
-    __slots__ = ("_before", "_read", "_row", "_until")
-
     def __init__(self, row: RetainedRow, read: int, until: int) -> None:
         self._row: Final = row
         self._read = read

@@ -26,20 +26,6 @@ class Subscriber:
     """An event matches if its topic matches one of `patterns` (`topics.py`). `after`: the id of the last event that
     it has, until its channel is known here."""
 
-    __slots__ = (
-        "_backlogs",
-        "_begun",
-        "_bytes",
-        "_count",
-        "_lost",
-        "_topics",
-        "_waiting",
-        "after",
-        "begun",
-        "searched",
-        "settled",
-    )
-
     def __init__(self, patterns: tuple[str, ...], after: int | None) -> None:
         self.after = after
         self.begun = False  # whether it receives the events of its channel

@@ -23,8 +23,6 @@ _ESCAPED: Final = re.compile(r"\[[*?[]\]")
 
 @final
 class Topics:
-    __slots__ = ("_exact", "_match", "_undecided")
-
     def __init__(self, patterns: tuple[str, ...]) -> None:
         self._exact: Final = frozenset(patterns)
         self._undecided: Final = {

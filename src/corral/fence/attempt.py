@@ -17,20 +17,6 @@ class Attempt:
     """A RunAttempt without an answer yet. `live`: a success still counts, because the attempt has not timed out.
     `abandoned`: the round in which the attempt began is over, so a failure has no consequence any more."""
 
-    __slots__ = (
-        "abandoned",
-        "action",
-        "agents",
-        "devices",
-        "gives_up_at",
-        "id",
-        "live",
-        "method",
-        "proof",
-        "started",
-        "victim",
-    )
-
     def __init__(
         self,
         id: int,

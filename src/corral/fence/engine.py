@@ -97,32 +97,6 @@ Event = Start | Stop | Reconfigure | AttemptDone | ManualAck | External | FenceR
 class FenceEngine:
     """Step it with `Event`s. It emits the events under *out* in `fence/events.py` and the events of `api/fence.py`."""
 
-    __slots__ = (
-        "_attempts",
-        "_clean",
-        "_config",
-        "_delays",
-        "_done",
-        "_dropped",
-        "_has_history",
-        "_held",
-        "_label",
-        "_ledger",
-        "_me",
-        "_members",
-        "_next_attempt",
-        "_order",
-        "_out",
-        "_quorate",
-        "_repeats",
-        "_retry",
-        "_round",
-        "_running",
-        "_victims",
-        "_wanted",
-        "deadline",
-    )
-
     def __init__(self, me: NodeId, config: FenceConfig, label: Label = str) -> None:
         self._me: Final = me
         self._label = label

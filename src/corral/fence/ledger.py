@@ -18,8 +18,6 @@ HISTORY_MAX: Final = 256
 class Ledger:
     """The number of facts is limited. The oldest are removed first, except the facts that the caller still needs."""
 
-    __slots__ = ("_facts", "_history")
-
     def __init__(self) -> None:
         self._facts: dict[NodeIncarnation, VictimDone] = {}
         self._history: dict[NodeIncarnation, VictimDone] = {}  # from other members, about the time before this member

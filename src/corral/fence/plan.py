@@ -34,8 +34,6 @@ def turn_order(round: Round, witnesses: frozenset[NodeId] = frozenset()) -> tupl
 
 @final
 class Delays:
-    __slots__ = ("_config", "_post_fail", "_post_join")
-
     def __init__(self, config: FenceConfig) -> None:
         self._config = config
         self._post_join = FOREVER if config.post_join_delay < 0 else from_seconds(config.post_join_delay)

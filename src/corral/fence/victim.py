@@ -16,20 +16,6 @@ class Victim:
     """The progress of one victim. `turn` counts the turns that are over, `method` the methods tried in this node's
     turn. `gates`: RoundDone waits for this victim."""
 
-    __slots__ = (
-        "deferrals",
-        "failures",
-        "gates",
-        "incarnation",
-        "last_error",
-        "method",
-        "not_before",
-        "operator",
-        "remote",
-        "turn",
-        "waits_delay",
-    )
-
     def __init__(self, incarnation: NodeIncarnation, not_before: Instant, *, gates: bool) -> None:
         self.incarnation = incarnation
         self.not_before = not_before
@@ -62,8 +48,6 @@ class Victim:
 class Repeats:
     """Counts how often each failure of a (victim, method) was seen. Texts that differ in numbers only count as the same
     failure, because programs put times, ports and process ids into their errors."""
-
-    __slots__ = ("_seen",)
 
     def __init__(self) -> None:
         self._seen: dict[tuple[NodeIncarnation, str], dict[str, int]] = {}

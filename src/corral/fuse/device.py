@@ -32,20 +32,6 @@ _AGAIN: Final = frozenset({errno.ENOENT, errno.EINTR})  # the kernel withdrew th
 
 @final
 class FuseDevice:
-    __slots__ = (
-        "_buffers",
-        "_map",
-        "_max_write",
-        "_out",
-        "_spares",
-        "_stamp",
-        "closed",
-        "data",
-        "fd",
-        "header",
-        "stamps",
-    )
-
     def __init__(self, fd: int, max_write: int, stamps: memoryview | None = None) -> None:
         self.fd = fd
         self.stamps: Final = memoryview(bytearray(STAMPS * STAMP)) if stamps is None else stamps

@@ -36,21 +36,6 @@ class ViewChange:
     """Collects the messages of the members of a new view.
     `companions`: sorted, including this node; empty until all members have reported."""
 
-    __slots__ = (
-        "_me",
-        "_origins",
-        "_pending",
-        "_reports",
-        "_rows",
-        "_rows_left",
-        "companions",
-        "complete",
-        "ended",
-        "installed",
-        "nodes",
-        "submitted",
-    )
-
     def __init__(self, installed: ViewInstalled, me: NodeId, order: Order, submitted: Iterable[Entry]) -> None:
         self.installed: Final = installed
         # By this node; the others wait for the number of entries that it has reported.

@@ -22,8 +22,6 @@ def is_decision(entry: Entry) -> bool:
 class Decisions:
     """The windows of the programs limit their number."""
 
-    __slots__ = ("_covered", "_number", "_sequence", "_waiting")
-
     def __init__(self) -> None:
         self._waiting: list[Confirm] = []
         self._covered = 0  # the number of waiting decisions before the mark in transit

@@ -30,8 +30,6 @@ from corral.group.wire import JOINED, LEFT, MESSAGES, QUORUM, READY, SAFE, STATE
 class Delivery:
     """Delivers the ordered entries to the groups. `out`: events for the members."""
 
-    __slots__ = ("_batch_of", "_held", "_lost", "_node", "_owed", "_quorate", "groups", "incarnations", "out")
-
     def __init__(self, me: NodeIncarnation, batch_of: Callable[[Entry], int]) -> None:
         self._node: Final = me.node
         self._batch_of = batch_of  # of an entry from this node

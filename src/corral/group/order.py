@@ -21,23 +21,6 @@ class Order:
     have ended it after `received`. `heritage`: the epoch of the newest quorate view from which the members have the
     states of their groups; 0: none."""
 
-    __slots__ = (
-        "_kept",
-        "acknowledged",
-        "base",
-        "bound",
-        "heritage",
-        "last",
-        "members",
-        "part",
-        "quorate",
-        "received",
-        "sequencer",
-        "stable",
-        "unnumbered",
-        "view",
-    )
-
     def __init__(
         self, view: ViewId, part: NodeId, members: tuple[NodeId, ...], quorate: bool, base: int, heritage: int
     ) -> None:

@@ -36,8 +36,6 @@ class LocalSender:
 class Senders:
     """The senders at this node. `submitted`: own entries that are not numbered yet, oldest first."""
 
-    __slots__ = ("_batches", "_sequence", "_turns", "_unstable", "_window", "congested", "members", "node", "submitted")
-
     def __init__(self, node: NodeId) -> None:
         self.node: Final = node
         self.members: Final[dict[int, LocalSender]] = {}

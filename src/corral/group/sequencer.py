@@ -20,8 +20,6 @@ class Sequencer:
     """The sequencer of one view. The window of each node limits its entries here. They end with the view, because their
     origin still has them."""
 
-    __slots__ = ("_newest", "_order", "_waiting")
-
     def __init__(self, order: Order) -> None:
         self._order: Final = order
         self._waiting: Final[dict[NodeId, deque[Entry]]] = {}

@@ -20,8 +20,6 @@ class HandleTable:
     """The handles, cookies and callbacks of one client in one lockspace. `earlier`: the last handle of the connection
     before this one. The numbers continue there, so that the handle of a lost lock does not name a new one."""
 
-    __slots__ = ("_blocking", "_cookie", "_earlier", "_handle", "_waiting", "ended")
-
     def __init__(self, earlier: int = 0) -> None:
         self._handle = self._earlier = earlier
         self._cookie = 0

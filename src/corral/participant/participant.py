@@ -99,22 +99,6 @@ class _WithoutMessages:
 class _Membership:
     """One group that this participant is in or wants to join."""
 
-    __slots__ = (
-        "joined",
-        "last_round",
-        "left",
-        "level",
-        "name",
-        "number",
-        "peers",
-        "reported",
-        "round",
-        "sent_waits",
-        "service",
-        "started",
-        "task",
-    )
-
     def __init__(self, name: str, level: int, service: Service, joined: "asyncio.Future[None]") -> None:
         self.name = name
         self.level = level

@@ -35,8 +35,6 @@ _sched_yield: Final[Callable[[], object]] = ctypes.CDLL(None).sched_yield
 class Polling:
     """The polling of one event loop. It does nothing until `enable` is called. `clock` and `give_way` are for tests."""
 
-    __slots__ = ("_busy", "_clock", "_give_way", "_loop", "_polls", "_rest_until", "_until", "enabled")
-
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,

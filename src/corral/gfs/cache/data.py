@@ -296,22 +296,6 @@ class Pass:
 class DataCache:
     """All file data of a mount."""
 
-    __slots__ = (
-        "_failed",
-        "_next",
-        "_running",
-        "_taken",
-        "broken",
-        "bytes",
-        "device",
-        "dirty",
-        "dirty_bytes",
-        "dirty_limit",
-        "lru",
-        "passes",
-        "world",
-    )
-
     def __init__(self, world: World, device: Device, failed: Callable[[str], None]) -> None:
         """Makes an empty cache. `failed(reason)` is called if the device did not write data whose write was already
         acknowledged."""

@@ -40,8 +40,6 @@ class Waiter:
 class DirtyLimit:
     """Files are named by the numbers of their inodes. `make_room()` begins a pass unless one is under way."""
 
-    __slots__ = ("_loads", "_make_room", "_queues", "_waking", "_world", "limit", "load", "waiting")
-
     def __init__(self, world: World, make_room: Callable[[], None]) -> None:
         self.limit = LOAD_MAX
         self.load = 0  # the load of the data that no pass has begun to write

@@ -39,24 +39,6 @@ def gather(runs: Iterable[tuple[int, Buffer]]) -> list[Run]:
 
 @final
 class Device:
-    __slots__ = (
-        "_blocks",
-        "_under_way",
-        "_writes_durable",
-        "_written",
-        "discard_bytes",
-        "disk",
-        "flushed",
-        "flushes",
-        "guard",
-        "may_write",
-        "read_bytes",
-        "reads",
-        "world",
-        "write_bytes",
-        "writes",
-    )
-
     def __init__(
         self, world: World, disk: Disk, guard: Guard | None = None, may_write: Callable[[], bool] = always
     ) -> None:

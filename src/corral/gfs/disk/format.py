@@ -148,8 +148,6 @@ class StructLayout:
     A field with a pad code ("8x") is packed as zeros, and is not unpacked.
     """
 
-    __slots__ = ("_names", "fields", "name", "pack", "pack_into", "size", "unpack_from")
-
     def __init__(self, name: str, *fields: tuple[str, str]) -> None:
         form = Struct("<" + "".join(code for _, code in fields))
         self.name = name

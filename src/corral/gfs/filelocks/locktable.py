@@ -76,25 +76,6 @@ class RecordRequest:
 class RecordTable:
     """The locks of one file: `own` on this node, `others` and `marks` as read from `value`."""
 
-    __slots__ = (
-        "arrived_at",
-        "calls",
-        "changes",
-        "epoch",
-        "is_new",
-        "is_used",
-        "marks",
-        "mirror",
-        "others",
-        "own",
-        "pids",
-        "through",
-        "turns",
-        "value",
-        "waiting",
-        "watching",
-    )
-
     def __init__(self) -> None:
         self.own = Ranges()
         self.through: dict[int, Ranges] = {}  # by owner: the same ranges, with the open file that last set them

@@ -110,21 +110,6 @@ class CommitBlocks:
 class Transaction:
     """The changes since the last snapshot."""
 
-    __slots__ = (
-        "flush_first",
-        "freed_dinodes",
-        "freed_images",
-        "is_read_without_lock",
-        "metas",
-        "number",
-        "reserved",
-        "revokes",
-        "taken",
-        "times_only",
-        "to_zero",
-        "when_durable",
-    )
-
     def __init__(self, number: int) -> None:
         self.number = number
         self.metas: list[Meta] = []

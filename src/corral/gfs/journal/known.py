@@ -17,8 +17,6 @@ IMAGES_MAX: Final = 32  # This is the number of blocks of one glock.
 class KnownBlocks:
     """The images lie in `Glock.images`, which is None for a glock that has had no part in a hand-over."""
 
-    __slots__ = ("_glocks",)
-
     def __init__(self) -> None:
         self._glocks: Final[dict[int, Glock]] = {}  # The keys are the numbers of the blocks, the oldest first.
 

@@ -18,8 +18,6 @@ LITTLE: Final = 512 << 10  # the most bytes that one thread writes to these plac
 
 @final
 class OrderedWrites:
-    __slots__ = ("_calls", "_device", "_writes")
-
     def __init__(self, device: Device) -> None:
         self._device = device
         self._writes: list[Write] = []

@@ -23,19 +23,6 @@ class JournalDamaged(Exception):
 
 @final
 class LogHeader:
-    __slots__ = (
-        "descriptors",
-        "flags",
-        "length",
-        "position",
-        "revoke_blocks",
-        "revokes",
-        "sequence",
-        "tags",
-        "tail",
-        "writer",
-    )
-
     def __init__(self, block: bytes | bytearray) -> None:
         values = fmt.LOG_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         self.sequence, self.flags, _, self.position, tail, tail_sequence = values[:6]
@@ -58,8 +45,6 @@ class LogHeader:
 class JournalState:
     """The result of a scan. `clean`: there was nothing to replay. `next_sequence` is above every header in the ring;
     `next_position` follows the head."""
-
-    __slots__ = ("clean", "head", "images", "next_position", "next_sequence", "revoked_numbers")
 
     def __init__(self, head: LogHeader, next_sequence: int, blocks: int) -> None:
         self.head = head

@@ -8,8 +8,6 @@ from typing import final
 class Ring:
     """Maps positions in the ring to block numbers, in contiguous runs."""
 
-    __slots__ = ("blocks", "extents", "writer")
-
     def __init__(self, extents: Iterable[tuple[int, int, int]]) -> None:
         """Makes the ring from the extents of the journal file: (position, block number, count), as in
         `ExtentTree.extents`."""

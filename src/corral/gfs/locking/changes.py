@@ -35,8 +35,6 @@ class Waiter:
 class ChangeGate:
     """Counts the changes under way. Use it as `with await gate.enter():`."""
 
-    __slots__ = ("_idle", "_waiters", "_world", "is_busy", "level", "under_way")
-
     def __init__(self, world: World) -> None:
         self.level = OPEN
         self.under_way = 0

@@ -206,23 +206,6 @@ class GlockTable:
     `local`: no other node can mount the filesystem, so every mode is granted at once and nothing is ever sent.
     """
 
-    __slots__ = (
-        "at_gate",
-        "cost_ns",
-        "counts",
-        "deadline",
-        "demotions",
-        "finished",
-        "gate_closed",
-        "glocks",
-        "grants_inodes",
-        "kept_for_now",
-        "local",
-        "min_hold_ns",
-        "requests",
-        "withheld",
-    )
-
     def __init__(self, *, local: bool, min_hold_ns: int = MIN_HOLD_NS) -> None:
         self.local = local
         self.min_hold_ns = min_hold_ns

@@ -51,27 +51,6 @@ class Glocks:
     """The glocks of a mount. `lockspace` None: no other node can mount the filesystem, so every mode is granted at once
     (table.local). `demote`, `removed` and `withdraw` must be set before the first lock is requested."""
 
-    __slots__ = (
-        "_armed_at",
-        "_by_handle",
-        "_drained",
-        "_fresh",
-        "_lockspace",
-        "_pumping",
-        "_timer",
-        "demote",
-        "granted",
-        "recovering",
-        "removed",
-        "requesting",
-        "stopped",
-        "table",
-        "try_hold",
-        "try_hold_io",
-        "withdraw",
-        "world",
-    )
-
     def __init__(self, world: World, lockspace: Lockspace | None, **settings: Any) -> None:
         self.world: Final = world
         self.table: Final = GlockTable(local=lockspace is None, **settings)

@@ -19,8 +19,6 @@ NODE_STEPS: Final = 16  # The loading of one node of a tree counts as so many st
 class Yielder:
     """Counts the steps of all walks of a mount together, so that a series of short walks gives turns too."""
 
-    __slots__ = ("_steps", "_world")
-
     def __init__(self, world: World) -> None:
         self._world: Final = world
         self._steps = 0

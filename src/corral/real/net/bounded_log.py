@@ -31,8 +31,6 @@ class _Source:
 
 @final
 class BoundedLog:
-    __slots__ = ("_lines", "_log", "_sources", "_window", "suppressed")
-
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._sources: dict[str, _Source] = {}

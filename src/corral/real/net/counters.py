@@ -5,15 +5,6 @@ from typing import final
 
 @final
 class Counters:
-    __slots__ = (
-        "accepts_failed",
-        "connections_refused",
-        "datagrams_dropped",
-        "half_open_dropped",
-        "handshakes_failed",
-        "strangers",
-    )
-
     def __init__(self) -> None:
         self.handshakes_failed = 0  # no valid certificate, not TLS, too slow
         self.strangers = 0  # the certificate is from our CA, but does not name a node of this cluster

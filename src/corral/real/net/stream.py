@@ -40,38 +40,6 @@ Fatal = Callable[[BaseException, str], None]  # reports a bug that escaped to th
 class MessageStream(asyncio.BufferedProtocol):
     """One connection. `established(stream)` is called when the transport is ready (for TLS after the handshake)."""
 
-    __slots__ = (
-        "_at_turn_end",
-        "_backlog",
-        "_begun",
-        "_chunks",
-        "_closed",
-        "_diverted",
-        "_fatal",
-        "_flushing",
-        "_greeted",
-        "_handler",
-        "_header",
-        "_held",
-        "_length",
-        "_limit",
-        "_lingering",
-        "_live",
-        "_loop",
-        "_out",
-        "_paused",
-        "_polling",
-        "_queued",
-        "_read",
-        "_reason",
-        "_reported",
-        "_transport",
-        "_unread",
-        "credentials",
-        "established",
-        "node",
-    )
-
     def __init__(
         self,
         turn: Turn,
