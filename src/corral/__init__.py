@@ -2,6 +2,7 @@
 use."""
 
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from corral.api.dlm import CR, CW, EX, NL, PR, PW, Lock, Lockspace
@@ -94,32 +95,18 @@ __all__ = [
 ]
 
 
-# A daemon that imports corral.base must not pay for parts that it does not use. "" stands for the module itself.
+# A daemon that imports corral.base must not pay for parts that it does not use.
 _LOADED_LATER: Final = {
-    "Cluster": ("corral.cluster", "Cluster"),
-    "File": ("corral.files", "File"),
-    "Files": ("corral.files", "Files"),
-    "Event": ("corral.api.event", "Event"),
-    "GroupChange": ("corral.api.group", "GroupChange"),
-    "GroupMember": ("corral.api.group", "GroupMember"),
-    "GroupMessage": ("corral.api.group", "GroupMessage"),
-    "Lost": ("corral.api.event", "Lost"),
-    "Members": ("corral.api.members", "Members"),
-    "NodeInfo": ("corral.api.members", "NodeInfo"),
-    "Peer": ("corral.api.port", "Peer"),
-    "PeerJoined": ("corral.api.port", "PeerJoined"),
-    "PeerLeft": ("corral.api.port", "PeerLeft"),
-    "Port": ("corral.api.port", "Port"),
-    "PortMessage": ("corral.api.port", "PortMessage"),
-    "RoundMessage": ("corral.api.service", "RoundMessage"),
-    "Service": ("corral.api.service", "Service"),
-    "ServiceRound": ("corral.api.service", "ServiceRound"),
-    "Node": ("corral.node.node", "Node"),
-    "connect": ("corral.cluster", "connect"),
-    "local": ("corral.cluster", "local"),
-    "open_filesystem": ("corral.files", "open_filesystem"),
-    "recipes": ("corral.recipes", ""),
-    "sync": ("corral.sync", ""),
+    "api.event": ("Event", "Lost"),
+    "api.group": ("GroupChange", "GroupMember", "GroupMessage"),
+    "api.members": ("Members", "NodeInfo"),
+    "api.port": ("Peer", "PeerJoined", "PeerLeft", "Port", "PortMessage"),
+    "api.service": ("RoundMessage", "Service", "ServiceRound"),
+    "cluster": ("Cluster", "connect", "local"),
+    "files": ("File", "Files", "open_filesystem"),
+    "node.node": ("Node",),
+    "recipes": (),
+    "sync": (),
 }
 
 
@@ -130,12 +117,8 @@ def __dir__() -> list[str]:
 if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts every misspelt name
 
     def __getattr__(name: str) -> object:
-        import importlib
-
-        if name not in _LOADED_LATER:
-            raise AttributeError(f"module 'corral' has no attribute {name!r}", name=name, obj=sys.modules[__name__])
-        module, attribute = _LOADED_LATER[name]
-        loaded = importlib.import_module(module)
-        value = getattr(loaded, attribute) if attribute else loaded
-        globals()[name] = value
-        return value
+        for module, names in _LOADED_LATER.items():
+            if name in (names or (module,)):
+                loaded = import_module(f"corral.{module}")
+                return globals().setdefault(name, getattr(loaded, name) if names else loaded)
+        raise AttributeError(f"module 'corral' has no attribute {name!r}", name=name, obj=sys.modules[__name__])

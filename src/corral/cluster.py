@@ -23,6 +23,7 @@ from corral.api.dlm import VALUE_SIZE
 from corral.api.members import Members
 from corral.api.service import SLOTS_MAX, Handler
 from corral.base.arguments import check_name, to_integer
+from corral.base.closing import AsyncClosing
 from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NAME_MAX, NodeId
 from corral.base.time import FOREVER, Instant, Seconds
@@ -63,8 +64,52 @@ def _guest_world() -> RealWorld:
     return RealWorld("/nonexistent", fatal=_log_bug, guest=True)  # a caller keeps no state
 
 
+class _Messaging:
+    """The methods that a connection and a local cluster have in common."""
+
+    _groups: Groups
+    _channels: Channels
+    _ports: Ports
+
+    async def group(
+        self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
+    ) -> Group:
+        """Joins a process group, whose members receive ordered messages. Each call creates a new member.
+
+        `snapshot` and `restore`: the members share a state that follows from their messages. `snapshot()` returns it as
+        bytes; `restore(state)` replaces the state of a program that joins. Both are called while the program iterates.
+        `receive=False`: the program only sends. Raises NotMember when corrald does not come back in time."""
+        return await self._groups.join(name, receive=receive, snapshot=snapshot, restore=restore)
+
+    async def channel(self, name: str) -> Channel:
+        """An event channel, to publish events and to subscribe by topic. It exists as soon as an event is published."""
+        return await self._channels.channel(name)
+
+    async def port(self, name: str, *, receive: bool = True) -> Port:
+        """Opens a port, whose members send to each other without a quorum. Each call creates a new member.
+        `receive=False`: the program takes only replies."""
+        return await self._ports.port(name, receive=receive)
+
+    async def service(
+        self,
+        name: str,
+        handler: Handler,
+        *,
+        lockspaces: Sequence[str] = (),
+        filesystems: Sequence[str] = (),
+        slots: int = SLOTS_MAX,
+    ) -> Service:
+        """Joins a service, and returns when the first round of this member has finished. Raises the exception of the
+        handler if that round fails. Its rounds start after those of the named `lockspaces` and `filesystems`. `slots`
+        is the greatest number of members."""
+        return await self._ports.service(name, handler, lockspaces, filesystems, slots)
+
+    def _files(self, path: str) -> LogFiles:
+        return LogFiles(path)
+
+
 @final
-class Cluster:
+class Cluster(_Messaging):
     """A connection to this node's corrald, opened by `connect()`. Call its methods only in the event loop that opened
     it."""
 
@@ -76,9 +121,6 @@ class Cluster:
         self._world: RealWorld
         self._link: Link
         self._spaces: dict[str, ConnectedSpace] = {}
-        self._groups: Groups
-        self._channels: Channels
-        self._ports: Ports
         self._forked = False
 
     async def _open(self) -> None:
@@ -160,39 +202,6 @@ class Cluster:
             raise ClusterError(f"lockspace {name} is open with value blocks of {space.value_size} bytes")
         return space
 
-    async def group(
-        self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
-    ) -> Group:
-        """Joins a process group, whose members receive ordered messages. Each call creates a new member.
-
-        `snapshot` and `restore`: the members share a state that follows from their messages. `snapshot()` returns it as
-        bytes; `restore(state)` replaces the state of a program that joins. Both are called while the program iterates.
-        `receive=False`: the program only sends. Raises NotMember when corrald does not come back in time."""
-        return await self._groups.join(name, receive=receive, snapshot=snapshot, restore=restore)
-
-    async def channel(self, name: str) -> Channel:
-        """An event channel, to publish events and to subscribe by topic. It exists as soon as an event is published."""
-        return await self._channels.channel(name)
-
-    async def port(self, name: str, *, receive: bool = True) -> Port:
-        """Opens a port, whose members send to each other without a quorum. Each call creates a new member.
-        `receive=False`: the program takes only replies."""
-        return await self._ports.port(name, receive=receive)
-
-    async def service(
-        self,
-        name: str,
-        handler: Handler,
-        *,
-        lockspaces: Sequence[str] = (),
-        filesystems: Sequence[str] = (),
-        slots: int = SLOTS_MAX,
-    ) -> Service:
-        """Joins a service, and returns when the first round of this member has finished. Raises the exception of the
-        handler if that round fails. Its rounds start after those of the named `lockspaces` and `filesystems`. `slots`
-        is the greatest number of members."""
-        return await self._ports.service(name, handler, lockspaces, filesystems, slots)
-
     async def close(self) -> None:
         """Releases every lock, leaves every group and closes the connections. If it is cancelled, it closes them
         without waiting for the groups. A service that was not left counts as failed. A second call does nothing, and
@@ -217,9 +226,6 @@ class Cluster:
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Returns a task that `close` cancels."""
         return self._link.world.spawn(work, name)
-
-    def _files(self, path: str) -> LogFiles:
-        return LogFiles(path)
 
     def _disown(self) -> None:
         self._forked = True
@@ -288,8 +294,9 @@ def socket_path(path: str | os.PathLike[str] | None) -> str:
 
 
 @final
-class LocalCluster:
-    """A cluster of one process, without a daemon. Its API is the same, and locks of its tasks do conflict."""
+class LocalCluster(_Messaging, AsyncClosing):
+    """A cluster of one process, without a daemon. Its API is the same, and locks of its tasks do conflict. Its
+    groups, ports and services have only members of this object."""
 
     local: Final = True
 
@@ -303,8 +310,6 @@ class LocalCluster:
         self._make_services = InProcessServices
         self._services: InProcessServices
         self._groups = Groups(self._connect_groups)
-        self._channels: Channels
-        self._ports: Ports
 
     async def __aenter__(self) -> "LocalCluster":
         self._channels = Channels(self._connect_events)
@@ -314,11 +319,6 @@ class LocalCluster:
         self._ports = Ports(self._world, self._connect_ports, lambda _: lambda: FOREVER)
         self._services = self._make_services(self._world)
         return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
 
     async def lockspace(self, name: str, *, value_size: int = VALUE_SIZE, exclusive: bool = False) -> LockSpace:
         _check_lockspace(name, value_size)
@@ -336,35 +336,6 @@ class LocalCluster:
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         return self._world.spawn(work, name)
-
-    def _files(self, path: str) -> LogFiles:
-        return LogFiles(path)
-
-    async def group(
-        self, name: str, *, receive: bool = True, snapshot: Snapshot | None = None, restore: Restore | None = None
-    ) -> Group:
-        """Joins a group as `Cluster.group` does. The group has only members of this object."""
-        return await self._groups.join(name, receive=receive, snapshot=snapshot, restore=restore)
-
-    async def channel(self, name: str) -> Channel:
-        """Opens a channel as `Cluster.channel` does."""
-        return await self._channels.channel(name)
-
-    async def port(self, name: str, *, receive: bool = True) -> Port:
-        """Opens a port as `Cluster.port` does. It has only members of this object."""
-        return await self._ports.port(name, receive=receive)
-
-    async def service(
-        self,
-        name: str,
-        handler: Handler,
-        *,
-        lockspaces: Sequence[str] = (),
-        filesystems: Sequence[str] = (),
-        slots: int = SLOTS_MAX,
-    ) -> Service:
-        """Joins a service as `Cluster.service` does. It has only members of this object."""
-        return await self._ports.service(name, handler, lockspaces, filesystems, slots)
 
     async def _connect_ports(self, handler: ConnectionHandler) -> Connection:
         self._check_open()

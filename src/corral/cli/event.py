@@ -23,6 +23,7 @@ from corral.cli.output import (
     print_json_line,
     print_lines,
     print_payload,
+    print_result,
     print_table,
 )
 from corral.cli.target import (
@@ -72,10 +73,7 @@ def publish_command(
             return await (await cluster.channel(channel)).publish(topic, body, retain=retain, priority=priority)
 
     id = asyncio.run(publish())
-    if as_json:
-        print_json({"id": id})
-    else:
-        print_lines(str(id))
+    print_result(as_json, {"id": id}, str(id))
 
 
 @event.command("subscribe")

@@ -20,6 +20,7 @@ from corral.ipc.report import LogEnd, NodeRecords, Software
 from corral.node.answers.report import redactor_of, without_secrets
 from corral.real import systemd
 from corral.real.installation import local_node_of
+from corral.real.proc import procfs
 from corral.real.workers import Workers
 
 LOG_BYTES: Final = 64 << 10  # of each log; all of them together fit into one answer
@@ -99,21 +100,15 @@ def _cut(text: str) -> str:
     return text.encode()[-LOG_BYTES:].decode(errors="ignore")
 
 
-def _own_log() -> str:
-    """The path of the file to which this process logs; empty if its standard error is something else."""
-    with suppress(OSError):
-        if stat.S_ISREG(os.fstat(2).st_mode):
-            return os.readlink("/proc/self/fd/2")
-    return ""
-
-
 @final
 class RecordReader:
     """Reads the records of this corrald in a thread. Questions share one reading, so a disk that hangs costs one thread
     and builds no queue."""
 
     def __init__(self, socket: str, state: Path) -> None:
-        self._read = partial(read_records, socket=socket, state=state, journal=systemd.is_journal(2), own=_own_log())
+        self._read = partial(
+            read_records, socket=socket, state=state, journal=systemd.is_journal(2), own=procfs.own_log()
+        )
         self._workers = Workers(asyncio.get_running_loop(), "records", 1)
         self._reading: asyncio.Future[NodeRecords] | None = None
 

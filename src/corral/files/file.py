@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, final
 
 from corral.api.gfs import Attributes
+from corral.base.closing import AsyncClosing
 from corral.base.world import Buffer
 from corral.files.handle import Handle
 from corral.files.modes import Form
@@ -25,7 +26,7 @@ else:
 
 
 @final
-class File(Generic[AnyText]):
+class File(AsyncClosing, Generic[AnyText]):
     """Use it with `async with`, or `close` it, which releases its flock. Many tasks may share it: each call is carried
     out as a whole, in the order of the calls. A call for a closed file, or for an access without which it was opened,
     raises ValueError."""
@@ -162,11 +163,6 @@ class File(Generic[AnyText]):
     async def __aenter__(self) -> Self:
         self.handle.check(None)
         return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
 
 
 Opened = TypeVar("Opened", bound=File[Any])

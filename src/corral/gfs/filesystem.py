@@ -44,12 +44,10 @@ from heapq import nsmallest
 from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
-from corral.api.gfs import Notifier
 from corral.api.locknames import name_glock
 from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
-from corral.base.world import World
 from corral.gfs.admin.discards import Discards
 from corral.gfs.admin.freezing import Freezing, gated
 from corral.gfs.admin.grow import Grower
@@ -62,8 +60,6 @@ from corral.gfs.admin.scrub.scrubs import Scrubs
 from corral.gfs.admin.verdict import Verdict
 from corral.gfs.demotion import Demotion
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.device import Device
-from corral.gfs.disk.superblock import Superblock
 from corral.gfs.durability import Durability
 from corral.gfs.filelocks.filelocks import FileLocks
 from corral.gfs.filelocks.flocks import Flocks
@@ -90,24 +86,15 @@ from corral.gfs.space.commits import PeriodicCommits, synced
 from corral.gfs.space.creation import Creation
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.space.totals import Totals
-from corral.gfs.volume import Volume, VolumeOptions
+from corral.gfs.volume import Volume
 
 
 @final
 class GfsFilesystem:
     """One mount. `corral.gfs.mount.mount` makes it; `destroy` ends it."""
 
-    def __init__(
-        self,
-        world: World,
-        device: Device,
-        superblock: Superblock,
-        lockspace: Lockspace | None,
-        notifier: Notifier | None,
-        options: VolumeOptions,
-        slot: int,
-    ) -> None:
-        self.volume = volume = Volume(world, device, superblock, lockspace, notifier, options, slot)
+    def __init__(self, volume: Volume, lockspace: Lockspace | None) -> None:
+        self.volume, world, slot = volume, volume.world, volume.slot
         self.totals = Totals(volume)
         self.commits = PeriodicCommits(volume, self.totals)
         self.allocation = Allocation(volume, self.totals)
@@ -149,8 +136,10 @@ class GfsFilesystem:
         self._destroyed = False
         self._live = False
         self._tidying: Any = None  # the task that tidies up after a recovery
+        self._bind_operations(volume)
 
-        # The contract, `corral.api.gfs.Filesystem`, together with `release` and `destroy` below.
+    def _bind_operations(self, volume: Volume) -> None:
+        """Fulfils the contract, `corral.api.gfs.Filesystem`, together with `release` and `destroy` below."""
         self.lookup = self.names.lookup
         self.forget = self.references.forget
         self.getattr = self.files.getattr
@@ -200,7 +189,7 @@ class GfsFilesystem:
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk
         self.withdraw = volume.withdraw
-        if options.sync:  # The other changes commit by `dirsync`, under their glocks.
+        if volume.options.sync:  # The other changes commit by `dirsync`, under their glocks.
             volume.grants.admits_writes = False
             self.write = synced(volume, self.direct.write)
             self.fallocate = synced(volume, self.files.fallocate)

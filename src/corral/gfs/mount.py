@@ -42,14 +42,7 @@ async def mount(
 ) -> GfsFilesystem:
     """Mounts a filesystem by calling `attach` and then `begin`."""
     filesystem = await attach(
-        world,
-        disk,
-        lockspace,
-        slot=slot,
-        notifier=notifier,
-        options=options,
-        cluster=cluster,
-        guard=guard,
+        world, disk, lockspace, slot=slot, notifier=notifier, options=options, cluster=cluster, guard=guard
     )
     await begin(filesystem)
     return filesystem
@@ -78,7 +71,9 @@ async def attach(
         )
     if not 0 <= slot < superblock.journals:
         raise MountRefused(f"slot {slot} has no journal, there are {superblock.journals}: add journals with jadd")
-    filesystem = GfsFilesystem(world, device, superblock, lockspace, notifier, options or VolumeOptions(), slot)
+    filesystem = GfsFilesystem(
+        Volume(world, device, superblock, lockspace, notifier, options or VolumeOptions(), slot), lockspace
+    )
     filesystem.stop()
     return filesystem
 

@@ -9,7 +9,6 @@ from typing import Final
 import msgspec
 
 from corral.base.ids import NodeId
-from corral.base.words import count
 
 
 class Health(StrEnum):
@@ -121,14 +120,6 @@ class Verdict(msgspec.Struct, frozen=True):
     maintenance: tuple[str, ...] = ()
     scrubs: tuple[str, ...] = ()
     losses: tuple[str, ...] = ()
-
-    def headline(self) -> str:
-        """One line, such as `HEALTH_ERROR: the mount ... is dead (and 2 more checks)`."""
-        status = f"HEALTH_{self.status.name}"
-        if not self.checks:
-            return status
-        more = f" (and {count(len(self.checks) - 1, 'more check')})" if self.checks[1:] else ""
-        return f"{status}: {self.checks[0].cause}{more}"
 
     def lines(self) -> list[str]:
         """The status with the failed codes and their nodes, and then two lines for each check."""

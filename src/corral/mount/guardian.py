@@ -17,7 +17,6 @@ import logging
 import os
 import select
 import signal
-import stat
 import subprocess
 import time
 from collections.abc import Awaitable, Callable
@@ -42,6 +41,7 @@ from corral.mount import processes, succession
 from corral.mount.options import parse
 from corral.mount.succession import Channel, Failed, Go, HandedOver, Orders, Ready
 from corral.real import systemd
+from corral.real.proc import procfs
 from corral.real.proc.procfs import fields_of, shows_end
 from corral.real.proc.resident import stay_in_memory
 
@@ -90,7 +90,8 @@ class Guardian:
         self._shown: ShownWait | None = None
         self._waiting = WaitingMount(
             WaitKind.RESTART, encodable(self._path), encodable(os.fsdecode(orders.mount.device)), orders.mount.options,
-            orders.mount.filesystem, 0, log=encodable(_log_file()), socket=encodable(os.fsdecode(orders.mount.socket)),
+            orders.mount.filesystem, 0, log=encodable(procfs.own_log()),
+            socket=encodable(os.fsdecode(orders.mount.socket)),
         )  # fmt: skip
         self._successor: subprocess.Popen[bytes] | None = None
         self._abandoned = 0  # The other mounts may still keep this grace, which no successor can use.
@@ -294,20 +295,13 @@ class Guardian:
     def _why_ended(self, process: "subprocess.Popen[bytes]") -> str:
         if process.returncode is None or process.returncode < 0:
             return f"its process {process.pid} was killed"
-        last = processes.last_line(Path(_log_file())) if _log_file() else "see the log of the mount"
+        last = processes.last_line(Path(procfs.own_log())) if procfs.own_log() else "see the log of the mount"
         return succession.failed(f"its process has ended with status {process.returncode}: {last}").reason
 
 
 async def _exit_of(process: "subprocess.Popen[bytes]") -> None:
     while process.poll() is None:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
-
-
-def _log_file() -> str:
-    with suppress(OSError):
-        if stat.S_ISREG(os.fstat(2).st_mode):
-            return os.readlink("/proc/self/fd/2")
-    return ""
 
 
 def main() -> None:

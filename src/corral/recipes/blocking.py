@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, final
 
 from corral.api.dlm import EX, PR
+from corral.base.closing import Closing
 from corral.base.ids import NAME_MAX
 from corral.base.time import Seconds
 from corral.recipes import barrier, counter, election, jobs, queue, ratelimit, register, semaphore, shareddict
@@ -115,7 +116,7 @@ class Semaphore:
                 permit.release()
 
 
-class _Member(Generic[R]):
+class _Member(Closing, Generic[R]):
     """A recipe that has to be opened and closed."""
 
     def __init__(self, space: "Space", recipe: R) -> None:
@@ -131,11 +132,6 @@ class _Member(Generic[R]):
     def __enter__(self) -> Self:
         self.open()
         return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
 
 @final
@@ -300,7 +296,7 @@ def _connected(cluster: "Cluster") -> Joining:
 
 
 @final
-class SharedDict:
+class SharedDict(Closing):
     """Create it with `open`. Each call, also `get`, passes to the thread of the connection."""
 
     def __init__(self, loop: "LoopThread", shared: shareddict.SharedDict) -> None:
@@ -349,14 +345,6 @@ class SharedDict:
     def close(self) -> None:
         self._loop.close_part(self._shared.close())
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
 
 async def _at_once(function: Callable[[], T]) -> T:
     return function()
@@ -389,7 +377,7 @@ class Job:
 
 
 @final
-class Jobs:
+class Jobs(Closing):
     """Create it with `open`."""
 
     def __init__(self, loop: "LoopThread", queue: jobs.Jobs) -> None:
@@ -445,11 +433,3 @@ class Jobs:
 
     def close(self) -> None:
         self._loop.close_part(self._jobs.close())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()

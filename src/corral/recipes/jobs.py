@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Self, final
 import msgspec
 
 from corral.base.arguments import check_seconds, to_integer
+from corral.base.closing import AsyncClosing
 from corral.base.errors import Busy, ClusterError, LockLost, OutcomeUnknown, TimedOut
 from corral.base.time import SECOND, Seconds
 from corral.recipes.ledger import Caller, Seat, encode
@@ -272,7 +273,7 @@ class Job:
 
 
 @final
-class Jobs:
+class Jobs(AsyncClosing):
     """Create it with `open`, and `close` it or use it in an `async with`. A job is any value that `SharedDict` takes,
     and the rules for waits and errors are the same as there."""
 
@@ -401,11 +402,3 @@ class Jobs:
         """Gives up this copy, and frees the jobs that are not done. Without `path`, the queue ends with its
         last copy, so the last member waits as in `SharedDict.close`."""
         await self._replica.close()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()

@@ -29,13 +29,13 @@ offset  size of a block (little-endian)
 """
 
 import asyncio
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Coroutine
-from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeVar, final
 
 from corral.api.dlm import EX, NL, PR, QUECVT, Lock, Lockspace
 from corral.base.arguments import to_bytes
+from corral.base.closing import AsyncClosing
 from corral.base.errors import ClusterError, Deadlock, LockLost
 from corral.base.time import Seconds
 from corral.recipes.waiting import Deadline, Wakeup, named
@@ -115,22 +115,15 @@ class Copy:
         self._wakeup.notify()
 
 
-class Openable(ABC):
+class Openable(AsyncClosing):
     """The base of objects with `open` and `close`, which gives them `async with`."""
 
     @abstractmethod
     async def open(self, *, timeout: Seconds | None = None) -> None: ...
-    @abstractmethod
-    async def close(self) -> None: ...
 
     async def __aenter__(self) -> Self:
         await self.open()
         return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
 
 
 @final

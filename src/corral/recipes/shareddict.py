@@ -1,12 +1,12 @@
 """A dictionary of which every member has a copy (docs/python/recipes.md)."""
 
 from collections.abc import Collection
-from types import TracebackType
 from typing import Annotated, Any, Final, Self, final
 
 import msgspec
 
 from corral.base.arguments import check_name
+from corral.base.closing import AsyncClosing
 from corral.base.errors import Busy
 from corral.base.time import Seconds
 from corral.recipes.ledger import Caller, Seat, encode
@@ -84,7 +84,7 @@ def _cost(key: str, value: bytes) -> int:
 
 
 @final
-class SharedDict:
+class SharedDict(AsyncClosing):
     """Create it with `open`, and `close` it or use it in an `async with`. Keys are text. Values consist of the usual
     types of the standard library, and come back with the same types.
 
@@ -169,11 +169,3 @@ class SharedDict:
         """Gives up this copy. Without `path`, the content ends with the last one. So the last member first waits,
         for at most `patience`, for a member that has lost its corrald."""
         await self._replica.close()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()

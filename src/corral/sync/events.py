@@ -2,10 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator
-from types import TracebackType
-from typing import Self, final
+from typing import final
 
 from corral.api.event import NORMAL, Event, Lost
+from corral.base.closing import Closing
 from corral.base.time import Seconds
 from corral.client.events import Channel as AsyncChannel
 from corral.client.events import Subscription as AsyncSubscription
@@ -41,7 +41,7 @@ class Channel:
 
 
 @final
-class Subscription:
+class Subscription(Closing):
     """Iterate over it for events, from any thread."""
 
     def __init__(self, loop: LoopThread, subscription: AsyncSubscription) -> None:
@@ -59,14 +59,6 @@ class Subscription:
 
     def close(self) -> None:
         self._loop.close_part(self._subscription.aclose())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
 
 async def _receive(subscription: AsyncSubscription, timeout: Seconds | None) -> Event | Lost:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, final, ove
 
 from corral import files as asynchronous
 from corral.api.gfs import Attributes, FilesystemUsage, Growth
+from corral.base.closing import Closing
 from corral.base.errors import ClusterError
 from corral.base.time import Seconds
 from corral.base.world import Buffer
@@ -20,7 +21,7 @@ from corral.files.opening import reported_beside
 from corral.files.streams import Stream, count, finished, stream, write_lines
 from corral.files.tree import Listed, Path
 from corral.sync.finalizers import deferred
-from corral.sync.loop import Closing, LoopThread
+from corral.sync.loop import LoopThread
 
 if TYPE_CHECKING:
     from _typeshed import OpenBinaryMode, OpenTextMode

@@ -11,6 +11,7 @@ from corral import cluster as clusters
 from corral.api.dlm import EX, NODLCKBLK, VALUE_SIZE, SpaceEvent, SpaceState
 from corral.api.members import Members
 from corral.base.arguments import check_seconds
+from corral.base.closing import Closing
 from corral.base.errors import LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
@@ -23,7 +24,7 @@ from corral.locks.space import HeldLock, LockSpace
 from corral.sync.events import Channel
 from corral.sync.groups import Group
 from corral.sync.kept import Kept, KeptLocks, Result
-from corral.sync.loop import Closing, LoopThread
+from corral.sync.loop import LoopThread
 from corral.sync.ports import Port
 
 T = TypeVar("T")

@@ -16,12 +16,10 @@ import asyncio
 import os
 import sys
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import partial
-from types import TracebackType
-from typing import Any, ClassVar, Final, Protocol, Self, TypeVar, final
+from typing import Any, ClassVar, Final, Protocol, TypeVar, final
 
 from corral.base.errors import ClusterError
 from corral.files.opening import reported_beside
@@ -359,18 +357,3 @@ class LoopThread:
                         task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
             self._loop.stop()
-
-
-class Closing(ABC):
-    """The base of objects that are closed at the end of a `with`."""
-
-    @abstractmethod
-    def close(self) -> None: ...
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()

@@ -2,10 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator
-from types import TracebackType
-from typing import Self, final
+from typing import final
 
 from corral.api.port import REQUEST_SECONDS, Peer, PortItem, PortMessage
+from corral.base.closing import Closing
 from corral.base.errors import NotMember, TimedOut
 from corral.base.time import Seconds
 from corral.client.ports.port import Port as AsyncPort
@@ -13,7 +13,7 @@ from corral.sync.loop import LoopThread
 
 
 @final
-class Port:
+class Port(Closing):
     """A port like `corral.api.port.Port`, with blocking methods. Iterate over it for messages and changes."""
 
     def __init__(self, loop: LoopThread, port: AsyncPort) -> None:
@@ -56,14 +56,6 @@ class Port:
 
     def close(self) -> None:
         self._loop.close_part(self._port.close())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
 
 async def _peers(port: AsyncPort) -> tuple[Peer, ...]:

@@ -290,7 +290,6 @@ def test_a_fault_fails_its_check(code, snapshot, node, command):
     assert (check.code, check.node, check.command) == (code, node, command)
     assert verdict.status == check.severity == CheckCode(code).severity
     assert check.next_step.endswith(command)
-    assert check.cause in verdict.headline()
     assert json.loads(json.dumps(msgspec.to_builtins(verdict)))["checks"][0]["code"] == code
 
 

@@ -15,7 +15,7 @@ from corral.api.quotas import ID_MAX, LIMIT_MAX, Kind, Quota
 from corral.cli.commands import Commands
 from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
-from corral.cli.output import json_option, print_json, print_lines, print_table, tell
+from corral.cli.output import json_option, print_json, print_lines, print_result, print_table, tell
 from corral.fuse.ioctl.quotas import QuotaReply, QuotaRequest, ask, list_all
 
 COLUMNS: Final = ("kind", "name", "used", "limit", "files", "limit of files")
@@ -127,10 +127,7 @@ def _ask(path: Path, request: QuotaRequest) -> QuotaReply:
 
 def _switch(path: Path, request: QuotaRequest, *, as_json: bool) -> None:
     state = _ask(path, request).state
-    if as_json:
-        print_json({"state": state})
-    else:
-        print_lines(f"{path}: quotas are {state}")
+    print_result(as_json, {"state": state}, f"{path}: quotas are {state}")
 
 
 # --- owners -----------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from corral.cli.options import Time
 from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.setup.over import Installed, set_option, transport_option
 from corral.config import edits
-from corral.config.fence import RESERVATIONS, manual_fencing
+from corral.config.fence import RESERVATIONS, FenceConfig, manual_fencing
 from corral.config.providers import MEMBERSHIPS
 from corral.config.schema import (
     PROVIDERS,
@@ -145,17 +145,8 @@ def init(
     continues = bool(machines) and (directory / "cluster.toml").exists()
 
     def configure(entries: tuple[NodeConfig, ...]) -> ClusterConfig:
-        if fence is not None:
-            devices = read_fencing(fence, len(entries))
-        elif continues:
-            devices = load(directory / "cluster.toml").fence  # which may have been edited since
-            if wanted and choice.method_of(devices) not in wanted:
-                raise ConfigurationError(
-                    f"--fence-by {fence_by}: the cluster in {directory} has another method already. Omit this option; "
-                    "docs/install/fencing.md describes how to change the method"
-                )
-        else:
-            devices = manual_fencing(range(1, len(entries) + 1))
+        earlier = load(directory / "cluster.toml") if continues else None  # It may have been edited since.
+        devices = _fencing(len(entries), fence, earlier, wanted)
         config = ClusterConfig(
             cluster,
             str(uuid.uuid4()),
@@ -165,7 +156,7 @@ def init(
             devices,
             CmanTable(provider, _words(program)),
             disk_timeout_ns=None if disk_timeout is None else from_seconds(disk_timeout),
-            ports=load(directory / "cluster.toml").ports if continues else default_ports(entries),
+            ports=default_ports(entries) if earlier is None else earlier.ports,
             comm=CommTable(transport),
         )
         if assignments:
@@ -187,12 +178,15 @@ def init(
         raise click.UsageError(f"{given[0]} needs --ssh" + " or --fence-by reservations" * (given[0] == "--device"))
     if not nodes:
         raise click.UsageError("Missing option '--node' or '--ssh'.")
-    config = _fenced_by(wanted, configure(entries), device)
+    _make_archives(directory, _fenced_by(wanted, configure(entries), device), prefix, wanted)
+
+
+def _make_archives(directory: Path, config: ClusterConfig, prefix: str, wanted: tuple[str, ...]) -> None:
     for warning in agents.check_here(config.fence):
         tell(warning)
     make(directory, config, prefix)
     what = "the package corral" if prefix == unit.PACKAGE else f"corral in {prefix}"
-    print_lines(f"a new cluster of {count(len(nodes), 'node')} is in {directory}. Install {what} on each, then:")
+    print_lines(f"a new cluster of {count(len(config.nodes), 'node')} is in {directory}. Install {what} on each, then:")
     for entry in config.nodes:
         archive = shlex.quote(str(directory / f"{entry.name}.tar.gz"))
         print_lines(
@@ -207,6 +201,17 @@ def init(
             *choice.MEANING[wanted[0]],
             "This was not tried on the nodes; docs/install/by-hand.md shows how to do that before there is data.",
         )
+
+
+def _fencing(nodes: int, file: Path | None, earlier: ClusterConfig | None, wanted: tuple[str, ...]) -> FenceConfig:
+    if file is not None:
+        return read_fencing(file, nodes)
+    if earlier is not None and wanted and choice.method_of(earlier.fence) not in wanted:
+        raise ConfigurationError(
+            f"--fence-by {','.join(wanted)}: the existing cluster has another method already. Omit this "
+            "option; docs/operate/change-fencing.md describes how to change the method"
+        )
+    return manual_fencing(range(1, nodes + 1)) if earlier is None else earlier.fence
 
 
 def _methods(text: str) -> tuple[str, ...]:

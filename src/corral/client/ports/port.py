@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from threading import get_ident
-from types import TracebackType
-from typing import Final, Self, final
+from typing import Final, final
 
 from corral.api.port import REQUEST_SECONDS, WINDOW, Peer, PeerJoined, PeerLeft, PortItem, PortMessage
 from corral.base.arguments import check_seconds
+from corral.base.closing import AsyncClosing
 from corral.base.errors import Busy, ClusterError, Disconnected, NotMember, TimedOut
 from corral.base.time import Seconds
 from corral.base.world import World
@@ -22,7 +22,7 @@ CHANGE_COST: Final = 256
 
 
 @final
-class Port:
+class Port(AsyncClosing):
     """Implements `api.port.Port`. Call its methods only in the event loop that opened it."""
 
     def __init__(self, world: World, name: str, *, receive: bool) -> None:
@@ -125,14 +125,6 @@ class Port:
                 raise ValueError(f"port {self.name} was opened with `receive=False`, so it has no items")
             await self._inbox.wait()
         return item
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
 
     def _check_open(self) -> None:
         connection = self._connection

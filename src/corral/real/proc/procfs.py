@@ -3,6 +3,7 @@ guardian of a mount uses this module too, so it loads nothing else of corral."""
 
 import os
 import signal
+import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -49,6 +50,14 @@ def descriptors_of(pid: int) -> Iterator[tuple[Path, str]]:
         for link in list(Path(f"/proc/{pid}/fd").iterdir()):
             with suppress(OSError):  # It has been closed.
                 yield link, os.readlink(link)
+
+
+def own_log() -> str:
+    """Returns the path of the file to which this process logs, or "" if its standard error is something else."""
+    with suppress(OSError):
+        if stat.S_ISREG(os.fstat(2).st_mode):
+            return os.readlink("/proc/self/fd/2")
+    return ""
 
 
 def memory_file_of(pid: int, name: str) -> tuple[Path, str] | None:
