@@ -50,7 +50,7 @@ def one_listener() -> None:
 
 
 @caught_by("WORLD-17", one_listener)
-def test_listeners_share_an_address(patch: pytest.MonkeyPatch) -> None:
+def test_plant_listeners_share_an_address(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(socket, "SO_REUSEADDR", socket.SO_REUSEPORT)
 
 
@@ -62,7 +62,7 @@ def test_tipc_is_certain_only_about_its_own_machine() -> None:
 
 
 @caught_by("WORLD-16", test_tipc_is_certain_only_about_its_own_machine)
-def test_a_missing_name_is_a_refusal(patch: pytest.MonkeyPatch) -> None:
+def test_plant_a_missing_name_is_a_refusal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(tipc, "_not_connected", lambda *_: ConnectionRefusedError())
 
 
@@ -156,5 +156,5 @@ def survives_a_fault(tmp_path: Path) -> None:
 
 
 @caught_by("WORLD-18", survives_a_fault)
-def test_an_exception_of_a_transport_escapes(patch: pytest.MonkeyPatch) -> None:
+def test_plant_an_exception_of_a_transport_escapes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChosenTransport, "blaming", lambda *_: contextlib.nullcontext())

@@ -6,6 +6,7 @@ import io
 import json
 import re
 import tokenize
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +23,8 @@ LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 NAMED_FILE = re.compile(r"`((?:[\w.-]+/)+[\w.-]+\.(?:py|md|txt|toml))`")
 
 LINES_MAX = 800
+FUNCTION_LINES_MAX = 70
+FILES_MAX = 32
 LEFTOVERS = (
     (re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b"), "a leftover marker"),
     (re.compile(r"\bissue[ #]+\d", re.IGNORECASE), "the number of a ticket"),
@@ -168,6 +171,32 @@ def test_a_source_file_is_one_idea() -> None:
     for path in SOURCES:
         lines = len(path.read_text().splitlines())
         assert lines <= LINES_MAX, f"{name(path)} has {lines} lines, more than {LINES_MAX}: split it"
+
+
+def functions_in(paths: list[Path]) -> Iterator[tuple[Path, ast.FunctionDef]]:
+    for path in (path for path in paths if path.suffix == ".py"):
+        nodes = ast.walk(ast.parse(path.read_text()))
+        yield from ((path, node) for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+
+
+def test_a_function_fits_a_screen() -> None:
+    long = [
+        f"{name(path)}: {f.name}" for path, f in functions_in(SOURCES) if f.end_lineno - f.lineno > FUNCTION_LINES_MAX
+    ]
+    assert not long, f"these have more than {FUNCTION_LINES_MAX} lines: split them"
+
+
+def test_a_folder_is_taken_in_at_a_glance() -> None:
+    files = Counter(name(path.parent) for path in (*SOURCES, *TESTS, *PAGES) if path.name != "__init__.py")
+    assert not [folder for folder, count in files.items() if count > FILES_MAX], (
+        "divide these folders by their subjects"
+    )
+
+
+def test_the_test_of_a_planted_bug_has_plant_in_its_name() -> None:
+    """Otherwise the bug would read as a promise."""
+    tests = [f for _, f in functions_in(TESTS) if f.name.startswith("test_") and "plant" not in f.name]
+    assert not [f.name for f in tests if any(ast.unparse(each).startswith("caught_by") for each in f.decorator_list)]
 
 
 def imported(path: Path) -> Iterator[list[str]]:

@@ -63,7 +63,7 @@ def test_the_barrier_needs_neither_the_filesystem_nor_the_right_to_reply(mountpo
 
 
 @caught_by("FUSE-18", test_the_barrier_needs_neither_the_filesystem_nor_the_right_to_reply)
-def test_the_filesystem_answers_the_barrier(patch: pytest.MonkeyPatch) -> None:
+def test_plant_the_filesystem_answers_the_barrier(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(barrier.threading, "get_native_id", lambda: -1)
 
 

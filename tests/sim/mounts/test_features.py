@@ -125,7 +125,7 @@ def test_an_earlier_version_that_does_not_return_is_forgotten(monkeypatch: pytes
 
 
 @caught_by("GFS-42", test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded)
-def test_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
     async def everybody(self: Features, _feature: str) -> Any:
         return self._mounts
 

@@ -184,7 +184,7 @@ def test_a_record_without_the_second_vote_ends_the_fence_that_was_to_gain_it():
 
 
 @caught_by("CMAN-14", test_a_record_without_the_second_vote_ends_the_fence_that_was_to_gain_it)
-def test_a_fence_outlives_its_claim(patch):
+def test_plant_a_fence_outlives_its_claim(patch):
     right = VoteClaim.record_changed
     patch.setattr(VoteClaim, "record_changed", lambda self, stop_fencing: right(self, lambda: None))
 

@@ -161,7 +161,7 @@ async def test_a_method_does_not_count_for_a_mount_that_it_never_covered(sim):
 
 
 @caught_by("FENCE-24", test_a_method_does_not_count_for_a_mount_that_it_never_covered)
-def test_a_method_counts_as_soon_as_it_is_configured(patch):
+def test_plant_a_method_counts_as_soon_as_it_is_configured(patch):
     patch.setattr(fencing, "why_unprepared", lambda victim, method, prepared: "")
 
 
@@ -205,7 +205,7 @@ async def test_keys_stay_while_there_is_a_mount_or_a_fenced_node(sim):
 
 
 @caught_by("FENCE-25", test_keys_stay_while_there_is_a_mount_or_a_fenced_node)
-def test_keys_end_while_a_fenced_node_runs(patch):
+def test_plant_keys_end_while_a_fenced_node_runs(patch):
     right = FenceChecks._transition
     patch.setattr(FenceChecks, "_transition", lambda self, *both: right(self, *both) if self._changes.writers else "")
 
@@ -240,7 +240,7 @@ async def test_a_node_that_has_lost_its_state_gets_no_key_while_its_former_mount
 
 
 @caught_by("FENCE-27", test_a_node_that_has_lost_its_state_gets_no_key_while_its_former_mount_may_write)
-def test_writers_are_lost_with_the_state(patch):
+def test_plant_writers_are_lost_with_the_state(patch):
     patch.setattr(LeftoverWriters, "note", lambda self, participants: None)
 
 
@@ -290,7 +290,7 @@ async def test_a_witness_needs_no_fence_and_a_client_does(sim):
 
 
 @caught_by("FENCE-26", test_a_witness_needs_no_fence_and_a_client_does)
-def test_a_client_counts_as_a_witness(patch):
+def test_plant_a_client_counts_as_a_witness(patch):
     right = FenceEngine._start
     patch.setattr(FenceEngine, "_start", lambda self, now, event: right(self, now, event._replace(harmless={3, 4})))
 

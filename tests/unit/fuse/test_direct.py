@@ -215,7 +215,7 @@ def test_a_held_write_and_the_request_that_ends_its_batch_both_reach_the_session
 
 
 @caught_by("FUSE-12", lambda tmp_path: test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path, Transfers))
-def test_the_loop_ignores_a_hold(monkeypatch):
+def test_plant_the_loop_ignores_a_hold(monkeypatch):
     monkeypatch.setattr(direct.DirectLoop, "_clearance", lambda self, writes: 1)
 
 

@@ -105,7 +105,7 @@ def test_the_ledger_has_what_the_kernel_has_and_waits_for():
 
 
 @caught_by("FUSE-13", test_the_ledger_has_what_the_kernel_has_and_waits_for)
-def test_a_waiting_request_is_not_recorded(patch):
+def test_plant_a_waiting_request_is_not_recorded(patch):
     patch.setattr(ledgers.Table, "add", lambda self, key: None)
 
 

@@ -54,7 +54,7 @@ def test_a_cache_is_found_below_a_plain_volume(host):
 
 
 @caught_by("DISK-10", test_a_cache_is_found_below_a_plain_volume)
-def test_every_mapping_counts_as_linear(patch):
+def test_plant_every_mapping_counts_as_linear(patch):
     patch.setattr(layers, "mapping_targets", lambda _device: ["linear"])
 
 
@@ -81,7 +81,7 @@ def test_a_guest_must_reach_its_disk_by_its_own_network(host):
 
 
 @caught_by("FENCE-29", test_a_guest_must_reach_its_disk_by_its_own_network)
-def test_only_virtio_counts_as_virtual(patch):
+def test_plant_only_virtio_counts_as_virtual(patch):
     patch.setattr(layers, "_is_guest", lambda *_: False)
 
 

@@ -343,7 +343,7 @@ def test_the_trial_fails_on_controllers_with_separate_keys_and_cleans_both(tmp_p
 
 
 @caught_by("FENCE-30", test_the_trial_fails_on_controllers_with_separate_keys_and_cleans_both)
-def test_only_the_first_path_is_read(patch):
+def test_plant_only_the_first_path_is_read(patch):
     patch.setattr(trial, "split_keys", AsyncMock(return_value=""))
 
 

@@ -114,7 +114,7 @@ def test_the_work_between_two_turns_does_not_grow_with_the_extents(image, name):
 
 
 @caught_by("GFS-53", lambda image: test_the_work_between_two_turns_does_not_grow_with_the_extents(image, "SEEK_DATA"))
-def test_a_walk_never_pauses(monkeypatch):
+def test_plant_a_walk_never_pauses(monkeypatch):
     async def step(_pace, _count=1): ...
 
     monkeypatch.setattr(yielding.Yielder, "step", step)

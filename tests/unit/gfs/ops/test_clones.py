@@ -233,7 +233,7 @@ def test_the_direct_loop_reads_a_shared_block_and_does_not_write_it() -> None:
 
 
 @caught_by("GFS-67", test_the_direct_loop_reads_a_shared_block_and_does_not_write_it)
-def test_a_grant_covers_shared_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_a_grant_covers_shared_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     place = ExtentMap.place
     monkeypatch.setattr(ExtentMap, "place", lambda self, *arguments: place(self, *arguments[:3]))
 
@@ -253,7 +253,7 @@ def test_the_last_file_writes_in_place_only_after_the_others_have_left_durably()
 
 
 @caught_by("GFS-70", test_the_last_file_writes_in_place_only_after_the_others_have_left_durably)
-def test_a_release_is_not_committed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_a_release_is_not_committed_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Family, "released_in", property(lambda _: 0, lambda *_: None))
 
 
@@ -273,7 +273,7 @@ def test_a_block_is_written_and_flushed_before_it_is_shared() -> None:
 
 
 @caught_by("GFS-71", test_a_block_is_written_and_flushed_before_it_is_shared)
-def test_dirty_blocks_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_dirty_blocks_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nothing(*_: object) -> None:
         return
 
@@ -304,7 +304,7 @@ def test_a_full_disk_refuses_a_copy_and_lets_clones_be_removed(monkeypatch: pyte
 
 
 @caught_by("GFS-69", test_a_full_disk_refuses_a_copy_and_lets_clones_be_removed)
-def test_an_extent_is_divided_inside_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_an_extent_is_divided_inside_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     async def punch(self: Sharing, inode: Inode, first: int, end: int) -> int:
         space = await self.allocation.space(8, 0, inode)
         inode.extents.divide(space, end + 1 if end < 39 else 200)
@@ -340,7 +340,7 @@ def test_a_family_ends_with_its_last_file(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @caught_by("GFS-68", test_a_family_ends_with_its_last_file)
-def test_a_count_is_not_lowered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_a_count_is_not_lowered(monkeypatch: pytest.MonkeyPatch) -> None:
     change = Counts.change
     monkeypatch.setattr(Counts, "change", lambda self, blocks, *rest: change(self, blocks, *rest[:2], max(0, rest[2])))
 

@@ -25,17 +25,17 @@ def test_more_seeds_of_direct_requests():
 
 
 @caught_by("GFS-38", test_more_seeds_of_direct_requests)
-def test_a_hand_over_does_not_drain_the_grant(monkeypatch):
+def test_plant_a_hand_over_does_not_drain_the_grant(monkeypatch):
     withdraw_without_a_drain(monkeypatch, in_hand_overs=True)
 
 
 @caught_by("GFS-38", test_more_seeds_of_direct_requests)
-def test_blocks_are_freed_before_the_grant_is_drained(monkeypatch):
+def test_plant_blocks_are_freed_before_the_grant_is_drained(monkeypatch):
     withdraw_without_a_drain(monkeypatch, in_hand_overs=False)
 
 
 @caught_by("GFS-39", test_more_seeds_of_direct_requests)
-def test_a_grant_leaves_blocks_in_the_cache(monkeypatch):
+def test_plant_a_grant_leaves_blocks_in_the_cache(monkeypatch):
     allow = Direct._allow_writes
 
     def keeping(self, inode, grant):
@@ -47,7 +47,7 @@ def test_a_grant_leaves_blocks_in_the_cache(monkeypatch):
 
 
 @caught_by("GFS-40", test_more_seeds_of_direct_requests)
-def test_a_direct_write_stays_in_the_cache(monkeypatch):
+def test_plant_a_direct_write_stays_in_the_cache(monkeypatch):
     async def nothing(self, inode):
         pass
 

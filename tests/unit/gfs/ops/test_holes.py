@@ -63,7 +63,7 @@ def test_random_calls_agree_with_a_model(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @caught_by("GFS-43", test_random_calls_agree_with_a_model)
-def test_cleared_blocks_stay_in_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_cleared_blocks_stay_in_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     right = FileData.cut
     monkeypatch.setattr(FileData, "cut", lambda data, first, end=0: None if end else right(data, first))
 

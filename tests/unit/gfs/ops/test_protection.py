@@ -88,7 +88,7 @@ def adding(m, ino, handle):
 
 
 @caught_by("GFS-60", test_a_protected_file_refuses_changes_also_through_files_that_were_open)
-def test_a_direct_write_ignores_the_protection(monkeypatch):
+def test_plant_a_direct_write_ignores_the_protection(monkeypatch):
     monkeypatch.setattr("corral.gfs.ops.direct.PROTECTED", 0)
 
 

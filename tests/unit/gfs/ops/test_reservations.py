@@ -80,7 +80,7 @@ def test_a_punch_leaves_the_reserved_blocks_beside_it(mode):
 
 
 @caught_by("GFS-54", lambda: keeps_its_reservation(0))
-def test_a_file_forgets_its_reservations(monkeypatch):
+def test_plant_a_file_forgets_its_reservations(monkeypatch):
     monkeypatch.setattr(fmt, "RESERVED", 0)
 
 

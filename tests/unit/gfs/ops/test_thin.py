@@ -87,7 +87,7 @@ def test_a_crash_shows_zeros_around_what_was_written() -> None:
 
 
 @caught_by("GFS-41", test_a_crash_shows_zeros_around_what_was_written)
-def test_an_unwritten_extent_is_stored_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plant_an_unwritten_extent_is_stored_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fmt, "UNWRITTEN", 0)
 
 

@@ -33,7 +33,7 @@ def test_attributes_follow_the_model_on_all_nodes_and_after_each_crash():
 
 
 @caught_by("GFS-58", test_attributes_follow_the_model_on_all_nodes_and_after_each_crash)
-def test_attributes_outlive_their_glock(monkeypatch):
+def test_plant_attributes_outlive_their_glock(monkeypatch):
     keep_attributes_without_the_glock(monkeypatch)
 
 
@@ -244,5 +244,5 @@ def test_an_acl_in_the_kernel_is_dropped_before_another_node_changes_it():
 
 
 @caught_by("GFS-59", test_an_acl_in_the_kernel_is_dropped_before_another_node_changes_it)
-def test_a_reply_with_an_acl_is_not_recorded(monkeypatch):
+def test_plant_a_reply_with_an_acl_is_not_recorded(monkeypatch):
     monkeypatch.setattr(KernelView, "acl_sent", lambda self, glimpsed: None)
