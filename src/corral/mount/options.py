@@ -40,6 +40,8 @@ SWITCHES: Final = {
     "lost=error": ("kills", False),
     "lost=kill": ("kills", True),
 }
+WITH_VALUES: Final = ("lockproto", "grace")
+FLAGS: Final = frozenset({"read_only", "suid", "devices", "executable", "remount"})  # These are for the kernel.
 # Only `relatime` makes reading change access times.
 ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
 WITHOUT_EFFECT: Final = frozenset(
@@ -77,12 +79,18 @@ class MountOptions(NamedTuple):
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
-        own = {f"lockproto={self.lockproto}": self.lockproto != DEFAULT}
-        own |= {"norecovery": not self.recovery, "nokeepnames": not self.keep_names}
-        own |= {NO_RETURN: not self.returns, "discard": self.discard, "relatime": self.relatime}
-        own |= {"lost=kill": self.kills, f"grace={self.grace}": self.grace != GRACE, "dirsync": self.dirsync}
-        own |= {"sync": self.sync, "noidlecommit": not self.idle_commit}
-        return ",".join([self.flags, *(option for option, chosen in own.items() if chosen)])
+        defaults = MountOptions()
+        words = [
+            word
+            for word, (field, value) in SWITCHES.items()
+            if field not in FLAGS and getattr(self, field) == value != getattr(defaults, field)
+        ]
+        words += [
+            f"{field}={getattr(self, field)}"
+            for field in WITH_VALUES
+            if getattr(self, field) != getattr(defaults, field)
+        ]
+        return ",".join([self.flags, *words])
 
     @property
     def flags(self) -> str:

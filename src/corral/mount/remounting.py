@@ -11,15 +11,11 @@ from typing import Final
 from corral.base.errors import ClusterError
 from corral.fuse.mounttable import SUBTYPE, mounted_at
 from corral.mount import servers
-from corral.mount.options import SWITCHES, MountOptions, parse
+from corral.mount.options import FLAGS, SWITCHES, WITH_VALUES, MountOptions, parse
 from corral.real.proc import procfs
 
 NAME: Final = "corral-options:"
-# These are fields of MountOptions.
-FIXED: Final = frozenset(
-    {"lockproto", "recovery", "keep_names", "returns", "discard", "kills", "grace", "dirsync", "sync", "idle_commit"}
-)
-WITH_VALUES: Final = ("grace=", "lockproto=")
+FIXED: Final = frozenset(MountOptions._fields) - FLAGS - {"socket", "relatime"}  # A remount cannot change these.
 
 
 def show_options(options: MountOptions) -> None:
@@ -41,7 +37,9 @@ def unchanged(mountpoint: str, texts: Sequence[str], *, sloppy: bool) -> Iterato
     """Yields a warning for each named option that a remount does not apply. Options that the mount has already pass,
     because mount(8) repeats those of /etc/fstab. A change of `discard` raises ClusterError unless `sloppy` is set; for
     the other options, existing scripts rely on exit status 0."""
-    words = [word for text in texts for word in text.split(",") if word in SWITCHES or word.startswith(WITH_VALUES)]
+    words = [
+        word for text in texts for word in text.split(",") if word in SWITCHES or word.partition("=")[0] in WITH_VALUES
+    ]
     fields = {word: SWITCHES[word][0] if word in SWITCHES else word.partition("=")[0] for word in words}
     named = {fields[word]: word for word in words if fields[word] in FIXED}
     present = _shown_options(mountpoint) if named else None
