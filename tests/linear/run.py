@@ -25,10 +25,10 @@ from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.mount import processes
-from tests.sim.campaign import RESULTS, read_totals, record
 from tests.simulator.harness import commit
 from tests.support.models import history
 from tests.support.models.checker import check
+from tests.support.totals import RESULTS, read_totals, record
 
 ROOT: Final = Path(__file__).parents[2]
 DETECT: Final = 0.5

@@ -324,7 +324,7 @@ class Notifications:
         await self._send(self._kernel.requests_received(ino))
 
     async def setattr_applied(self, ino: int) -> None:
-        while self._attached and self.setattrs.is_held(ino):  # noqa: ASYNC110
+        while self._attached and self.requests.holds_setattr(ino):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         if (inode := self._kernel.inodes.get(ino)) is not None and inode.resized:
             await self._send(self._kernel.setattr_applied(ino))
