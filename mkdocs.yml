@@ -1,6 +1,6 @@
 # The documents as a site: `make site` builds it, docs/site.py selects its pages.
 site_name: corral
-site_description: Cluster services for Linux, in Python
+site_description: A cluster filesystem for a shared LUN, with quorum, fencing and locks
 docs_dir: docs
 site_dir: dist/site
 hooks: [docs/site.py]
@@ -36,6 +36,8 @@ plugins:
             show_signature_annotations: true
             signature_crossrefs: true
 markdown_extensions:
+  - attr_list
+  - mkdocs-click
   - pymdownx.highlight
   - pymdownx.superfences
   - tables
@@ -49,84 +51,96 @@ validation:
   anchors: warn
 nav:
   - Overview: README.md
-  - Limits: docs/start/limits.md
-  - First steps: docs/start/getting-started.md
-  - The filesystem: docs/storage/mount.md
-  - File servers and containers: docs/workloads/file-servers.md
-  - Virtual machines: docs/workloads/libvirt.md
-  - Clones: docs/storage/clones.md
-  - Programs:
-      - Locks: docs/python/locks.md
-      - Recipes: docs/python/recipes.md
-      - Files without a mount: docs/python/files.md
-      - Groups and events: docs/python/messages.md
-      - Ports: docs/python/ports.md
-      - Services: docs/python/services.md
-      - Nodes: docs/python/members.md
-      - fsspec and tooz: docs/python/integrations.md
-  - Operating:
-      - Tasks: docs/README.md
-      - Security: docs/operate/security.md
-      - Install:
-          - Over ssh: docs/install/ssh.md
-          - Packages: docs/install/packages.md
-          - By hand: docs/install/by-hand.md
-          - A second network: docs/install/second-network.md
-          - Firewall: docs/install/firewall.md
-      - Fencing:
-          - Choose and test: docs/install/fencing.md
-          - By power: docs/install/fencing-power.md
-          - Through the shared disk: docs/install/fencing-disk.md
-          - By watchdog: docs/install/fencing-watchdog.md
-          - Change the fence device: docs/operate/change-fencing.md
-      - Shared disks:
-          - Connect: docs/install/san.md
-          - Check a disk and its keys: docs/install/check-device.md
-          - When the disk does not answer: docs/recover/disk-outages.md
-          - Faults, measured: docs/internals/san-faults.md
-          - Grow a filesystem: docs/storage/grow.md
-      - Quotas: docs/storage/quotas.md
-      - Scrub: docs/storage/scrub.md
-      - Recover a damaged LUN: docs/recover/damage.md
-      - Start and stop: docs/operate/start-and-stop.md
-      - Upgrade: docs/operate/upgrade.md
-      - When a mount restarts or fails: docs/recover/mount-restarts.md
-      - Change a setting: docs/operate/change-settings.md
-      - Votes and quorum: docs/operate/votes.md
-      - Nodes:
-          - Add: docs/operate/add-node.md
-          - Add with a token: docs/operate/join.md
-          - Retire or replace: docs/operate/replace-node.md
-          - Maintain: docs/operate/maintenance.md
-          - Move the files to a new cluster: docs/recover/majority-lost.md
-          - Remove corral: docs/install/uninstall.md
-      - Certificates: docs/operate/certificates.md
-      - Two nodes: docs/install/two-nodes.md
-      - Pacemaker: docs/operate/pacemaker.md
-      - Membership from another cluster: docs/operate/membership.md
-      - Timeouts and polling: docs/operate/timing.md
-      - Snapshots, backups and rescue: docs/storage/backup.md
-      - Health: docs/reference/health.md
-      - Status and logs: docs/operate/status-and-logs.md
-      - Monitoring: docs/operate/monitoring.md
-      - Metrics: docs/reference/metrics.md
-      - Why does a program wait?: docs/recover/explain.md
-      - Troubleshooting: docs/recover/troubleshooting.md
+  - All tasks: docs/README.md
+  - Start:
+      - docs/start/getting-started.md
+      - docs/start/concepts.md
+      - docs/start/coming-from.md
+      - docs/start/limits.md
+      - docs/start/support.md
+  - Install:
+      - docs/install/checklist.md
+      - docs/install/san.md
+      - docs/install/check-device.md
+      - docs/install/firewall.md
+      - docs/install/second-network.md
+      - docs/install/ssh.md
+      - docs/install/packages.md
+      - docs/install/by-hand.md
+      - docs/install/fencing.md
+      - docs/install/fencing-disk.md
+      - docs/install/fencing-power.md
+      - docs/install/fencing-watchdog.md
+      - docs/install/two-nodes.md
+      - docs/install/uninstall.md
+  - Workloads:
+      - docs/workloads/libvirt.md
+      - docs/workloads/proxmox.md
+      - docs/workloads/file-servers.md
+      - docs/workloads/containers.md
+  - Storage:
+      - docs/storage/mount.md
+      - docs/storage/grow.md
+      - docs/storage/trim.md
+      - docs/storage/quotas.md
+      - docs/storage/clones.md
+      - docs/storage/backup.md
+      - docs/storage/scrub.md
+  - Operate:
+      - docs/operate/status-and-logs.md
+      - docs/operate/monitoring.md
+      - docs/operate/start-and-stop.md
+      - docs/operate/maintenance.md
+      - docs/operate/add-node.md
+      - docs/operate/join.md
+      - docs/operate/replace-node.md
+      - docs/operate/change-settings.md
+      - docs/operate/timing.md
+      - docs/operate/change-fencing.md
+      - docs/operate/votes.md
+      - docs/operate/upgrade.md
+      - docs/operate/security.md
+      - docs/operate/certificates.md
+      - docs/operate/pacemaker.md
+      - docs/operate/membership.md
+  - Recover:
+      - docs/recover/troubleshooting.md
+      - docs/recover/node-lost.md
+      - docs/recover/explain.md
+      - docs/recover/disk-outages.md
+      - docs/recover/mount-restarts.md
+      - docs/recover/damage.md
+      - docs/recover/majority-lost.md
+  - Python:
+      - docs/python/locks.md
+      - docs/python/recipes.md
+      - docs/python/files.md
+      - docs/python/integrations.md
+      - docs/python/messages.md
+      - docs/python/ports.md
+      - docs/python/members.md
+      - docs/python/services.md
+      - docs/python/providers.md
+      - docs/python/transports.md
+      - docs/python/lock-managers.md
   - Reference:
-      - cluster.toml: docs/reference/configuration.md
-      - The fence table: docs/reference/fence-table.md
-      - Exit statuses: docs/reference/exit-statuses.md
-      - Sizes and lengths: docs/reference/sizes.md
-      - Lock modes and flags: docs/reference/lock-flags.md
+      - docs/reference/commands.md
+      - docs/reference/choosing-the-cluster.md
+      - docs/reference/exit-statuses.md
+      - docs/reference/configuration.md
+      - docs/reference/fence-table.md
+      - docs/reference/mount-options.md
+      - docs/reference/posix.md
+      - docs/reference/health.md
+      - docs/reference/metrics.md
+      - docs/reference/lock-flags.md
+      - docs/reference/sizes.md
       - corral: reference/corral.md
       - corral.recipes: reference/corral.recipes.md
       - corral.sync: reference/corral.sync.md
-  - Inside:
+  - Internals:
       - Architecture: docs/internals/architecture.md
       - Invariants: docs/internals/invariants.md
-      - Providers: docs/python/providers.md
-      - Transports: docs/python/transports.md
-      - Lock managers: docs/python/lock-managers.md
       - Design:
           - Engines: docs/internals/design/engines.md
           - Processes: docs/internals/design/processes.md
@@ -173,8 +187,10 @@ nav:
           - State directory: docs/internals/format/store.md
           - Disk: docs/internals/format/disk.md
           - Undo files and dumps: docs/internals/format/undo.md
+      - Faults of a SAN: docs/internals/san-faults.md
       - Benchmarks: bench/README.md
       - Costs of operations: bench/costs.md
   - Project:
       - Changes: CHANGELOG.md
       - Contributing: CONTRIBUTING.md
+      - The tests: tests/README.md

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 @click.group(cls=Commands)
 def cert() -> None:
-    """Certificates: show, renew and revoke them, and replace their authority, while the cluster runs."""
+    """Certificates: show, renew and revoke them, and replace their CA, while the cluster runs."""
 
 
 def _is_local(directory: Path) -> bool:
@@ -151,10 +151,10 @@ def show(target: Target, via: str, ssh_config: Path | None, as_json: bool) -> No
         print_json({"nodes": nodes, "authorities": authorities, "revoked": revocations})
         return
     rows = [(label(node), each.serial[:16], _day(each.ends), each.authority) for node, each in known.items()]
-    print_table("", ("node", "serial", "ends", "authority"), rows)
+    print_table("", ("node", "serial", "ends", "CA"), rows)
     print_lines("")
     rows_of_trust = [(name, _day(ends), ", ".join(map(str, by))) for (name, ends), by in trusted.items()]
-    print_table("", ("authority", "ends", "trusted by"), rows_of_trust)
+    print_table("", ("CA", "ends", "trusted by"), rows_of_trust)
     notes = [
         *(f"node {label(node)}: {state}" for node, state in states.items() if isinstance(state, NotKnown)),
         *(f"node {label(node)}: {state.problem}" for node, state in known.items() if state.problem),
@@ -213,7 +213,7 @@ def revoke(node: str, place: Place) -> None:
     """Revoke every certificate that NODE has had, and end the connections that use one.
 
     A node that runs gets a new key and certificate first, and stays a member. So stop or fence a machine that you do
-    not trust any more before you give this command. That needs no key of the authority."""
+    not trust any more before you give this command. That needs no key of the CA."""
     with place.certificates() as certificates:
         (number,) = _nodes(certificates.config, [node])
         if certificates.revoke(number):
@@ -236,16 +236,16 @@ def _needs(node: NodeId, directory: Path) -> str:
     help="Go on although this node is away, and lock it out.",
 )
 def rotate(place: Place, without: tuple[str, ...]) -> None:
-    """Replace the authority, and with it all keys and certificates. The same command continues after an interruption.
+    """Replace the CA, and with it all keys and certificates. The same command continues after an interruption.
 
     The old key is not needed. If the directory is lost, name a new one."""
     directory = place.directory
     if not place.is_named and not place.is_local and not InitDirectory(directory).exists:
-        raise click.UsageError("name the directory for the key of the new authority with --dir")
+        raise click.UsageError("name the directory for the key of the new CA with --dir")
     with place.certificates() as certificates:
         locked_out = certificates.rotate(_nodes(certificates.config, without))
     print_lines(
-        f"the authority is replaced; store {directory / 'pki' / 'ca.key'} with your secrets",
+        f"the CA is replaced; store {directory / 'pki' / 'ca.key'} with your secrets",
         *(_needs(node, directory) for node in locked_out),
     )
 

@@ -56,12 +56,12 @@ def status(socket: str, as_json: bool) -> None:
 
 
 @cman.command(name="what-if")
-@click.argument("story", nargs=-1, required=True)
+@click.argument("story", metavar="SCENARIO...", nargs=-1, required=True)
 @click.option("--config", type=click.Path(path_type=Path), help="Answer for a cluster with this cluster.toml.")
 @json_option
 @pass_target()
 def what_if(target: Target, story: tuple[str, ...], config: Path | None, as_json: bool) -> None:
-    """Predict which nodes go on, pause or are fenced. STORY has steps with commas between them; nothing is changed.
+    """Predict which nodes go on, pause or are fenced. SCENARIO has steps with commas between them. Nothing changes.
 
     \b
     kill NODE...              these nodes fail at once
@@ -73,7 +73,7 @@ def what_if(target: Target, story: tuple[str, ...], config: Path | None, as_json
     heal [NODE-NODE...]       these links work again, or all
     wait                      enough time passes for `last_man_standing`
 
-    The story begins with the present members, or with all nodes of --config. Example: "kill 3, cut 1-2"."""
+    The scenario begins with the present members, or with all nodes of --config. Example: "kill 3, cut 1-2"."""
     from corral.cli.whatif import show
 
     show(target, " ".join(story), config, as_json=as_json)

@@ -35,7 +35,7 @@ def _of_cluster(socket: str) -> tuple[VotingRules, list[NodeId]]:
     view = answer_to(MEMBERSHIP, socket)
     if not view.active:
         raise ClusterError(
-            "a story begins with an active view, and this node is in none; ask another node, or use --config"
+            "a scenario begins with a working cluster, and this node is in none; ask another node, or use --config"
         )
     return answer_to(VOTING_RULES, socket), view.members
 

@@ -253,7 +253,7 @@ class MembershipEngine:
             phase = "promise" if attempt.proposal is None else "acceptance"
             return f"for the {phase} of nodes {','.join(map(str, attempt.missing()))}"
         if local.stopped and self.state.record is None:
-            return "for a quorate view: this node has no memory (`corral init` makes a new cluster)"
+            return "for a quorate view: this node has no saved cluster state (`corral init` makes a new cluster)"
         if local.stopped:
             wanted = self._proposer.wanted
             return f"for a view of {','.join(str(member.node) for member in wanted) or 'nodes it cannot reach'}"

@@ -22,7 +22,7 @@ from corral.real.net.address import parse, unparse
     default="127.0.0.1:9760",
     show_default=True,
     metavar="HOST:PORT",
-    help="The address of the page. It is not encrypted, so reach it from other machines through an SSH tunnel.",
+    help="The address of the dashboard. It is not encrypted, so reach it from other machines through an SSH tunnel.",
 )
 @click.option(
     "--token-file",
@@ -31,9 +31,9 @@ from corral.real.net.address import parse, unparse
 )
 @asks_member_here
 def web(socket: str, listen: str, token_file: Path | None) -> None:
-    """Serve a page for browsers: nodes, locks, mounts and recoveries, live and of the last day.
+    """Serve a dashboard for browsers: nodes, locks, mounts and recoveries, live and of the last day.
 
-    Prints the address of the page. This has a token, without which the page shows nothing."""
+    Prints the address of the dashboard. This has a token, without which the dashboard shows nothing."""
     try:
         from corral.monitor.web import access, serving
     except ModuleNotFoundError as error:

@@ -266,7 +266,7 @@ def _roll_out(
         raise click.UsageError("--device and --mount belong together")
     for option, path in (("--device", device), ("--mount", mount), ("--prefix", prefix)):
         if path is not None and (not PATH.fullmatch(path) or os.path.normpath(path) != path):
-            raise ConfigurationError(f"{option} is an absolute path without spaces, such as /srv/shared, not {path!r}")
+            raise ConfigurationError(f"{option} is an absolute path without spaces, such as /srv/data, not {path!r}")
     if mount is not None:
         try:
             lock_table(f"{name}:{os.path.basename(mount)}")  # as `Asked.table`; mkfs would refuse it only at the end

@@ -160,7 +160,7 @@ class _Cluster:
         elif len(claiming) == 2 and (self._record.disk or rules.by_operator):
             self._certain = False
             judge = "a race on the deciding disk" if self._record.disk else "the operator"
-            self._why.append(f"{judge} decides which node goes on; the story assumes {self._named(claiming[:1])}")
+            self._why.append(f"{judge} decides which node goes on; the scenario assumes {self._named(claiming[:1])}")
         elif len(claiming) == 2:
             self._why.append("each node tries to fence the other one, and the one with the lower id wins")
         return frozenset(sorted(claiming, key=lambda node: -delays.get(node, 0))[:1])

@@ -44,7 +44,7 @@ def parse_story(story: str, nodes: Named) -> list[StoryStep]:
     texts = [" ".join(part.split()) for part in re.split(r"[,;\n]", story[:STORY_MAX]) if part.strip()]
     if len(story) > STORY_MAX or not 1 <= len(texts) <= STEPS_MAX:
         raise ClusterError(
-            f"a story has 1 to {STEPS_MAX} steps with commas between them, and at most {STORY_MAX} characters; "
+            f"a scenario has 1 to {STEPS_MAX} steps with commas between them, and at most {STORY_MAX} characters; "
             f"the steps are {FORMS}"
         )
     steps = []
