@@ -123,7 +123,10 @@ class Wreck:
         try:
             return m.run(fsck.check(m.world, disk or m.disk, choice=Choice(self.choice, "c:n"), **options))
         except MountRefused as error:
-            sound = [number for number in self.superblocks() if number not in self.damaged]
+            same = [
+                n for n in self.superblocks() if self.image[n * BLOCK :][:BLOCK] == self.old.image[n * BLOCK :][:BLOCK]
+            ]
+            sound = [number for number in self.superblocks() if number not in self.damaged] or same
             if self.choice is not None or "--superblock" not in str(error) or not sound:
                 raise
             self.choice = sound[0]

@@ -52,6 +52,8 @@ def test_random_damage(seed: int) -> None:
         pytest.param(500081009, id="all superblocks are lost, and the header of the first grown group"),
         pytest.param(500591009, id="all superblocks are lost, and most of a journal's files"),
         pytest.param(500635006, id="a replay writes into a hole of the device"),
+        pytest.param(600291009, id="the write of an index node is lost"),
+        pytest.param(600084002, id="a file of an earlier filesystem has the place and the number of a directory"),
         pytest.param(500257008, id="an inode has the highest epoch of quotas"),
     ],
 )

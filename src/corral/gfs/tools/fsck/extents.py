@@ -121,7 +121,7 @@ class FoundExtents:
 
     async def _complete(self, parts: Parts) -> None:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
-        leaves, inner = await self._candidates(inode.number) if tree.gaps else ([], 0)
+        leaves, inner = await self._candidates(inode.number) if tree.gaps or tree.hides_leaves else ([], 0)
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + inner * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - 1 - len(parts.meta) - lost_nodes - sum(item[2] for item in tree.items)
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
@@ -131,16 +131,17 @@ class FoundExtents:
         for leaf in [*leaves, *await self._old_leaves(parts)]:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
-            is_wanted = gap is not None and (gap.level > 0 or leaf.number == gap.error.number)
+            is_hidden = tree.hides_leaves and not leaf.is_free
+            is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
             if lacking > 0 and is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
                 kept, refused = self._usable(leaf.items, is_sure=leaf.is_sure)
                 spans, added, lost = merged([*spans, leaf.span]), added + kept, lost + refused
-                lacking -= sum(item[2] for item in kept) + (gap is not None and gap.level > 0)
+                lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
         self.give(inode.number, added, (inode.family, inode.family_formal))
-        if tree.misplaced:
+        if tree.misplaced or tree.hides_leaves:
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"
             findings.add("unverified", inode.number, message, inode.number)
-        if added:
+        if added and tree.gaps:
             message = f"a part of it is rebuilt from extent nodes that were found: {tree.gaps[0].error}"
             findings.add("unverified", tree.gaps[0].error.number, message, inode.number)
         for gap in tree.gaps if lacking else ():

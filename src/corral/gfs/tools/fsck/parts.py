@@ -36,6 +36,8 @@ class Tree:
         self.nodes: Final[set[int]] = set()
         self.gaps: Final[list[Gap]] = []
         self.misplaced: Final[list[Extent]] = []  # No lookup would find these items, because of the index entries.
+        self.strays: Final[set[int]] = set()  # An outdated index node has led to these nodes.
+        self.hides_leaves = False  # An index node may be outdated, because blocks of the file are missing.
 
 
 @final
@@ -57,7 +59,7 @@ class Parts:
     @property
     def is_torn(self) -> bool:
         """True if its tree or its table must be built anew."""
-        return bool(self.damage or self.tree.gaps or self.tree.misplaced)
+        return bool(self.damage or self.tree.gaps or self.tree.misplaced or self.tree.hides_leaves)
 
 
 def fill(extents: list[Extent], extent: Extent) -> list[Extent]:
@@ -114,6 +116,8 @@ class Reader:
             for extent in tree.misplaced:
                 fill(tree.items, extent)
             tree.items = [extent for extent in tree.items if self._is_inside(tree, number, extent)]
+            if inode.extents.root.level > 1 and not tree.gaps:
+                tree.hides_leaves = inode.blocks > 1 + len(parts.meta) + sum(item[2] for item in tree.items)
         return parts
 
     def _is_inside(self, tree: Tree, number: int, extent: Extent) -> bool:
@@ -161,6 +165,8 @@ class Reader:
         starts = [first, *node.starts[1:], end]
         for index, child in enumerate(children):
             low, high = max(first, starts[index]), min(end, starts[index + 1])
+            if child.number in tree.strays:
+                continue
             try:
                 if child.number in tree.nodes:
                     raise BlockDamaged(child.number, "is twice in its tree")
@@ -169,6 +175,8 @@ class Reader:
                 tree.gaps.append(Gap(low, max(low, high), child.level, error))
                 continue
             tree.nodes.add(child.number)
+            if low >= high:
+                tree.strays.add(child.number)
             await self.tree(tree, child, low, high)
 
     # --- directories -------------------------------------------------------------------------------------------------

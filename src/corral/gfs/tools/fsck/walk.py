@@ -153,6 +153,8 @@ class Walk:
             inode = await survey.reader.inode(number, entry.formal)
             if inode.flags & fmt.SYSTEM or number in survey.reserved or number == survey.superblock.root:
                 raise BlockDamaged(number, "belongs to the filesystem itself")
+            if inode.mode >> 12 != entry.type and inode.btime_ns < survey.superblock.created_ns:
+                raise BlockDamaged(number, "is a block of an earlier filesystem")
             if parent.may_enter is not None and not (parent.may_enter(number) if is_new else self._lacks_name(number)):
                 await self.remove(parent.number, entry, "")
                 return False
