@@ -23,6 +23,7 @@ $(STAMP): pyproject.toml
 	@test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)  # pip comes last: without it, one was interrupted
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@
+	@echo "corral is installed in $(VENV); its commands are in $(BIN)"
 
 install: $(STAMP)  ## create .venv and install corral with its tools
 

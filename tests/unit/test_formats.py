@@ -25,6 +25,7 @@ from corral.base.ids import MemberId
 from corral.base.view import Round, View
 from corral.ipc import control as ipc_wire
 from corral.ipc import page
+from corral.ipc.condition import MountReport
 from corral.node.answers.status import Answers
 from corral.real import store
 from corral.real.net import stream
@@ -98,6 +99,12 @@ def test_the_types_in_messages_have_the_documented_fields() -> None:
         assert rows[title][1] == ("map" if config is not None and not config.array_like else "array")
         names = re.findall(r"(\w+)(?: \([^()]*(?:\([^()]*\)[^()]*)*\))?(?:, |$)", rows[title][2])
         assert tuple(names) == (held._fields if config is None else held.__struct_fields__)
+
+
+def test_every_field_of_the_report_of_a_mount_is_documented() -> None:
+    rows = IPC.partition("#### The report of a mount")[2].partition("\n### ")[0]
+    named = {name for names in re.findall(r"^\| ([\w, ]+) \|", rows, re.M) for name in names.split(", ")}
+    assert named == {"field", *MountReport.__struct_fields__}
 
 
 def test_every_question_is_documented() -> None:

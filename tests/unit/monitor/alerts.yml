@@ -1,4 +1,4 @@
-# The tests of src/corral/monitor/metrics/rules.yml: `promtool test rules`. Two nodes, a and b, have one trouble at a time.
+# The tests of src/corral/monitor/metrics/rules.yml: test_metrics.py runs them with promtool. Two nodes, a and b, have one trouble at a time.
 rule_files: [rules.yml]
 evaluation_interval: 1m
 tests:

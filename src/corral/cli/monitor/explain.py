@@ -67,6 +67,8 @@ def explain(target: Target, subject: str | None, as_json: bool) -> None:
         print_lines(*report.lines or [without_waits(found, complete=not report.not_known)])
         if report.hidden:
             tell(f"{report.hidden} more requests wait")
+        if subject and not report.lines:
+            tell("the standbys of an election are not shown; `corral dlm query` lists them")
     for note in report.not_known:
         tell(note)
     if not report.steps:
