@@ -148,7 +148,7 @@ def test_running_mounts_come_under_another_kind_in_two_changes(device, proof):
 async def test_a_method_does_not_count_for_a_mount_that_it_never_covered(sim):
     """The watchdog of node 3 cannot be armed, so its queued write would land after the wait."""
     cluster = await started(sim, 3, fenced_by(MANUAL))
-    cluster.node(3).watchdog._barred = "its driver has failed since the check"
+    cluster.node(3).parts.watchdog._barred = "its driver has failed since the check"
     await cluster.change(fenced_by(watchdog(2), MANUAL), checks=False)
     await cluster.settle()
     outage = await queue_writes(cluster, "n3")
@@ -183,7 +183,7 @@ async def test_the_watchdog_gets_another_time_and_is_given_up(sim):
         await cluster.change(fenced_by(watchdog(seconds)))
         await cluster.settle()
         await run_for(cluster, 0.5)
-        assert cluster.node(3).watchdog._timeout_ns == seconds * SECOND
+        assert cluster.node(3).parts.watchdog._timeout_ns == seconds * SECOND
         assert all(entry.limit_ns >= 3 * seconds * SECOND for entry in cluster.node(1).parts.recovery.state.watchdogs)
     await cluster.change(fenced_by(POWER))
     await cluster.settle()

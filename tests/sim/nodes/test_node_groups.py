@@ -32,7 +32,7 @@ def test_an_older_corrald_is_left_out_of_the_groups(monkeypatch: pytest.MonkeyPa
     original = Rounds._decided
 
     def decided(rounds: Rounds, event: object) -> None:
-        parts = rounds.receivers.parts
+        parts = rounds._parts
         if parts.me.node == OLD and isinstance(event, Stopped):
             parts.agreement.attach(Attach(event.id, ATTACHMENT_CODEC.encode(event.attachment)))
         else:

@@ -112,7 +112,7 @@ async def the_one_that_missed_the_last_views_continues(sim: Simulation) -> None:
     sim.machines["n1"].power_cut()
     sim.machines["n2"].boot()
     await sim.wait_until(sim.now + 20 * SECOND)
-    pair.oracle.living()[2].fencing.acknowledge(1, "it is off")
+    pair.oracle.living()[2].parts.fencing.acknowledge(1, "it is off")
     pair.numbers = (2,)
     await pair.keep_running(sim.now + 20 * SECOND)
     assert serves_alone(pair, 2)
@@ -152,7 +152,7 @@ async def one_continues_after_the_other(sim: Simulation) -> None:
         sim.machines[f"n{number}"].boot()
         pair.numbers = (number,)
         await pair.keep_running(sim.now + 5 * SECOND)
-        pair.oracle.living()[number].fencing.acknowledge(3 - number, "it is off")
+        pair.oracle.living()[number].parts.fencing.acknowledge(3 - number, "it is off")
         await pair.keep_running(sim.now + 30 * SECOND)
         assert serves_alone(pair, number)
         assert pair.oracle.last_act[number] > sim.now - 2 * SECOND

@@ -365,7 +365,7 @@ class BarredCalls(Barred):
 class SimSession(Session):
     def __init__(self, kernel: LastingKernel, process: Process, *arguments: Any, ledger: Ledger, **named: Any) -> None:
         super().__init__(process.loop, *arguments, -1, LIMITS, polling=Ignoring(), ledger=ledger, **named)
-        self._device = Device(kernel, process, ledger.stamps)
+        self.device = Device(kernel, process, ledger.stamps)
 
 
 class SimStandIn(StandIn):

@@ -154,7 +154,7 @@ async def the_key_0_is_reported(sim):
 
 async def paths_with_different_keys_are_reported(sim):
     cluster = await started(sim, 3, KeyedLocks)
-    (watch,) = cluster.node(2).keys.table.watches.values()
+    (watch,) = cluster.node(2).parts.keys.table.watches.values()
     read = watch._unit.read
 
     async def read_from_two_controllers(path):
@@ -257,7 +257,7 @@ async def a_replay_waits_for_the_abort_of_another_member(sim):
 
 async def an_abort_on_a_hanging_path_delays_no_replay(sim):
     cluster = await started(sim, 3, paths=(2,))
-    lun, commands = cluster.lun, cluster.node(1).keys.table.watches[cluster.lun.name].keeper.disk
+    lun, commands = cluster.lun, cluster.node(1).parts.keys.table.watches[cluster.lun.name].keeper.disk
     right = commands.preempt
 
     async def preempt(path, *arguments):
@@ -293,7 +293,7 @@ async def an_earlier_abort_proves_nothing_about_a_new_registration(sim):
 
 async def a_member_that_does_not_name_its_aborts_is_reported(sim):
     cluster = await started(sim, 3, KeyedLocks)
-    rounds = cluster.node(2).keys.rounds
+    rounds = cluster.node(2).parts.keys.rounds
     transmit, rounds._transmit = rounds._transmit, lambda peer, payload: None
     cut(cluster, "n3")
     await run_for(cluster, 10)

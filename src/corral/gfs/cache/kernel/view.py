@@ -44,6 +44,37 @@ class KernelView:
     """The state of one file in the kernel. The argument `size` is always the size of the file on this node, whose glock
     is held."""
 
+    __slots__ = (
+        "acl_glimpsed",
+        "caches",
+        "earlier_replies",
+        "epoch",
+        "exposed_from",
+        "first_write",
+        "glimpsed",
+        "grown_from",
+        "has_pages",
+        "hidden_from",
+        "last_name",
+        "lease_from",
+        "lookups",
+        "notifying",
+        "owner_changed",
+        "owner_unknown",
+        "raising",
+        "reader",
+        "replied",
+        "size_due",
+        "size_enough",
+        "size_max",
+        "size_max_next",
+        "size_min",
+        "size_next",
+        "sweeping",
+        "truncating",
+        "truncations",
+    )
+
     def __init__(self) -> None:
         # References.
         self.lookups = 0  # replies that named the file, and that the kernel has not forgotten
