@@ -295,7 +295,7 @@ class RemovedNode(LinkCause, frozen=True, tag="removed_node"):
 class NoHeartbeats(LinkCause, frozen=True, tag="no_heartbeats"):
     def sentence(self, label: Label = str) -> str:
         return (
-            "it is connected, but its heartbeats do not arrive: "
+            "its heartbeats do not arrive, although its connection is still open: the host may be down. If it runs, "
             "check that its port is open for UDP, and that its provider is native too"
         )
 

@@ -97,9 +97,11 @@ class NodeAway(HealthFinding, frozen=True):
     waits_for: str | None = None
     link: str = ""  # the address of an absent node, and why the link to it is down
     reason: str = ""  # It has ended by itself because of this failure.
+    fenced: bool = False
 
     def cause(self, site: Site, node: NodeId) -> str:
-        return self._state(site, node) + _clause("; there is no link to ", self.link)
+        fenced = "; it is fenced, and the other nodes continue" * self.fenced
+        return self._state(site, node) + fenced + _clause("; there is no link to ", self.link)
 
     def _state(self, site: Site, node: NodeId) -> str:
         if self.reason:

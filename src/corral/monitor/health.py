@@ -225,7 +225,11 @@ def _nodes(snapshot: Snapshot) -> Failed:
             # It may have started again, and be refused for its certificate.
             yield CheckCode.NODE_STOPPED, node, findings.NodeAway("stopped", absence.since, link=links.get(node, ""))
         else:
-            yield CheckCode.NODE_FAILED, node, findings.NodeAway("failed", absence.since)
+            yield (
+                CheckCode.NODE_FAILED,
+                node,
+                findings.NodeAway("failed", absence.since, fenced=snapshot.membership.active),
+            )
 
 
 def _never_joined(snapshot: Snapshot, node: ConfiguredNode) -> bool:

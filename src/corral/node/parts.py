@@ -177,7 +177,8 @@ class NodeParts:
         member = None if view is None else next((m for m in view.members if m.node == node), None)
         if member is not None and node != self.node and not self.agreement.membership.can_spare(member):
             raise ClusterError(
-                f"without node {self.names.label(node)} there is no quorum, so no node could fence it: add a node first"
+                f"without node {self.names.label(node)} there is no quorum, so no node could fence it: add a node "
+                "first. To test the fencing of two nodes, cut the power or the network of one"
             )
         self.fencing.fence(node, reason)
 

@@ -1,6 +1,7 @@
 """The rig for use by hand: python -m tests.support.san --help"""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -75,6 +76,7 @@ def init(rig: Rig, more: tuple[str, ...]) -> None:
         *disk,
         *more,
     ]
+    print(shlex.join(["corral", *map(str, command[1:])]), flush=True)
     sys.exit(subprocess.run([*rig.enter(), *command], check=False).returncode)
 
 
