@@ -36,6 +36,19 @@ class KnownChannel:
     lost, and the others had no quorum. `used_until`: the end of the latest retention, in seconds since 1970, by the
     clocks of the publishers' nodes. So it is the same on every node."""
 
+    __slots__ = (
+        "_recent",
+        "_recent_bytes",
+        "alone",
+        "before",
+        "first",
+        "last",
+        "name",
+        "parted",
+        "retained",
+        "used_until",
+    )
+
     def __init__(self, name: str) -> None:
         self.name: Final = name
         self.first = 1
