@@ -2,7 +2,7 @@
 
 Each call has returned before the next one begins, perhaps on another node. Descriptors stay with the mount they were
 opened on, while their files are renamed, replaced and removed through the others. Calls for which the guide lists
-differences (docs/storage/mount.md) are left out.
+differences (docs/reference/posix.md) are left out.
 """
 
 import errno

@@ -83,7 +83,7 @@ class OneFile:
         del self.model[size:]
         self.grow(size)
         for file in self.files:
-            os.fstat(file)  # a kernel that writes before it asks goes on with the old size (storage/mount.md)
+            os.fstat(file)  # a kernel that writes before it asks goes on with the old size (reference/posix.md)
 
     def map(self, node: int) -> None:
         if self.model:

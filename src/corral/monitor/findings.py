@@ -122,6 +122,7 @@ class NodeAway(HealthFinding, frozen=True):
         text = "start it"
         if self.state == "failed":
             text = f"find the cause with `{site.log(node)}`, then start it, or repair its network if it still runs"
+            text = text if site.local else f"switch the host on if it is off; {text}"
         if site.local and self.state != "stopped":
             text = f"if it is paused, run `{site.resume(node)}` first; {text}"
         return site.step(node, text, site.start(node))

@@ -282,7 +282,7 @@ class NativeComm:
         """The cause for which there is no connection to that node, for operators; empty if there is one."""
         if cause := self._engine.why_down(node):
             return cause
-        return "" if any(peer.node == node for peer in self._up) else "it has not connected yet"
+        return "" if any(peer.node == node for peer in self._up) else "it is not connected"
 
     def end_session(self, peer: MemberId, reason: str) -> None:
         """Ends the session. PeerDown follows in the next turn, and the peer may connect again."""

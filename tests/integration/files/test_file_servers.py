@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
+from tests.support import manual
 from tests.support.real.stories import calm_cluster
 
 GUIDE = (Path(__file__).parents[3] / "docs/workloads/file-servers.md").read_text()
@@ -114,7 +115,7 @@ def test_rsync_copies_a_tree_there_and_back_without_a_difference(mounted, tmp_pa
 
 
 def test_a_writable_layer_continues_on_another_node(mounted, tmp_path):
-    (command,) = re.findall("^mount -t overlay.*", GUIDE, re.MULTILINE)
+    (command,) = re.findall("^mount -t overlay.*", manual.page("containers.md").read_text(), re.MULTILINE)
 
     def in_layer(node, script):
         mounting = command.replace("/srv/data", str(mounted.mount(node))).replace("/srv/merged", "merged")
