@@ -150,7 +150,7 @@ async def connect(world: World, socket: str, handler: ConnectionHandler, service
         if isinstance(error, PermissionError):
             step = "run this program as the user of corrald, as root, or as a member of the socket's group"
         elif service == CORRALD:
-            step = f"start it ({_start(socket)}), or name another socket with --socket or CORRAL_SOCKET"
+            step = f"start it ({_start(socket)}), or name the cluster with --dir, --socket or CORRAL_SOCKET"
         else:
             step = f"read the log of corrald, or start corrald if it has ended ({_start(socket)})"
         kind = AccessDenied if isinstance(error, PermissionError) else ClusterError
