@@ -78,7 +78,11 @@ class Image:
                 if inode.extents.places(block, 1)[0][1] != (offset + at) // BLOCK:
                     raise ViolationError(f"GFS-38 slot {node.slot} writes block {block}, which the file has given up")
 
-        disk.write = checked
+        async def from_the_cache(writes, may_go_on):
+            """A commit writes cached data, whose buffers can look like those of a grant."""
+            return await in_order([(at, [*map(bytes, buffers)], flush) for at, buffers, flush in writes], may_go_on)
+
+        in_order, disk.write_in_order, disk.write = disk.write_in_order, from_the_cache, checked
         self.pumps[node] = SimulatedPump(node.world, node.filesystem)
 
     def range(self):
