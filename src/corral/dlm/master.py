@@ -7,7 +7,7 @@ input comes from peers: a message that no correct member sends is counted and dr
 
 from typing import final
 
-from corral.api.dlm import ECANCEL, EUNLOCK, IV, PR, VALBLK
+from corral.api.dlm import ECANCEL, EUNLOCK, IV, NL, PR, VALBLK
 from corral.base.ids import NAME_MAX, MemberId
 from corral.base.time import Instant
 from corral.dlm.extent import Extent, illegal
@@ -59,6 +59,9 @@ class Mastering:
         if copy is not None:
             if copy.operation == message.operation and copy.answer != QUEUED:
                 self.answer(copy, copy.answer)
+                if copy.highbast > NL:  # A holder that did not know its master has dropped the callback.
+                    resource.forget_callbacks()
+                    resource.grant_pending(effects)
             return
         error = EINVAL if illegal(message.range) else check_request(message.name, message.mode, message.flags)
         if not error and copies is not None and len(copies) >= LOCKS_MAX:
