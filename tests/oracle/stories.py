@@ -113,6 +113,26 @@ def suite() -> None:
             print("passed:", check)
 
 
+async def kill_waiters() -> None:
+    """Linux frees a lock twice if it purges an orphan that has never been granted."""
+    clients = Clients()
+    async with clients(1) as holder:
+        space = await holder.lockspace("waiters")
+        await space.lock("held", EX)
+        for _ in range(20):
+            doomed = Client(clients, 1)
+            await doomed.lockspace("waiters")
+            for _ in range(5):
+                dlm.Operation(clients.spaces[doomed.members[0]][1], Request("lock", b"held", PR))
+            await asyncio.sleep(0.05)
+            doomed.crash()
+            await clients.recovering
+
+
+def waiters() -> None:
+    asyncio.run(kill_waiters())
+
+
 # --- two machines ----------------------------------------------------------------------------------------------------
 
 SURVIVOR, KILLED, LOST = MemberId(1, 1, 1), MemberId(2, 1, 1), MemberId(2, 1, 2)
@@ -292,4 +312,4 @@ def demo() -> None:
 
 
 if __name__ == "__main__":
-    {story.__name__: story for story in (suite, machines, mounts, stopped, demo)}[sys.argv[1]]()
+    {story.__name__: story for story in (suite, waiters, machines, mounts, stopped, demo)}[sys.argv[1]]()

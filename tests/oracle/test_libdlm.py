@@ -42,6 +42,7 @@ def play(directory: Path, story: str, count: int = 1) -> str:
     logs = {log.name: log.read_text(errors="replace") for log in sorted(directory.glob("*.log"))}
     ends = "\n".join(f"--- {name}\n{text[-6000 if 'story' in name else -600 :]}" for name, text in logs.items())
     outcome = directory / "outcome.1"
+    assert "Call Trace" not in logs["console.1.log"], logs["console.1.log"][-6000:]
     assert outcome.exists(), ends
     assert outcome.read_text() == "done\n", ends
     print(logs["story.1.log"])
@@ -50,6 +51,10 @@ def play(directory: Path, story: str, count: int = 1) -> str:
 
 def test_it_passes_the_suite_of_lock_managers(tmp_path: Path) -> None:
     assert "passed: the_locks_of_a_dead_client_are_released" in play(tmp_path, "suite")
+
+
+def test_mounts_that_are_killed_while_they_wait_do_not_harm_the_kernel(tmp_path: Path) -> None:
+    play(tmp_path, "waiters")
 
 
 def test_the_loss_of_a_machine_grants_nothing_before_the_round(tmp_path: Path) -> None:

@@ -49,9 +49,7 @@ Call = tuple[Request, Completed | None]
 class _Lock:
     """The state of one lock. `call` is with the kernel, and `then` is an unlock that waits for its end. `flags` are
     those of the last request. `is_late` is set after the timeout of the call, and `is_lowering` if the call is the
-    first step of that unlock."""
-
-    __slots__ = ("blocking", "call", "flags", "is_late", "is_lowering", "is_valid", "mode", "then", "timer", "value")
+    first step of that unlock. While a new lock is made persistent, `wanted` has the modes of its blocking callbacks."""
 
     def __init__(self, blocking: Blocking | None) -> None:
         self.blocking = blocking
@@ -64,6 +62,7 @@ class _Lock:
         self.timer: Timer | None = None
         self.is_late = False
         self.is_lowering = False
+        self.wanted: list[int] | None = None
 
 
 @final
@@ -138,6 +137,8 @@ class KernelLocks:
         lock = self._locks[handle]
         lock.call, lock.is_late = (request, completed), False
         lock.flags = request.flags | (CONVERT if request.op == "convert" else 0)
+        if _persists_later(request):
+            lock.flags &= ~PERSISTENT
         writes = VALUE_TRANSFER[lock.mode + 1][request.mode] == WRITE
         value = _value_of(request, lock) if writes else b""
         self.device.lock(handle, request.resource, request.mode, lock.flags, value)
@@ -169,19 +170,26 @@ class KernelLocks:
             lock = self._locks.get(event.handle)
             if lock is not None and isinstance(event, Result):
                 self._complete(lock, event)
-            elif lock is not None and isinstance(event, Wanted) and lock.blocking is not None:
-                lock.blocking(event.handle, event.mode)
+            elif lock is not None and isinstance(event, Wanted):
+                _block(lock, event.handle, event.mode)
 
     def _complete(self, lock: _Lock, result: Result) -> None:
         assert lock.call is not None, "each call has one result"
         (request, completed), then, handle = lock.call, lock.then, result.handle
-        lock.call = lock.then = None
+        wanted, lock.wanted = lock.wanted, None
         if lock.timer is not None:
             lock.timer.cancel()
             lock.timer = None
-        if not result.status:
+        if wanted is not None and result.status:
+            self.device.failed(f"Linux's DLM has not made a lock persistent ({result.status}); see the kernel's log")
+            return
+        if not result.status and wanted is None:
             _apply(lock, request, result)
-        elif result.status == EUNLOCK or lock.mode == IV:
+            if then is None and _persists_later(request):
+                self._persist(lock, handle)
+                return
+        lock.call = lock.then = None
+        if result.status == EUNLOCK or lock.mode == IV:
             lock.mode = IV
             del self._locks[handle]
         status = ETIMEDOUT if result.status == ECANCEL and lock.is_late else result.status
@@ -193,6 +201,27 @@ class KernelLocks:
             self._answer(then[1], handle, status if has_failed else EUNLOCK)
         if completed is not None:
             completed(handle, completion)
+        for mode in wanted or ():
+            _block(lock, handle, mode)
+
+    def _persist(self, lock: _Lock, handle: int) -> None:
+        """Makes a lock persistent that has just been granted. A conversion to the same mode never waits."""
+        lock.wanted = []
+        lock.flags = CONVERT | PERSISTENT | (lock.flags & VALBLK if lock.is_valid else 0)
+        self.device.lock(handle, b"", lock.mode, lock.flags, lock.value)
+
+
+def _persists_later(request: Request) -> bool:
+    """Returns whether a persistent lock is new, and may wait or be refused. Linux frees an orphan twice if it has never
+    been granted, and the kernel then crashes (GFS-108). So such a lock gets the flag only after its grant."""
+    return request.op == "lock" and request.flags & (PERSISTENT | EXPEDITE) == PERSISTENT
+
+
+def _block(lock: _Lock, handle: int, mode: int) -> None:
+    if lock.wanted is not None:
+        lock.wanted.append(mode)
+    elif lock.blocking is not None:
+        lock.blocking(handle, mode)
 
 
 def _value_of(request: Request, lock: _Lock) -> bytes:

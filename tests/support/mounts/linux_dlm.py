@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, ClassVar
 from unittest import mock
 
-from corral.api.dlm import CONVERT, NL, Completion, Request
+from corral.api.dlm import CONVERT, EXPEDITE, NL, PERSISTENT, Completion, Request
 from corral.api.lockbackend import Blocking, Completed
 from corral.api.lockproto import Mounting
 from corral.base.time import MILLISECOND, SECOND
@@ -116,6 +116,8 @@ class ModelDevice:
 
     def lock(self, handle: int, name: bytes, mode: int, flags: int, value: bytes) -> None:
         op = "convert" if flags & CONVERT else "lock"
+        if flags & (PERSISTENT | CONVERT | EXPEDITE) == PERSISTENT:
+            raise Violation(f"GFS-108 a kill now would leave an orphan on {name!r} that has never been granted")
         self._submit(handle, AWAITED, Request(op, name, mode, flags & ~CONVERT, handle, value))
 
     def unlock(self, handle: int) -> None:

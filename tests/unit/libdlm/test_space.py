@@ -14,6 +14,7 @@ from corral.base.errors import LockLost, ProviderError
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER, MILLISECOND, SECOND
 from corral.base.view import Round, Slotted
+from corral.libdlm import locks as kernel_locks
 from corral.libdlm import space as kernel_space
 from corral.libdlm.device import Owner
 from corral.libdlm.entries import Entry, unpack
@@ -164,6 +165,27 @@ def test_plant_a_blind_purge(patch: pytest.MonkeyPatch) -> None:
         return entry.member != round.member_ids[0] and len(round.members) < 3
 
     patch.setattr(kernel_space, "is_over", is_over)
+
+
+def test_a_new_lock_becomes_persistent_only_with_its_grant() -> None:
+    async def story(bench: Bench) -> None:
+        survivor, doomed = await bench.mounts(1, 2)
+        survivor.lock(b"taken")
+        await bench.settle()
+        doomed.lock(b"taken")
+        free = doomed.lock(b"free")
+        await bench.settle()
+        assert list(doomed.granted) == [free]
+        doomed.process.kill()
+        await bench.settle()
+        assert bench.linux.orphans() == 2, "its entry and the granted lock"
+
+    run(story)
+
+
+@caught_by("GFS-108", test_a_new_lock_becomes_persistent_only_with_its_grant)
+def test_plant_a_waiting_lock_that_is_persistent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(kernel_locks, "_persists_later", lambda _request: False)
 
 
 def test_a_grant_after_the_recovery_of_the_kernel_waits_for_that_of_corral() -> None:
