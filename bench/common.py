@@ -47,10 +47,16 @@ def corral(*arguments: str) -> str:
 
 @contextlib.contextmanager
 def cluster(
-    *, nodes: int = 3, mount: bool = False, size: str = "2G", over: str = "native", detect: float | None = None
+    *,
+    nodes: int = 3,
+    mount: bool = False,
+    size: str = "2G",
+    over: str = "native",
+    detect: float | None = None,
+    within: Path | None = None,
 ) -> Iterator[Layout]:
     """A local cluster in a directory of its own, gone afterwards. `over`: the source of its membership."""
-    with tempfile.TemporaryDirectory(prefix="corral-bench-") as directory:
+    with tempfile.TemporaryDirectory(prefix="corral-bench-", dir=within) as directory:
         options = ["--mount", "--size", size] if mount else []
         options += [] if detect is None else ["--detect", str(detect)]
         try:

@@ -28,6 +28,8 @@ These are measured on corral alone, and `base`, `beside` and `install` only once
     install   eight guests on three nodes fill sparse images at once with writes of 64 KiB: how often a node asks for a
               lock that another one has, and the mean size of an extent in the worst image
 
+`aged` has the rows of bench/aged.py: clones, backups, sectors and qcow2, beside XFS. They need 10 GiB of space.
+
 Each peer is skipped with the reason if it is not installed. Needs root, /dev/fuse, fio, and five times --mib of space.
 `python -m bench.vm` measures the corral of that interpreter, and `make bench-vm` the compiled wheel.
 """
@@ -35,8 +37,6 @@ Each peer is skipped with the reason if it is not installed. Needs root, /dev/fu
 import argparse
 import asyncio
 import contextlib
-import json
-import mmap
 import os
 import re
 import shutil
@@ -45,13 +45,13 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import common
-from bench.common import HEADING, Missing, Results, Row, cpu_of, until
+from bench import aged, common
+from bench.common import HEADING, Missing, Results, Row, until
+from bench.guests import NODES, Run, fill, fio, removed, repeated, servers_of, sparse, written_cluster
 from bench.peers import MIB, PAGE, Peer, moosefs
 from bench.report import vm_tables
 
@@ -66,10 +66,8 @@ from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout
 from corral.mount import images
 
-NODES: Final = (1, 2, 3)
 GUESTS: Final = 8
 SCRUBBED_FILES: Final = 5000
-DETECT: Final = 2.0  # the default of a real cluster
 RANDOM_READ: Final = "--rw=randread --bs=4k --iodepth=32"
 RANDOM_WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32 --end_fsync=1"
 
@@ -95,69 +93,6 @@ LOADS: Final = {
 }
 
 
-# --- fio -------------------------------------------------------------------------------------------------------------
-
-
-class Run(NamedTuple):
-    rates: list[float]  # requests a second, of each guest
-    megabytes: float  # a second, of all guests
-    cpu_us: float
-
-    @property
-    def rate(self) -> float:
-        return sum(self.rates)
-
-
-def fio(paths: Sequence[Path], options: str, seconds: float, pids: Sequence[int] = (), *, once: bool = False) -> Run:
-    """Runs one guest on each of these images. `once`: a guest ends early when it has passed through its image."""
-    command = ["fio", "--output-format=json", "--thread", "--direct=1", "--ioengine=libaio", "--fallocate=none"]
-    command += ["--randrepeat=0", "--norandommap", "--invalidate=0", f"--runtime={seconds * 1000:.0f}ms"]
-    command += options.split() + ([] if once else ["--time_based"])
-    for number, path in enumerate(paths):
-        command += [f"--name=guest{number}", f"--filename={path}"]
-    before = cpu_of(pids)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 300, check=False)
-    cpu = cpu_of(pids) - before
-    if done.returncode:
-        raise SystemExit(f"{' '.join(command)} failed: {done.stderr.strip() or done.stdout[:500]}")
-    rates, megabytes, requests = [], 0.0, 0
-    for job in json.loads(done.stdout[done.stdout.index("{") :])["jobs"]:
-        side = job["read"] if job["read"]["io_bytes"] else job["write"]
-        wall = max(job["job_runtime"], side["runtime"], 1) / 1000
-        rates.append(side["total_ios"] / wall)
-        megabytes += side["io_bytes"] / wall / 1e6
-        requests += side["total_ios"]
-    return Run(rates, megabytes, cpu / max(requests, 1) * 1e6)
-
-
-def fill(path: Path, size: int) -> Path:
-    """Writes every block of a file, past the page cache."""
-    piece = mmap.mmap(-1, MIB)
-    piece.write(os.urandom(MIB))
-    file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DIRECT, 0o600)
-    try:
-        for offset in range(0, size, MIB):
-            if os.pwrite(file, piece, offset) != MIB:
-                raise SystemExit(f"{path} has no room for {size // MIB} MiB")
-        os.fsync(file)
-    finally:
-        os.close(file)
-    return path
-
-
-def sparse(path: Path, size: int) -> Path:
-    with path.open("wb") as file:
-        file.truncate(size)
-    return path
-
-
-@contextlib.contextmanager
-def removed(paths: list[Path]) -> Iterator[list[Path]]:
-    yield paths
-    for path in paths:
-        path.unlink()
-
-
 # --- the peers -------------------------------------------------------------------------------------------------------
 
 
@@ -176,23 +111,6 @@ def floor(directory: Path, size: int) -> Iterator[Peer]:
         finally:
             subprocess.run(["umount", "--lazy", mount], check=False)
             process.terminate()
-
-
-@contextlib.contextmanager
-def written_cluster(size: int) -> Iterator[Layout]:
-    """Three mounts on a backing file without holes, so that the filesystem below it allocates nothing."""
-    with common.cluster(detect=DETECT) as layout:
-        size = size // MIB * MIB
-        fill(layout.disk, size)
-        common.corral("gfs", "mkfs", str(layout.disk), f"--table={layout.load().name}:home", "--journals=3", "--yes")
-        if layout.disk.stat().st_blocks * 512 < size:
-            raise SystemExit(f"mkfs has left holes in {layout.disk}, so corral would not be measured as its peers are")
-        common.corral("up", "--mount", "--dir", str(layout.root))
-        yield layout
-
-
-def servers_of(layout: Layout) -> list[int]:
-    return common.participants(layout, 1) + common.corralds(layout, 1)
 
 
 # --- the rows of all peers -------------------------------------------------------------------------------------------
@@ -367,26 +285,6 @@ class Guests:
 
 
 @contextlib.contextmanager
-def repeated(call: Callable[[], None], seconds: float) -> Iterator[None]:
-    """Calls a function in a thread, at once and then at this interval."""
-    ended = threading.Event()
-
-    def repeat() -> None:
-        due = time.monotonic()
-        while not ended.wait(max(0, due - time.monotonic())):
-            call()
-            due += seconds
-
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            ended.set()
-        running.result()
-
-
-@contextlib.contextmanager
 def scrubs_of(mount: Path) -> Iterator[None]:
     """Lets one scrub follow the other, at the default rate."""
     ended = threading.Event()
@@ -457,7 +355,7 @@ OWN_ROWS: Final = ("eight", "watched", "scrubbed", "base", "beside", "extents", 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    rows = (*LOADS, *OWN_ROWS)
+    rows = (*LOADS, *OWN_ROWS, "aged")
     parser.add_argument("--rows", nargs="+", choices=rows, default=rows, metavar="ROW", help="default: all")
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=PEERS)
     parser.add_argument("--seconds", type=float, default=4, help="of each run (default: 4)")
@@ -472,12 +370,8 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def main() -> None:
-    options = parse_options()
-    if os.geteuid() or shutil.which("fio") is None:
-        sys.exit("this needs root, to mount, and the package fio")
+def measure(results: Results, options: argparse.Namespace) -> None:
     size = options.mib * MIB
-    results = Results("vm", mib=options.mib, seconds=options.seconds, runs=options.runs)
     with contextlib.ExitStack() as stack:
         peers: dict[str, Peer] = {}
         for name in (name for name in PEERS if name in options.peers):
@@ -495,13 +389,27 @@ def main() -> None:
                 print(f"without {name}: {reason}")
             else:
                 fill(peers[name].mounts[0] / "vm.img", size)
-        print(HEADING)
         for name, load in LOADS.items():
             if name in options.rows:
                 results.add(*compare(load, peers, options))
         for name in OWN_ROWS:
             if name in options.rows and "corral" in peers:
                 results.add(*getattr(Guests(layout, options), name)())
+
+
+def main() -> None:
+    options = parse_options()
+    if os.geteuid() or shutil.which("fio") is None:
+        sys.exit("this needs root, to mount, and the package fio")
+    results = Results("vm", mib=options.mib, seconds=options.seconds, runs=options.runs)
+    print(HEADING)
+    if set(options.rows) != {"aged"}:
+        measure(results, options)
+    if "aged" in options.rows:
+        try:
+            results.add(*aged.measure(options.seconds, options.runs))
+        except Missing as reason:
+            print(f"without the rows beside XFS: {reason}")
     if options.json or options.is_whole:
         results.write(options.json)
         print("", *vm_tables(options.json or common.RESULTS / "vm.json"), sep="\n\n")

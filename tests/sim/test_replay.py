@@ -82,6 +82,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.thin": (gfs_plants.a_flush_is_always_enough, "GFS-52"),
     "gfs.attributes": (attribute_plants.keep_attributes_without_the_glock, "GFS-58"),
     "gfs.clones": (every_file_seems_the_last, "GFS-68"),
+    "gfs.images": (gfs_plants.every_range_is_alone, "GFS-141"),
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
     "gfs.quotas": (quota_plants.a_run_is_never_shortened, "GFS-63"),
     "gfs.scrubs": (a_scrub_trusts_a_read_without_the_glock, "GFS-120"),

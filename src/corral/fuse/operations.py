@@ -34,7 +34,7 @@ from corral.base.world import Buffer
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence.applied import SetattrReplies
-from corral.fuse.ioctl import cloning, fileflags, freezing, growing, quotas, scrubbing, trimming
+from corral.fuse.ioctl import alignment, cloning, fileflags, freezing, growing, quotas, scrubbing, trimming
 from corral.fuse.restart.detours import Detours
 from corral.fuse.restart.ledger import DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import report_loss
@@ -382,11 +382,13 @@ class FuseOperations:
         return replies.seek_out(await self.filesystem.seek(node, handle, offset, whence))
 
     async def ioctl(self, node: int, head: p.Head, body: Body) -> Payload:
-        """Serves FITRIM, chattr and `corral gfs`. Any other ioctl gets ENOSYS, which the kernel changes to ENOTTY."""
+        """Serves the commands of `fuse.ioctl`. Any other one gets ENOSYS, which the kernel changes to ENOTTY."""
         handle, _, command, argument, _, size, request = body
         if (short := command & 0xFFFF) in fileflags.COMMANDS:
             reply = await fileflags.serve(self.filesystem, node, short, request, size, _caller(head))
             return replies.ioctl_out(0) + reply
+        if short == alignment.COMMAND:
+            return replies.ioctl_out(0) + alignment.serve(size)
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
         if command == quotas.IOCTL.command:

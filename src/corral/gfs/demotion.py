@@ -57,6 +57,8 @@ class Demotion:
             if glock.kind != IOPEN:
                 await locks.wait_drained(glock)  # reads are served until here, also on the way to SH
             locks.table.begin_sync(glock)
+            if glock.kind == RGRP and cached is not None and cached.pending:
+                await volume.grants.withdraw_copying(cached.data0, cached.data0 + cached.blocks)  # GFS-141
             if glock.kind == INODE and cached is not None:
                 cached.uses_excluded = 0
                 if target == UN:

@@ -1,11 +1,14 @@
 """The direct loop of a mount on a simulated disk. The loop is the real one, and this has its system calls."""
 
+import errno
 from collections import deque
 from dataclasses import dataclass
 
 from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
 from corral.fuse.direct.loop import DirectLoop
+from corral.gfs.cache.grants import BlockRange
+from corral.gfs.disk.format import BLOCK
 
 PASSED_ON = object()  # This is the result of a request that the loop has given to the session.
 
@@ -47,13 +50,16 @@ class SimulatedPump:
             self.serve(length)
 
     async def _transfer(self, index, request):
-        if request.opcode == p.READ:
+        result = request.size
+        if (request.place | request.size) % getattr(self._disk, "sector", BLOCK) and request.opcode != p.FSYNC:
+            result = -errno.EINVAL
+        elif request.opcode == p.READ:
             request.data = bytes(await self._disk.read(request.place, request.size))
         elif request.opcode == p.WRITE:
             await self._disk.write(request.place, [memoryview(request.data)])
         else:
             await self._disk.flush()
-        self._results.append((index, request.size))
+        self._results.append((index, result))
         self._world.call_at(self._world.now() + 1, lambda: self.loop.completed(self.collect()))
 
     # --- the system calls and the pump -------------------------------------------------------------------------------
@@ -103,3 +109,13 @@ class SimulatedPump:
 
     def serve(self, length):
         self._taken.answer.set_result(PASSED_ON)
+
+
+def pass_through(grant, offset, size, *kind):
+    """Begins and ends a transfer as the direct loop does. Returns its offset on the device, or 0 if it is refused."""
+    entry = BlockRange()
+    place = grant.admit(entry, offset, size, *kind)
+    if place:
+        grant.end(size)
+        grant.leave(entry)
+    return place

@@ -190,7 +190,7 @@ class World:
 class MemoryDisk:
     """A disk whose every operation completes a step later; keeps a log of writes and flushes when asked to."""
 
-    block_size = BLOCK
+    block_size = sector = BLOCK
 
     def __init__(self, world: World, blocks: int, content: bytearray | None = None) -> None:
         self.world = world
@@ -211,8 +211,8 @@ class MemoryDisk:
         await future
 
     async def read(self, offset: int, length: int) -> bytearray:
-        assert offset % BLOCK == 0
-        assert length % BLOCK == 0
+        assert offset % self.sector == 0
+        assert length % self.sector == 0
         assert offset + length <= self.size, "read beyond the end of the disk"
         await self._later()
         if any(offset <= number * BLOCK < offset + length for number in self.unreadable):
@@ -220,10 +220,10 @@ class MemoryDisk:
         return self.content[offset : offset + length]
 
     async def write(self, offset: int, buffers: Sequence[Any], *, flush: bool = False) -> None:
-        assert offset % BLOCK == 0
+        assert offset % self.sector == 0
         await self._later()
         data = b"".join(bytes(buffer) for buffer in buffers)
-        assert len(data) % BLOCK == 0
+        assert len(data) % self.sector == 0
         assert offset + len(data) <= self.size, "write beyond the end of the disk"
         if self.fail_writes is not None and self.fail_writes(offset):
             raise OSError(5, "planted write error")

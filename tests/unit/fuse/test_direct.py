@@ -51,7 +51,7 @@ class Rig:
         extents, grants = ExtentTree(7, Glock(INODE, 7)), Grants(World(), device)
         extents.insert(None, 0, FIRST, BLOCKS - 1)
         extents.insert(None, BLOCKS - 1, FIRST + BLOCKS - 1, 1, False)
-        self.grant = grants.grant(7, extents, BLOCKS, HANDLE)
+        self.grant = grants.grant(7, extents, BLOCKS * BLOCK, HANDLE)
         grants.allow_writes(self.grant)
         self.is_committed = self.is_marked = self.repeats = True
         self.hitters, self.world = HeavyHitters(), LoopWorld()
@@ -176,7 +176,7 @@ def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path, calls
             sent = [
                 rig.send(1, 0, BLOCK, handle=6),
                 rig.send(2, 0, BLOCK, kind=0),
-                rig.send(3, 512, BLOCK, data),
+                rig.send(3, 100, BLOCK, data),
                 rig.send(4, 0, BLOCK, data, kind=p.WRITE_CACHE),
                 rig.send(5, 0, BLOCK, data, flags=os.O_APPEND),
                 rig.send(6, 0, BLOCK, data, flags=os.O_DSYNC),
@@ -384,5 +384,26 @@ def test_shrinking_a_slot_leaves_its_first_bytes_and_its_neighbours_alone(tmp_pa
             rig.pump.shrink(30)
             found = bytes(memory)
             assert (found.find(0), found.rfind(0), found.count(0)) == (room + kept, 2 * room - 1, room - kept)
+
+    asyncio.run(body())
+
+
+def test_sectors_go_to_the_disk_until_it_refuses_them(tmp_path, calls):
+    async def body():
+        async with rigged(tmp_path / "image", calls) as rig:
+            rig.send(1, BLOCK + 512, 512, b"s" * 512)
+            rig.receive()
+            await rig.drained()
+            if not rig.served:  # Otherwise the disk below this test has larger sectors.
+                assert (tmp_path / "image").read_bytes()[(FIRST + 1) * BLOCK :][511:1025] == b"\0" + b"s" * 512 + b"\0"
+                rig.falsify(-errno.EINVAL)
+                rig.send(2, 512, 512)
+                rig.receive()
+                await rig.drained()
+            rig.send(3, 512, 512)
+            rig.send(4, 0, BLOCK)
+            rig.receive()
+            await rig.drained()
+            assert (len(rig.served), 4 in rig.replies(), rig.loop.off_because) == (2, True, "")
 
     asyncio.run(body())

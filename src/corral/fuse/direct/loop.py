@@ -23,14 +23,16 @@ from corral.base.hitters import HeavyHitters
 from corral.base.time import MICROSECOND, Nanoseconds
 from corral.base.world import World
 from corral.fuse import protocol as p
-from corral.gfs.cache.grants import Grant, Grants
+from corral.gfs.cache.grants import BlockRange, Grant, Grants
 from corral.gfs.disk.device import Device
+from corral.gfs.disk.format import BLOCK
 
 SLOTS: Final = 192  # One slot is for the next request, and the others are for transfers.
 BYTES_MAX: Final = 16 << 20  # While so many bytes are under way, no transfer above SMALL begins.
 LARGE_SLOTS: Final = 20  # These slots keep all their memory. The others keep only SMALL bytes after a request.
 SMALL: Final = 64 << 10
 BATCH_MAX: Final = 64  # After so many requests, their transfers begin.
+SECTOR: Final = 512
 LINGER_NS: Final = 300 * MICROSECOND  # The loop polls for so long before other work of the event loop gets its turn.
 
 _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
@@ -147,6 +149,7 @@ class _Slot:
     def __init__(self, index: int) -> None:
         self.index: Final = index
         self.grant: Grant | None = None
+        self.entry: Final = BlockRange()
         self.file = 0
         self.opcode = 0
         self.length = 0  # This is the length of the request, and `size` that of its transfer.
@@ -196,6 +199,7 @@ class DirectLoop:
         self._hitters: Final = session.hitters
         self._is_open = False
         self._is_closed = False
+        self._sector = SECTOR  # This becomes BLOCK when the disk refuses a transfer of sectors.
         self._in_thread = False  # The device does not support RWF_NOWAIT.
         # The filesystem under an image refuses RWF_NOWAIT for each write that changes the image's times.
         self._always_waits: Final = not disk.is_device
@@ -313,11 +317,13 @@ class DirectLoop:
             slot.covers = self.written
             self.flushing += 1
             self._pump.rest()
+        elif (slot.offset | slot.size) % self._sector:
+            return False
         else:
-            place = grant.admit(slot.offset, slot.size, slot.opcode == p.WRITE)
+            place = grant.admit(slot.entry, slot.offset, slot.size, slot.opcode == p.WRITE)
             if not place and slot.opcode == p.WRITE:
                 slot.converts = True
-                place = grant.admit(slot.offset, slot.size, True, False)
+                place = grant.admit(slot.entry, slot.offset, slot.size, True, False)
             if not place:
                 return False
         slot.grant, slot.file = grant, grant.number
@@ -392,6 +398,8 @@ class DirectLoop:
             self._count_use(slot.file, size, 0)
         elif slot.opcode == p.WRITE:
             self.written += 1
+            if grant.pages is not None and grant.pages.overlaps(slot.offset, slot.offset + size):
+                return False  # GFS-142. A buffered read has come since the write began.
             if slot.converts and not self._granter.mark_written(grant, slot.offset, size):
                 return False
             self.writes += 1
@@ -421,6 +429,9 @@ class DirectLoop:
 
     def _may_try_waiting(self, slot: _Slot, number: int) -> bool:
         """Returns whether a transfer that the kernel has refused is to be submitted again, by a thread."""
+        if number == errno.EINVAL and (slot.offset | slot.size) % BLOCK:
+            self._sector = BLOCK
+            return False
         if number in _UNSUPPORTED:
             self._in_thread = True
             if slot.waits:
@@ -458,6 +469,7 @@ class DirectLoop:
         (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
         assert grant is not None
         grant.end(slot.size)
+        grant.leave(slot.entry)
         if self._is_closed:
             self.close()
 

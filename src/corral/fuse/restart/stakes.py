@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, final
 
 from corral.api.gfs import INO_MASK
 from corral.fuse import protocol as p
-from corral.fuse.ioctl import fileflags
+from corral.fuse.ioctl import alignment, fileflags
 from corral.fuse.restart.ledger import CLOSED, DEAD, DETOUR, FLOCKED, RECORD_LOCKED, Ledger
 from corral.real.proc.tree import ANCESTORS_MAX, process_of, read_process, ticks_now
 
@@ -23,7 +23,7 @@ _SYNCING: Final = frozenset({p.FSYNC, p.FSYNCDIR, p.SYNCFS})
 # The stake of these requests is their open file. It passes to the process that closes the file.
 _OF_OPEN_FILES: Final = frozenset({p.OPEN, p.WRITE, p.SETLK, p.SETLKW, p.FLUSH, p.RELEASE})
 HARMLESS: Final = _READING | _SYNCING | _OF_OPEN_FILES
-_READING_IOCTLS: Final = fileflags.COMMANDS - fileflags.SETTING
+_READING_IOCTLS: Final = fileflags.COMMANDS - fileflags.SETTING | {alignment.COMMAND}
 
 
 class Durability(Protocol):

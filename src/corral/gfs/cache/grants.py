@@ -4,15 +4,20 @@ A grant is made while the glock is held, and outlives that hold. Its map is the 
 the extents that are in memory. It is withdrawn, and its transfers are drained, before anything happens that
 would make a transfer wrong (docs/internals/design/direct.md).
 
+A grant has a table of the ranges that requests work on. A write that also stores bytes of which it is not the source,
+because it copies shared blocks or fills a part of a block, has its range alone.
+
   GFS-38  No transfer of a grant is under way when a glock is lowered, or when a block of its file is freed or changed
           through the cache.
   GFS-39  While a grant may be written to, the data cache has no block of its file.
+  GFS-143 No other request works on a block of an exclusive range.
 """
 
 from typing import Any, Final, final
 
 from corral.base.time import SECOND
 from corral.base.world import World
+from corral.gfs.cache.kernel.readpages import ReadPages
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
@@ -23,47 +28,97 @@ WEIGHT_MAX: Final = 8 << 20  # The transfers of one file that `admit` lets begin
 
 
 @final
+class BlockRange:
+    """The blocks [first, end) of a file, on which one request works from its lookup to its reply. If it copies them,
+    `place` is the first new block on the device, and `shift` its distance from its block of the file."""
+
+    def __init__(self) -> None:
+        self.first = self.end = 0
+        self.place = self.shift = 0
+        self.waiters: Final[list[Any]] = []  # Each future completes when the range has left its table.
+
+
+@final
 class Grant:
-    """The grant of the file `number`, for its first `blocks` blocks."""
+    """The grant of the file `number`, for its first `size` bytes."""
 
-    __slots__ = (
-        "blocks",
-        "drained",
-        "extents",
-        "handles",
-        "is_active",
-        "is_writable",
-        "number",
-        "was_writable",
-        "weight",
-    )
-
-    def __init__(self, number: int, extents: ExtentTree, blocks: int) -> None:
+    def __init__(self, number: int, extents: ExtentTree, size: int) -> None:
         self.number: Final = number
         self.extents: Final = extents
-        self.blocks = blocks
+        self.size = size
         self.is_active = True  # This is False from the beginning of the withdrawal.
         self.is_writable = False  # A write may begin without a new modification time.
         self.was_writable = False
         self.weight = 0  # This is the sum over the transfers under way.
         self.handles: Final[list[int]] = []
         self.drained: Final[list[Any]] = []  # Each future completes when the last transfer has ended.
+        self.pages: ReadPages | None = None  # These pages were read into the kernel under this grant.
+        self.knows_pages = False  # The kernel has no other pages of the file.
+        self._ranges: Final[dict[BlockRange, None]] = {}
+        self._exclusive: Final[list[BlockRange]] = []
 
-    def admit(self, offset: int, size: int, write: bool, written: bool = True) -> int:
-        """Begins a transfer if the grant covers it in one piece, and returns its offset on the device. Otherwise it
-        returns 0, and the request must go to the filesystem. Without `written`, it covers only unwritten blocks, and
-        the caller must have them marked before it replies. It covers no write to a shared block."""
-        if (offset | size) % BLOCK or not size or self.weight >= WEIGHT_MAX:
+    def admit(self, entry: BlockRange, offset: int, size: int, write: bool, written: bool = True) -> int:
+        """Begins a transfer if the grant covers it in one piece, enters its range, and returns its offset on the
+        device. Otherwise it returns 0, and the request must go to the filesystem. Without `written`, it covers only
+        whole, unwritten blocks, and the caller must have them marked before it replies. It covers no write to a shared
+        block."""
+        if not size or self.weight >= WEIGHT_MAX or offset + size > self.size:
             return 0
-        if not (self.is_writable if write else self.is_active):
+        if not (self.is_writable if write else self.is_active) or (not written and (offset | size) % BLOCK):
             return 0
-        block, count = offset // BLOCK, size // BLOCK
-        if block + count > self.blocks:
+        first, end = offset // BLOCK, (offset + size + BLOCK - 1) // BLOCK
+        physical = self.extents.place(first, end - first, written, write)
+        if not physical or (self._exclusive and self.excluding(first, end) is not None):
             return 0
-        physical = self.extents.place(block, count, written, write)
-        if physical:
-            self.begin(size)
-        return physical * BLOCK
+        if write and self.pages is not None and self.pages.overlaps(offset, offset + size):
+            return 0
+        entry.first, entry.end = first, end
+        self._ranges[entry] = None
+        self.begin(size)
+        return physical * BLOCK + offset % BLOCK
+
+    def excluding(self, first: int, end: int) -> BlockRange | None:
+        """Returns an exclusive range that has one of these blocks. No other request may enter before it has left."""
+        for other in self._exclusive:
+            if other.first < end and first < other.end:
+                return other
+        return None
+
+    def enter(self, entry: BlockRange, first: int, end: int, *, is_exclusive: bool) -> None:
+        """Enters a range that nothing excludes. An exclusive one must then wait until nothing is `beside` it."""
+        assert self.excluding(first, end) is None, "GFS-143"
+        entry.first, entry.end = first, end
+        self._ranges[entry] = None
+        if is_exclusive:
+            self._exclusive.append(entry)
+
+    def beside(self, entry: BlockRange) -> BlockRange | None:
+        """Returns another range that has a block of this one."""
+        for other in self._ranges:
+            if other.first < entry.end and entry.first < other.end and other is not entry:
+                return other
+        return None
+
+    def leave(self, entry: BlockRange) -> None:
+        """Removes a range, if it is in the table."""
+        self._ranges.pop(entry, None)
+        if self._exclusive and entry in self._exclusive:
+            self._exclusive.remove(entry)
+        if entry.waiters:
+            _complete(entry.waiters)
+
+    def shifts(self, first: int, end: int) -> list[int]:
+        """Returns the `shift` of each copy that is under way among these blocks."""
+        return [each.shift for each in self._exclusive if each.place and first <= each.first < end]
+
+    def copies_into(self, first: int, end: int) -> bool:
+        """Returns whether a copy has put blocks aside among the blocks [first, end) of the device."""
+        return any(first <= each.place < end for each in self._exclusive)
+
+    def pages_read(self, offset: int, end: int) -> None:
+        if self.is_active:
+            self.pages = self.pages or ReadPages()
+            self.pages.add(offset, end)
 
     def refuse(self) -> None:
         """Lets no further transfer begin. `Grants.withdraw` waits for those under way."""
@@ -76,10 +131,15 @@ class Grant:
     def end(self, size: int) -> None:
         """Ends a transfer. The device has answered it, so it cannot take effect later."""
         self.weight -= max(size, WEIGHT_MIN)
-        while self.drained and not self.weight:
-            waiter = self.drained.pop(0)
-            if not waiter.done():
-                waiter.set_result(None)
+        if self.drained and not self.weight:
+            _complete(self.drained)
+
+
+def _complete(waiters: list[Any]) -> None:
+    while waiters:
+        waiter = waiters.pop(0)
+        if not waiter.done():
+            waiter.set_result(None)
 
 
 @final
@@ -102,14 +162,14 @@ class Grants:
         """Returns whether a write under a grant may lack a flush. The device does not see those of the direct loop."""
         return self.is_written or self._device.flushed < self._covering_flush
 
-    def grant(self, number: int, extents: ExtentTree, blocks: int, handle: int) -> Grant:
+    def grant(self, number: int, extents: ExtentTree, size: int, handle: int) -> Grant:
         """Returns the grant of a file, which the open file `handle` may use from now on. The caller holds the glock."""
         grant = self.by_file.get(number)
         if grant is None:
-            grant = self.by_file[number] = Grant(number, extents, blocks)
+            grant = self.by_file[number] = Grant(number, extents, size)
         assert grant.is_active, "GFS-38"
         assert grant.extents is extents, "GFS-38"
-        grant.blocks = blocks
+        grant.size = size
         if handle not in self.by_handle:
             self.by_handle[handle] = grant
             grant.handles.append(handle)
@@ -144,6 +204,12 @@ class Grants:
             await waiter
         if self.by_file.get(number) is grant:
             del self.by_file[number]
+
+    async def withdraw_copying(self, first: int, end: int) -> None:
+        """Withdraws the grants that copy into the blocks [first, end) of the device, before their group is given up."""
+        for grant in [grant for grant in self.by_file.values() if grant.copies_into(first, end)]:
+            if self.by_file.get(grant.number) is grant:
+                await self.withdraw(grant.number)
 
     async def withdraw_all(self) -> None:
         for grant in self.by_file.values():

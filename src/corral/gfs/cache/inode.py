@@ -64,7 +64,7 @@ class Inode(ExtentOwner):
         "nlink",
         "opens",
         "outdated",
-        "paged_opens",
+        "paged_writers",
         "pages_dropped",
         "pages_used",
         "parent",
@@ -116,7 +116,7 @@ class Inode(ExtentOwner):
         self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this if the file `may_be_mapped`.
         self.outdated: OutdatedBytes | None = None  # This is set while pages that lack a write are dropped.
         self.grant: Grant | None = None  # the newest grant, which may have been withdrawn
-        self.paged_opens = 0  # opens without O_DIRECT
+        self.paged_writers = 0  # opens for writing without O_DIRECT
         self.pages_used = 0  # rises whenever the kernel may begin to cache pages
         self.pages_dropped = 0  # the value of `pages_used` before the pages were last dropped for a grant
         self.recent = False  # looked up since the table last examined it

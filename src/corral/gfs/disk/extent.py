@@ -34,13 +34,19 @@ class Tree(ExtentMap):
             added = 1
         return cost
 
-    def emptied(self, block: int) -> list[int]:
-        """Returns the nodes that are freed if the extent of this block is removed."""
+    def room(self, block: int) -> int:
+        """Returns how many more extents the leaf of this block takes without a new node."""
+        leaf = self._leaf(block)[0]
+        return (ROOT_ITEMS if leaf is self.root else NODE_ITEMS) - leaf.count
+
+    def emptied(self, block: int, items: int = 1) -> list[int]:
+        """Returns the nodes that are freed if so many extents are removed from the leaf of this block."""
         numbers: list[int] = []
         for node in reversed(self._path(block)):
-            if node is self.root or node.count > 1:
+            if node is self.root or node.count > items:
                 break
             numbers.append(node.number)
+            items = 1
         return numbers
 
     def _journal(self, blocks: BlockSource, node: ExtentNode) -> None:
@@ -119,6 +125,15 @@ class ExtentTree(Tree):
 
     def insert_shared(self, blocks: BlockSource, logical: int, physical: int, count: int) -> None:
         self._insert(blocks, (logical, physical | SHARE, count))
+
+    def insert_all_shared(self, blocks: BlockSource, extents: list[Extent]) -> None:
+        """Maps ranges of one hole that follows an extent of its leaf. The leaf has `room` for them."""
+        leaf = self._leaf(extents[0][0])[0]
+        index = bisect_right(leaf.starts, extents[0][0])
+        assert index, "GFS-10"
+        assert index == leaf.count or extents[-1][0] + extents[-1][2] <= leaf.starts[index], "GFS-10"
+        leaf.replace(index, index, [(logical, physical | SHARE, count) for logical, physical, count in extents])
+        self._journal(blocks, leaf)
 
     def _insert(self, blocks: BlockSource, extent: Extent) -> None:
         last = self.last

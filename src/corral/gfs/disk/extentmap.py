@@ -159,6 +159,34 @@ class ExtentMap:
         """Returns whether any of the blocks [block, block + count) lies in a shared extent."""
         return any(item[1] & SHARE for item in _overlapping(self.root, block, block + count))
 
+    def first_shared(self, first: int, end: int) -> int:
+        """Returns the first of the blocks [first, end) that lies in a shared extent, or `end`."""
+        for logical, physical, _ in _overlapping(self.root, first, end):
+            if physical & SHARE:
+                return max(first, logical)
+        return end
+
+    def own_shifts(self, first: int, end: int) -> list[int]:
+        """Returns for the written extents among these blocks that are not shared how far their places on the device lie
+        from those in the file. Each distance occurs once."""
+        items = _overlapping(self.root, first, end)
+        return list(dict.fromkeys([physical - logical for logical, physical, _ in items if physical < SHARE]))
+
+    def written_behind(self, block: int, end: int) -> list[tuple[Extent, bool]]:
+        """Returns the written extents of this block's leaf that follow it, and whether each is shared. The list ends
+        before an extent that reaches beyond `end`. The first one is the rest of this block's extent, if there is
+        any."""
+        leaf = self._leaf(block)[0]
+        found: list[tuple[Extent, bool]] = []
+        for index in range(leaf.index(block), leaf.count):
+            logical, physical, count = leaf.item(index)
+            if logical + count > end:
+                break
+            skip = max(0, block + 1 - logical)
+            if physical < MARK and skip < count:
+                found.append(((logical + skip, (physical & NUMBER) + skip, count - skip), physical >= SHARE))
+        return found
+
     def leaf_end(self, block: int) -> int:
         """The end of the range that is loaded together with this block."""
         return self._leaf(block)[1]

@@ -93,6 +93,44 @@ class Counts(Tree):
             end = start
         return end
 
+    def span_alike(self, number: int, first: int, end: int) -> tuple[int, int, int]:
+        """Returns the start, the end and the number of the runs of one leaf that adjoin the run of block `number`
+        within [first, end), and that like it have one reference, or several."""
+        leaf = self._leaf(number)[0]
+        starts, places, sizes = leaf.starts, leaf.places, leaf.sizes
+        low = high = leaf.index(number)
+        is_last = places[low] == 1
+        while low and first <= starts[low - 1] == starts[low] - sizes[low - 1] and (places[low - 1] == 1) == is_last:
+            low -= 1
+        high += 1
+        while high < leaf.count and starts[high - 1] + sizes[high - 1] == starts[high] < end:
+            if (places[high] == 1) != is_last:
+                break
+            high += 1
+        return starts[low], starts[high - 1] + sizes[high - 1], high - low
+
+    def refer_nowait(self, blocks: BlockSource, first: int, count: int) -> bool:
+        """Adds a reference to blocks that are exactly one loaded run. Otherwise it returns False."""
+        node = self.root
+        while node.level and node.is_loaded:
+            node = node.children[bisect_right(node.starts, first, 1) - 1]
+        index = bisect_right(node.starts, first) - 1
+        if index < 0 or node.starts[index] != first or node.sizes[index] != count:
+            return False
+        node.places[index] += 1
+        self._journal(blocks, node)
+        return True
+
+    def add_nowait(self, blocks: BlockSource, first: int, count: int, references: int) -> bool:
+        """Does what `add` does if that needs neither a read nor a new node. Otherwise it returns False."""
+        if not self.is_loaded(first, first + 1) or not self.room(first):
+            return False
+        _, present, gap, _ = self.find(first)
+        if present or gap < count:
+            return False
+        self.add(blocks, first, count, references)
+        return True
+
     def change(self, blocks: BlockSource, first: int, end: int, by: int) -> None:
         """Changes the counts of the whole runs [first, end) of one leaf. None of them becomes 0."""
         leaf = self._leaf(first)[0]
@@ -104,13 +142,14 @@ class Counts(Tree):
             leaf.places[index] += by
         self._journal(blocks, leaf)
 
-    def remove(self, blocks: BlockSource, first: int) -> None:
-        """Removes the run at `first`, which has one reference. That frees the nodes that `emptied` names."""
+    def remove(self, blocks: BlockSource, first: int, runs: int = 1) -> None:
+        """Removes so many runs of one leaf, from that at `first` on. Each has one reference. That frees the nodes that
+        `emptied` names."""
         path = self._path(first)
         index = path[-1].index(first)
         assert path[-1].starts[index] == first, "GFS-69"
-        assert path[-1].places[index] == 1, "GFS-68"
-        self._replace(blocks, path, index, index + 1, [])
+        assert sum(path[-1].places[index : index + runs]) == runs, "GFS-68"
+        self._replace(blocks, path, index, index + runs, [])
 
 
 @final

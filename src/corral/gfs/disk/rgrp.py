@@ -23,6 +23,7 @@ from corral.gfs.disk.format import DINODE_STATE, FREE, STORED, UNLINKED, USED, B
 from corral.gfs.disk.meta import Meta, Read, ReadAll
 from corral.gfs.locking.glock import Glock
 
+WINDOW: Final = 256  # The copies of one aligned MiB of a file lie in an aligned range of so many blocks.
 FILL: Final = (0x00, 0x55, 0xAA, 0xFF)  # a byte of four equal states
 STATES: Final = tuple(tuple(byte >> shift & 3 for shift in (0, 2, 4, 6)) for byte in range(256))
 _HAS_FREE: Final = re.compile(
@@ -172,6 +173,7 @@ class Rgrp(Meta):
         "goal",
         "index",
         "loaded",
+        "loads",
         "newest_dinode",
         "pending",
         "unlinked",
@@ -197,7 +199,8 @@ class Rgrp(Meta):
         self.bits = bytearray()
         self.available_bits = bytearray()
         self.data_bits = bytearray()
-        self.pending = 0  # freed blocks that cannot be given out yet
+        self.pending = 0  # free blocks that cannot be given out, because they were just freed or are put aside
+        self.loads = 0  # Blocks stay put aside only until the bitmap is loaded again.
         self.goal = 0
         self.newest_dinode = -1  # index of the dinode that this mount created last
         self.loaded = False
@@ -317,6 +320,7 @@ class Rgrp(Meta):
             set_range(self.data_bits, run.start() * fmt.CLUSTER, len(run[0]) * fmt.CLUSTER, USED)
         self._changed = self._dissolved = 0
         self.pending = 0
+        self.loads += 1
         self.loaded = self.counted = True
 
     def unload(self) -> None:
@@ -442,11 +446,45 @@ class Rgrp(Meta):
         """Takes a run as `allocate` does, but at `goal` only if it is free there as a whole. The next searches pass
         over `window` blocks behind the run, so that the file can continue there while others allocate beside it. These
         blocks stay free, and a search that reaches the end of the group returns to them."""
-        bits, start, before = self.data_bits, goal - self.data0, self.goal
-        follows = 0 <= start <= self.blocks - want and get(bits, start) == FREE and free_run(bits, start, want) == want
+        start, before, follows = goal - self.data0, self.goal, self.is_free(goal, want)
         run = self.allocate(want, goal if follows else 0)
         self.goal = before if follows and not start <= before <= self.goal else self.goal + window
         return run
+
+    def is_free(self, number: int, count: int) -> bool:
+        """Returns whether all these blocks belong to the group, and can be given to data now."""
+        bits, start = self.data_bits, number - self.data0
+        return 0 <= start <= self.blocks - count and get(bits, start) == FREE and free_run(bits, start, count) == count
+
+    def find_run(self, count: int) -> int:
+        """Returns the first block of a run for which `has_run` is true. The next search begins behind it."""
+        start = self._find_run(count)
+        if not self.is_free(self.data0 + start, count):
+            start = 4 * self.data_bits.find(bytes(count + 3 >> 2))
+        self.goal = start + count
+        return self.data0 + start
+
+    def find_window(self) -> int:
+        """Returns the first block of an aligned window that is wholly free, or 0. The next searches for other blocks
+        begin behind it, so its rest stays free until they have passed through the whole group."""
+        size = WINDOW >> 2
+        at = self.data_bits.find(bytes(size))
+        while at > 0 and at % size:
+            at = self.data_bits.find(bytes(size), at + -at % size)
+        if at < 0:
+            return 0
+        self.goal = max(self.goal, 4 * at + WINDOW)
+        return self.data0 + 4 * at
+
+    def put_aside(self, number: int, count: int) -> None:
+        """Keeps free blocks from being given out, in memory only. `take_aside` or `make_available` ends that."""
+        self.pending += count
+        set_range(self.available_bits, number - self.data0, count, USED)
+        set_range(self.data_bits, number - self.data0, count, USED)
+
+    def take_aside(self, number: int, count: int) -> None:
+        self.pending -= count
+        self._take(number - self.data0, count, USED)
 
     def _find_run(self, want: int) -> int:
         """Returns the start of a long enough free run behind the goal, otherwise of one anywhere, otherwise the first
@@ -498,9 +536,7 @@ class Rgrp(Meta):
             index = first_free(self.available_bits, 0, self.blocks)
         if index < 0:
             return 0
-        self.pending += 1
-        set_range(self.available_bits, index, 1, USED)
-        set_range(self.data_bits, index, 1, USED)
+        self.put_aside(self.data0 + index, 1)
         return self.data0 + index
 
     def free_in_cluster(self, number: int, most: int) -> list[int]:

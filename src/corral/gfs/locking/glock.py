@@ -209,7 +209,7 @@ class GlockTable:
     def __init__(self, *, local: bool, min_hold_ns: int = MIN_HOLD_NS) -> None:
         self.local = local
         self.min_hold_ns = min_hold_ns
-        self.cost_ns = 0  # how long it took lately to give up EX on an inode or resource group
+        self.cost_ns = 0  # how long it took lately to give up EX on an inode, a resource group or a family
         self.glocks: dict[tuple[int, int], Glock] = {}
         self.gate_closed = False
         self.at_gate: dict[tuple[int, int], Glock] = {}  # used while the gate was closed: holders may wait
@@ -372,7 +372,7 @@ class GlockTable:
         waited for it, the other node need not wait again."""
         if glock.value is not None or not glock.reused:
             return 0  # a lock that protects only its value block takes no time to hand over
-        if not self.min_hold_ns or glock.kind not in (INODE, RGRP):
+        if not self.min_hold_ns or glock.kind not in (INODE, RGRP, FAMILY):
             return self.min_hold_ns
         return max(self.min_hold_ns, min(KEEP * self.cost_ns, MAX_HOLD_NS))
 
@@ -437,7 +437,7 @@ class GlockTable:
         assert glock.phase == SYNCING
         assert may_lower(glock, target), "GFS-2"
         assert glock.dirty == 0, "GFS-2"
-        if glock.state == EX and glock.kind in (INODE, RGRP):
+        if glock.state == EX and glock.kind in (INODE, RGRP, FAMILY):
             self.cost_ns += (now - glock.demoted_at - self.cost_ns) // COST_SHARE
         self._lower(now, glock, target)
 

@@ -23,6 +23,10 @@ class Yielder:
         self._world: Final = world
         self._steps = 0
 
+    def count(self, steps: int) -> None:
+        """Counts steps that could not wait. The next `step` makes up for that."""
+        self._steps += steps
+
     async def step(self, count: int = 1) -> None:
         """Counts steps, and lets other tasks run after STEPS of them."""
         self._steps += count

@@ -14,6 +14,7 @@ from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SY
 from corral.base.capabilities import Capability
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.features import CLONES
@@ -21,6 +22,7 @@ from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.sharing import STEPS, extents_of
+from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import Creation
 from corral.gfs.space.families import done
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
@@ -168,7 +170,7 @@ class Clones:
                 await self._share(family, source, first + shift, number, upto - first)
             await families.divide(family, number)
             await families.divide(family, number + upto - first)
-            return await self._refer(family, target, first, number, upto - first, end)
+            return await self._refer(family, source, shift, target, (first, number, upto - first), end)
         finally:
             families.drop(family)
 
@@ -196,17 +198,21 @@ class Clones:
         try:
             family.counts.add(families.for_counts(space), number, count)
             extents.share(families.for_extents(space), first, first + count)
-            families.touch(family, source)
-            self._volume.journal.running.flush_first = self._volume.device.flushes + 1  # GFS-71
+            self._shared(family, source)
         finally:
             done(space)
 
-    async def _refer(self, family: Family, target: Inode, first: int, number: int, count: int, end: int) -> int:
-        """Gives the target the first of the whole runs [number, number + count) at its block `first`. Returns the
-        result of `_reach`."""
+    def _shared(self, family: Family, source: Inode) -> None:
+        self._families.touch(family, source)
+        self._volume.journal.running.flush_first = self._volume.device.flushes + 1  # GFS-71
+
+    async def _refer(self, family: Family, source: Inode, shift: int, target: Inode, extent: Extent, end: int) -> int:
+        """Gives the target the first of the whole runs of this extent, and the extents that can follow in the same
+        step. Returns the result of `_reach`."""
         volume, families, extents = self._volume, self._families, extents_of(target)
+        first, number, whole = extent
         await families.run_of(family, number)
-        count = family.counts.span_from(number, number + count) - number
+        count = family.counts.span_from(number, number + whole) - number
         await volume.load_extents(extents, first, first + 1)
         await volume.journal.wait_for_room()
         goal = target.goal_data or target.number
@@ -215,12 +221,44 @@ class Clones:
             family.counts.change(families.no_blocks, number, number + count, 1)
             extents.insert_shared(families.for_extents(space), first, number, count)
             target.blocks += count
+            reached = first + count
+            if count == whole:
+                reached = self._refer_on(family, source, shift, target, reached, end, space)
             if target.data is not None:
-                target.data.cut(first, first + count)  # The cache may have the zeros of the hole.
+                target.data.cut(first, reached)  # The cache may have the zeros of the hole.
             families.touch(family, target)
-            return self._reach(target, first + count, end)
+            return self._reach(target, reached, end)
         finally:
             done(space)
+
+    def _refer_on(
+        self, family: Family, source: Inode, shift: int, target: Inode, block: int, end: int, space: HeldGroups
+    ) -> int:
+        """Goes on from the target's `block` with the whole extents of one leaf of the source, as long as they need
+        neither a read nor a new node. Returns the end of the last one in the target."""
+        volume, counts, no_blocks = self._volume, family.counts, self._families.no_blocks
+        extents, taken = extents_of(source), list[Extent]()
+        last = min((end + BLOCK - 1) // BLOCK, extents_of(target).leaf_end(block - 1))
+        following = extents.written_behind(block - 1 + shift, last + shift)
+        for (logical, number, count), is_shared in following[: extents_of(target).room(block - 1)]:
+            if volume.journal.full or not space.admits(count):
+                break
+            if not (
+                counts.refer_nowait(no_blocks, number, count)
+                if is_shared
+                else counts.add_nowait(no_blocks, number, count, 2)
+            ):
+                break
+            if not is_shared:
+                extents.share(no_blocks, logical, logical + count)
+                self._shared(family, source)
+            taken.append((logical - shift, number, count))
+            target.blocks += count
+        if not taken:
+            return block
+        extents_of(target).insert_all_shared(no_blocks, taken)
+        volume.yielder.count(len(taken))
+        return taken[-1][0] + taken[-1][2]
 
     def _reach(self, target: Inode, block: int, end: int) -> int:
         """Records that the clone has come to this block, or to the byte `end`, and returns that offset."""

@@ -8,13 +8,14 @@ invalidation never has to wait for a page whose write waits for this node to get
 """
 
 from errno import EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
-from typing import Final, final
+from typing import Any, Final, final
 
 from corral.api.gfs import O_SYNC, RWF_APPEND, RWF_NOAPPEND, Notifier
 from corral.base.world import Buffer
 from corral.gfs.cache.data import FileData
 from corral.gfs.cache.inode import S_ISGID, Inode
 from corral.gfs.cache.kernel.outdated import OutdatedBytes, Span
+from corral.gfs.cache.kernel.readpages import PART, ReadPages
 from corral.gfs.cache.kernel.view import NO_SIZE
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
@@ -86,7 +87,7 @@ class Content:
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
         self.lost_pages: Final = LostPages(volume)
-        self._shortage = ENOSPC  # This is the reason why the last short write has ended.
+        self._shortage: tuple[type[OSError], int] = OSError, ENOSPC  # The last short write has ended with this error.
         # Bound once, because every write uses them.
         self._written: Final = glimpses.written
         self._handle: Final = handles.by_number.get
@@ -204,7 +205,7 @@ class Content:
         if written < length and direct:
             write.raises = True  # The kernel makes EIO of a short write by io_uring or libaio; see `_note_failure`.
             if not write.append and written < len(fitting):
-                write.failure = OSError(self._shortage, "no space left for the rest")
+                write.failure = self._short("for the rest")
         elif written < length:
             write.outdated = offset + written if write.outdated < 0 else min(write.outdated, offset + written)
         if write.failure is None and written:
@@ -228,9 +229,12 @@ class Content:
         for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
             part = memoryview(write.data)[first - start : upto - start]
             if first < upto and await self.write_held(inode, first, part) < upto - first:
-                where = "on the device" if self._shortage == ENOSPC else "within the quota"
-                raise OSError(self._shortage, f"no space left {where}")
+                raise self._short("on the device" if self._shortage[1] == ENOSPC else "within the quota")
         return write.length
+
+    def _short(self, where: str) -> OSError:
+        kind, number = self._shortage
+        return kind(number, f"no space left {where}")
 
     def _note_failure(self, write: Write, error: OSError) -> None:
         write.failure = error
@@ -268,6 +272,19 @@ class Content:
                 inode.view.size_shown(inode.size)
         if raising is not None:
             await raising
+
+    def drop_read_pages(self, inode: Inode, pages: ReadPages, offset: int, end: int) -> Any:
+        """Drops the pages around bytes that were written under a grant, as `KernelCaches.notify` does."""
+        notifier = self._kernel.notifier
+        assert notifier is not None
+        key = _mark_outdated(inode, [(offset, end)])
+        return self._kernel.notify(inode, self._drop_parts(inode, notifier, pages, pages.drop_begun(offset, end), key))
+
+    async def _drop_parts(self, inode: Inode, notifier: Notifier, pages: ReadPages, parts: range, key: int) -> None:
+        try:
+            await self._drop_marked(inode, notifier, parts.start * PART, len(parts) * PART, key)
+        finally:
+            pages.drop_ended(parts)
 
     async def _drop_marked(self, inode: Inode, notifier: Notifier, first: int, length: int, key: int) -> None:
         """Drops pages, and removes the mark of their outdated bytes when none can be written back any more (GFS-94)."""
@@ -337,7 +354,7 @@ class Content:
         except OSError as error:
             if error.errno not in NO_ROOM or at == start:
                 raise
-            self._shortage = error.errno
+            self._shortage = type(error), error.errno
         finally:
             # The size changes after the last step, so that a commit between two steps contains no part of an append.
             if at > max(start, inode.size):
@@ -345,11 +362,12 @@ class Content:
                 self.volume.touch(inode)
         return at - start
 
-    async def before_change(self, inode: Inode) -> None:
+    async def before_change(self, inode: Inode, *, keeps_grant: bool = False) -> None:
         """Prepares a change of the content or the size. Waits for room, because any number of writes may have found
         room and then waited for the glock. A read-ahead under way becomes invalid. A truncation that was interrupted is
-        completed first, so that the bytes it cuts off cannot come back. The file's grant is withdrawn (GFS-38)."""
-        if inode.grant is not None:
+        completed first, so that the bytes it cuts off cannot come back. The file's grant is withdrawn (GFS-38),
+        unless the change leaves all blocks of the file where they are, and does not use the cache."""
+        if inode.grant is not None and not keeps_grant:
             await self.volume.grants.withdraw(inode.number)
         if not self._dirty_limit.has_room(inode.number):
             await self._wait_room(inode)
@@ -382,6 +400,12 @@ class Content:
         journal = self.volume.journal
         if inode.truncated_in > journal.durable:
             await journal.commit()
+
+    async def can_grow(self, inode: Inode, block: int) -> bool:
+        """Returns whether the file can grow to this block without zeros being written behind its present end."""
+        if inode.extents is None or inode.size % BLOCK:
+            return False
+        return await self.next_block(inode, inode.size // BLOCK, block, mapped=True) is None
 
     async def zero_tail(self, inode: Inode, upto: int) -> None:
         """Writes zeros behind the end of the file before it grows to byte `upto` without new data: into the last block,
@@ -558,7 +582,8 @@ class Content:
                 raise OSError(ENXIO, "beyond the end of the file")
             if inode.extents is None:
                 return offset if whence == SEEK_DATA else inode.size
-            found = await self._next_block(inode, offset // BLOCK, mapped=whence == SEEK_DATA)
+            total = (inode.size + BLOCK - 1) // BLOCK
+            found = await self.next_block(inode, offset // BLOCK, total, mapped=whence == SEEK_DATA)
             if found is not None:
                 return max(offset, found * BLOCK)
             if whence == SEEK_HOLE:
@@ -567,10 +592,10 @@ class Content:
         finally:
             self.volume.drop(inode, SH)
 
-    async def _next_block(self, inode: Inode, first: int, *, mapped: bool) -> int | None:
-        """The first block from `first` on that has data, or that is a hole. It looks no further than it must,
+    async def next_block(self, inode: Inode, first: int, total: int, *, mapped: bool) -> int | None:
+        """The first of the blocks [first, total) that has data, or that is a hole. It looks no further than it must,
         because a program that copies a sparse file calls this for each extent."""
-        extents, total = inode.extents, (inode.size + BLOCK - 1) // BLOCK
+        extents = inode.extents
         assert extents is not None
         while first < total:
             found, end = await self.volume.run_end(extents, first)

@@ -11,6 +11,7 @@ from corral.api.gfs import (
     FALLOC_ZERO_RANGE,
     O_ACCMODE,
     O_APPEND,
+    O_DIRECT,
     O_EXCL,
     O_EXEC,
     O_NOATIME,
@@ -38,6 +39,7 @@ from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
 from corral.gfs.ops.reserve import reserve
+from corral.gfs.space.quota.admission import DirectoryFull
 from corral.gfs.volume import Volume
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
@@ -293,7 +295,8 @@ class FileOperations:
             raise OSError(EOPNOTSUPP, "fallocate mode not supported")
         if offset < 0 or length <= 0:
             raise OSError(EINVAL, "impossible range")
-        content, inode, end = self.content, self.handles.get(handle).inode, offset + length
+        found = self.handles.get(handle)
+        content, inode, end = self.content, found.inode, offset + length
         if kind == FALLOC_PUNCH_HOLE:
             await clear(content, inode, offset, min(end, SIZE_MAX), punch=True)
             return
@@ -306,9 +309,14 @@ class FileOperations:
             unwritten = await content.thin.enable()
         if kind == FALLOC_ZERO_RANGE and not unwritten:
             raise OSError(EOPNOTSUPP, f"{Capability.UNWRITTEN.lacking} has the filesystem mounted")
-        await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
-        if kind == FALLOC_ZERO_RANGE:
-            await clear(content, inode, offset, end, punch=False)
+        try:
+            await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
+            if kind == FALLOC_ZERO_RANGE:
+                await clear(content, inode, offset, end, punch=False)
+        except DirectoryFull as error:
+            if kind == FALLOC_ZERO_RANGE and found.flags & O_DIRECT:  # QEMU begins a new cluster of qcow2 in this way.
+                raise error.as_full_disk() from None
+            raise
 
     async def _refuse_protected(self, inode: Inode) -> None:
         await self.volume.hold(inode, SH)

@@ -60,7 +60,7 @@ class Handles:
         if handle.mappable:
             _refuse_direct(inode)
         if not flags & O_DIRECT:
-            inode.paged_opens += 1
+            inode.paged_writers += writable
             inode.pages_used += 1
         return Opened(self._number(handle), direct=direct, keep=not direct)
 
@@ -80,9 +80,8 @@ class Handles:
         handle = self.by_number.pop(number, None)
         if handle is None:
             return None
-        if not handle.flags & O_DIRECT and handle.inode.paged_opens:  # Directories are not counted.
-            handle.inode.paged_opens -= 1
         if handle.writable:
+            handle.inode.paged_writers -= not handle.flags & O_DIRECT
             handle.inode.write_opens -= 1
             handle.inode.mappable -= handle.mappable
             handle.inode.direct_opens -= handle.may_become_mappable

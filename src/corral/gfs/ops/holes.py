@@ -75,9 +75,14 @@ async def _step(content: Content, inode: Inode, offset: int, at: int, end: int, 
     if not inode.is_regular:
         raise OSError(EINVAL, "not a regular file")
     refuse_protected(inode)
-    await content.before_change(inode)
+    # Blocks without content need no zeros. A write to them that is under way counts as the later change.
+    is_zero = at == offset and not punch and inode.grant is not None and inode.grant.is_active
+    is_zero = is_zero and await content.next_block(inode, offset // BLOCK, -(-end // BLOCK), mapped=True) is None
+    await content.before_change(inode, keeps_grant=is_zero)
     inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
     volume.touch(inode, times_only=True)
+    if is_zero:
+        return end
     extents = inode.extents
     if extents is None:
         inode.payload[offset:end] = bytes(max(0, min(end, len(inode.payload)) - offset))

@@ -1,10 +1,16 @@
-"""Reading files: from the data cache of the mount, or from the device, with read-ahead."""
+"""Reading files: from the data cache of the mount, or from the device, with read-ahead.
+
+While a grant lets direct writes pass the cache, each read goes to the device (GFS-39). It holds the glock meanwhile, so
+no block of the file moves.
+"""
 
 from errno import EISDIR
 from typing import Final, final
 
 from corral.gfs.cache.data import FileData
 from corral.gfs.cache.inode import Inode
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, IDLE, SH
 from corral.gfs.ops.handles import Handles
@@ -34,10 +40,8 @@ class Reading:
         inode = found.inode if found is not None else self.volume.inodes.known(ino)
         glock, view = inode.glock, inode.view
         direct = found is not None and found.direct and not paged
-        if paged:
-            inode.pages_used += 1
-            if found is not None:
-                found.pages_read()
+        if paged and found is not None:
+            found.pages_read()
         if direct and inode.mappable:
             await self._kernel.take_mapped(inode, offset, size)
         if view.sweeping and not direct:
@@ -60,6 +64,9 @@ class Reading:
             ):
                 state = await self._sized_reads.prepare(inode, state)
             view.pages_sent(handle, end, inode.size)
+            inode.pages_used += 1
+            if inode.grant is not None and self._kernel.notifier is not None and 0 <= offset < inode.size:
+                inode.grant.pages_read(offset, end)
             if inode.filled is not None:
                 inode.filled.add(offset, size)
             if inode.outdated is not None:
@@ -92,10 +99,14 @@ class Reading:
             raise
 
     async def _read_blocks(self, inode: Inode, offset: int, end: int) -> list[memoryview]:
-        if inode.grant is not None and inode.grant.was_writable:
-            await self.volume.grants.withdraw(inode.number)  # GFS-39
+        first, last, grant = offset // BLOCK, (end - 1) // BLOCK, inode.grant
+        if grant is not None and grant.was_writable:
+            if grant.is_active:
+                await self.volume.load_extents(grant.extents, first, last + 1)
+                parts = await read_runs(self.volume.device, grant.extents.runs(first, last + 1 - first))
+                return cut_to(parts, offset % BLOCK, end - offset)
+            await self.volume.grants.withdraw(inode.number)
         data = self.volume.data_of(inode)
-        first, last = offset // BLOCK, (end - 1) // BLOCK
         missing = data.missing(first, last - first + 1)
         # If the file passes between nodes, the first read after a hand-over is often the only one.
         sequential = offset == data.next_read and (offset > 0 or inode.glock.losses == 0)
@@ -170,6 +181,19 @@ class Reading:
         for (logical, _, _), blocks in zip(runs, content, strict=True):
             _fill(inode, data, logical, blocks)
         self._cache.shrink()
+
+
+async def read_runs(device: Device, runs: list[Extent]) -> list[memoryview]:
+    """Returns the content of these runs of a file, past the cache."""
+    content = iter(await device.read_runs([(physical, count) for _, physical, count in runs if physical]))
+    return [memoryview(next(content) if physical else bytes(count * BLOCK)) for _, physical, count in runs]
+
+
+def cut_to(parts: list[memoryview], skip: int, size: int) -> list[memoryview]:
+    """Returns `size` bytes of whole blocks, from `skip` bytes into the first one."""
+    parts[0] = parts[0][skip:]
+    parts[-1] = parts[-1][: len(parts[-1]) + size - sum([len(part) for part in parts])]
+    return parts
 
 
 def _fill(inode: Inode, data: FileData, first: int, content: bytearray) -> None:

@@ -1,7 +1,7 @@
 """fallocate: allocates the blocks of a range of a file, all or none, with zeros where there were holes.
 
 The holes become unwritten extents. For a journal, or while a mount of a version without UNWRITTEN could not read such
-extents, they are filled with zeros instead.
+extents, they are filled with zeros instead. New unwritten extents concern no transfer, so the file keeps its grant.
 
 A range with larger holes than the free space is refused before anything is allocated. The space can still run out,
 because other operations allocate blocks at the same time. Then the blocks that this call has added behind the old end
@@ -130,7 +130,7 @@ async def _has_free(content: Content, count: int, according_to_totals: bool) -> 
 async def _step(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool, unwritten: bool) -> int:
     """Allocates a part of the range, and returns the end of what is allocated now."""
     volume = content.volume
-    await content.before_change(inode)
+    await content.before_change(inode, keeps_grant=unwritten)
     inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
     volume.touch(inode, times_only=True)
     if inode.extents is None:
@@ -162,11 +162,19 @@ async def _unwritten_runs(content: Content, inode: Inode, at: int, end: int, *, 
         block = upto if physical else await content.thin.reserve(inode, block, upto)
         if block == last:
             if not keep_size and end > inode.size:
-                await content.zero_tail(inode, end)
-                inode.size = end
-                volume.touch(inode)
+                await _grow(content, inode, end)
             break
     return block * BLOCK
+
+
+async def _grow(content: Content, inode: Inode, size: int) -> None:
+    if not await content.can_grow(inode, (size + BLOCK - 1) // BLOCK):
+        await content.before_change(inode)
+        await content.zero_tail(inode, size)
+    inode.size = size
+    if inode.grant is not None:
+        inode.grant.size = size
+    content.volume.touch(inode)
 
 
 async def _zeroed_run(content: Content, inode: Inode, at: int, end: int, *, keep_size: bool) -> int:
@@ -192,6 +200,7 @@ async def _zeroed_run(content: Content, inode: Inode, at: int, end: int, *, keep
 
 
 async def _give_back(content: Content, inode: Inode, before: _Before) -> None:
+    await content.volume.grants.withdraw(inode.number)  # GFS-38
     if inode.size > before.size:
         await content.shrink(inode, before.size)
     else:

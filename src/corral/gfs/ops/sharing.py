@@ -1,27 +1,34 @@
 """Takes shared blocks out of a file: before they are written or zeroed, and when they are punched or cut off.
 
-The caller holds the file's glock in EX, and has withdrawn its grant (GFS-38). Each step changes an extent together with
-its counts, so a commit may follow any of them. A step that raises ENOSPC has changed no content.
+The caller holds the file's glock in EX. It has withdrawn the grant (GFS-38), unless the blocks keep their places or it
+has their range alone. Each step changes an extent together with its counts, so a commit may follow any of them. A step
+that raises ENOSPC has changed no content.
 
 Invariants:
   GFS-67  No write goes to a block of a shared extent.
   GFS-70  A file writes to a block that was shared only after the release of all other references is durable.
 """
 
+from contextlib import suppress
 from errno import ENOSPC
 from typing import Final, final
 
+from corral.base.time import SECOND
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.extentnode import END, Extent
 from corral.gfs.disk.family import Family
-from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.format import BLOCK, TRUNCATING
+from corral.gfs.locking.glock import EX
 from corral.gfs.space.allocation import Allocation, HeldGroups
 from corral.gfs.space.families import Families, done
 from corral.gfs.space.quota.admission import NO_INTENTS
 from corral.gfs.space.quota.tickets import Ticket
 from corral.gfs.volume import Volume
 
-UNIT: Final = 256  # Blocks are copied in aligned units of 1 MiB.
+UNIT: Final = 256  # A write through the cache copies aligned units of 1 MiB.
+SEARCH_SPANS: Final = 32  # The search for last references gives the file free after so many spans of runs.
+SEARCH_REST: Final = 10  # After a search, the next one waits a second and so many times as long as it has taken.
 STEPS: Final = 4  # A step with a family counts as so many steps of a walk (GFS-53).
 
 
@@ -33,6 +40,7 @@ class Sharing:
         self.volume: Final[Volume] = allocation.volume
         self.allocation: Final = allocation
         self.families: Final = Families(allocation)
+        self._searched: Final[set[int]] = set()  # These files are searched for last references, or have just been.
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -41,6 +49,8 @@ class Sharing:
         cache without waiting (GFS-6). If it returns `at`, the caller looks at the extent again. In any case, the block
         of `at` is not shared any more. Raises ENOSPC."""
         volume, first = self.volume, at // BLOCK
+        if await self.take_if_last(inode, first):
+            return at
         logical, physical, count, _ = extents_of(inode).find(first)
         low, high = max(logical, first - first % UNIT), min(logical + count, first - first % UNIT + UNIT)
         # The blocks are read before the family is held, because no file changes them while this one has a reference.
@@ -102,12 +112,12 @@ class Sharing:
         try:
             start, references, length = await families.run_of(family, first + shift)
             if references == 1:
-                await self._take_over(family, inode, first, start - shift, start + length - shift)
+                await self.take_over(family, inode, first)
                 return first, first
             low, high = max(low, start - shift), min(high, start + length - shift)
             spare = extents.cost(first, 2)
-            if self.volume.has_quotas:  # The file counts its new blocks in place of the old ones, so only nodes add.
-                ticket = await self.allocation.quotas.admit(inode, spare, NO_INTENTS)
+            if self.volume.has_quotas:  # The new blocks count in place of the old ones, and no limit refuses nodes.
+                ticket = await self.allocation.quotas.admit(inode, 0, NO_INTENTS)
             spare += family.counts.cost(start, 2)
             goal = inode.goal_data or inode.number
             space = await self.allocation.space_for_run(high - low, spare, goal, None)
@@ -118,10 +128,8 @@ class Sharing:
                 own = space.for_inode(inode)
                 number, count = own.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
                 low = min(first, high - count)
-                extents.move(own, low, low + count, number, written)
-                family.counts.carve(families.for_counts(space), low + shift, low + count + shift)
                 inode.goal_data = number + count
-                self._lower(family, inode, low + shift, low + count + shift)
+                self.move(family, inode, own, (low, number, count), written)
             finally:
                 space.done()
             return low, low + count
@@ -130,6 +138,14 @@ class Sharing:
                 ticket.end()
             families.drop(family)
 
+    def move(self, family: Family, inode: Inode, space: HeldGroups, extent: Extent, written: bool) -> None:
+        """Replaces blocks of one run with several references by this extent, whose blocks the file has just taken."""
+        extents, (first, number, count) = extents_of(inode), extent
+        former = _place_of(inode, first)
+        extents.move(space, first, first + count, number, written)
+        family.counts.carve(self.families.for_counts(space), former, former + count)
+        self._lower(family, inode, former, former + count)
+
     def _lower(self, family: Family, inode: Inode, first: int, end: int) -> None:
         """Lowers the counts of runs that the file has lost in this step, and that other extents still have."""
         family.counts.change(self.families.no_blocks, first, end, -1)
@@ -137,23 +153,88 @@ class Sharing:
         inode.blocks -= end - first
         self.families.touch(family, inode)
 
-    async def _take_over(self, family: Family, inode: Inode, block: int, first: int, end: int) -> None:
-        """Makes the blocks [first, end) around `block` the file's own. They are a run with one reference."""
+    # --- the last reference ------------------------------------------------------------------------------------------
+
+    async def take_if_last(self, inode: Inode, block: int) -> bool:
+        """Calls `take_over` if this mount knows that no other extent has the block, and returns whether it has. It does
+        not fetch the family only to look, because a copy is right in any case."""
+        families, number = self.families, _place_of(inode, block)
+        if families.known_references(inode, number) != 1:
+            return False
+        family = await families.hold(inode)
+        try:
+            is_last = (await families.run_of(family, number))[1] == 1
+            if is_last:
+                await self.take_over(family, inode, block)
+            return is_last
+        finally:
+            families.drop(family)
+
+    async def take_over(self, family: Family, inode: Inode, block: int) -> None:
+        """Makes a block with one reference the file's own, with its neighbours. The other files have probably given up
+        more blocks than these, so it begins a search for them."""
+        await self._take_span(family, inode, block)
+        if inode.number not in self._searched:
+            self._searched.add(inode.number)
+            self.volume.world.spawn(self._search(inode), "gfs: search for last references")
+
+    async def _take_span(self, family: Family, inode: Inode, block: int) -> int:
+        """Takes over the runs of `Counts.span_alike` in this block's extent if they have one reference. Returns their
+        end in the file."""
         families, extents, journal = self.families, extents_of(inode), self.volume.journal
+        logical, physical, count, _ = extents.find(block)
+        shift = physical - logical
+        references = (await families.run_of(family, block + shift))[1]
+        low, high, runs = family.counts.span_alike(block + shift, physical, physical + count)
+        if references > 1:
+            return high - shift
         if family.released_in > journal.durable:
             await journal.commit()  # GFS-70. Another node has committed before it gave the family up.
-        logical, physical, count, _ = extents.find(block)
-        first, end = max(first, logical), min(end, logical + count)
-        number = physical + first - logical
-        await self._divide(family, inode, first)
-        await self._divide(family, inode, end)
-        space = await families.space_of(family.counts.emptied(number), None)
+        await self._divide(family, inode, low - shift)
+        await self._divide(family, inode, high - shift)
+        space = await families.space_of(family.counts.emptied(low, runs), None)
         try:
-            family.counts.remove(families.for_counts(space), number)
-            extents.convert(families.no_blocks, first, end, True)
+            family.counts.remove(families.for_counts(space), low, runs)
+            extents.convert(families.no_blocks, low - shift, high - shift, True)
             families.touch(family, inode)
         finally:
             done(space)
+        return high - shift
+
+    async def _search(self, inode: Inode) -> None:
+        """Takes over all runs with one reference, while the file is open for writing here. If this ends early, the next
+        write to such a run begins it again."""
+        volume, world = self.volume, self.volume.world
+        begun, block = world.now(), 0
+        with suppress(OSError):
+            while block < END and inode.write_opens and inode.glock.state == EX and volume.changes.enter_nowait():
+                with volume.changes:
+                    await volume.throttle()
+                    await volume.hold(inode, EX)
+                    try:
+                        block = await self._search_on(inode, block)
+                    finally:
+                        volume.drop(inode, EX)
+        rest = SECOND + SEARCH_REST * (world.now() - begun)
+        world.call_at(world.now() + rest, lambda: self._searched.discard(inode.number))
+
+    async def _search_on(self, inode: Inode, block: int) -> int:
+        """Searches some spans from this block on, and returns the next block. The last file leaves an empty family."""
+        families, extents = self.families, inode.extents
+        if extents is None or not inode.family or inode.flags & TRUNCATING:
+            return END
+        family = await families.hold(inode)
+        try:
+            for _ in range(SEARCH_SPANS):
+                if block < END:
+                    _, end = await self.volume.run_end(extents, block)
+                    block = await self._take_span(family, inode, block) if extents.is_shared(block) else end
+            is_empty = family.files == 1 and not family.counts.root.count
+        finally:
+            families.drop(family)
+        if is_empty:
+            await families.leave(inode)
+        return END if is_empty else block
 
     # --- giving up ---------------------------------------------------------------------------------------------------
 
@@ -229,12 +310,18 @@ class Sharing:
         await families.divide(family, physical + block - logical)
         if logical == block:
             return
-        space = await families.space_for(extents.cost(block, 1), inode.goal_data or inode.number, inode)
+        await self.volume.journal.wait_for_room()
+        space = await self.allocation.space_for_overwrite(extents.cost(block, 1), inode)
         try:
-            extents.divide(families.for_extents(space), block)
+            extents.divide(space, block)
             self.volume.touch(inode)
         finally:
-            done(space)
+            space.done()
+
+
+def _place_of(inode: Inode, block: int) -> int:
+    logical, physical, _, _ = extents_of(inode).find(block)
+    return physical + block - logical
 
 
 def extents_of(inode: Inode) -> ExtentTree:

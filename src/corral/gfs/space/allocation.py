@@ -14,7 +14,7 @@ from typing import Final, final
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import CLUSTER, BlockDamaged
 from corral.gfs.disk.meta import Meta
-from corral.gfs.disk.rgrp import Rgrp
+from corral.gfs.disk.rgrp import WINDOW, Rgrp
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.placement import GroupOrder
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
@@ -40,6 +40,7 @@ class Allocation:
         self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
         self._order = GroupOrder(0, 1, 0)
         self._full = 0  # number of groups at the start of this order that were full in the last search
+        self._windowless = 0  # So many groups at the start of this order have no free window.
         self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
         self._bitmaps = 0  # This is the sum over these groups.
 
@@ -267,6 +268,58 @@ class Allocation:
                 break
         return None
 
+    async def put_aside(self, count: int, goal: int) -> tuple[Rgrp, int] | None:
+        """Puts a run of blocks aside (`Rgrp.put_aside`), and returns its group and its first block. Returns None if the
+        next few groups have no such run."""
+        rgrp = await self._hold_run(count, count, goal)
+        return None if rgrp is None else self._put_aside(rgrp, rgrp.find_run(count), count)
+
+    async def put_aside_at(self, numbers: list[int], count: int) -> tuple[Rgrp, int] | None:
+        """Does the same for the first of these places that is free, and in a group that no other node is filling."""
+        for number in numbers:
+            rgrp = self.volume.rgrps.containing(number)
+            if rgrp is None or not self._is_near(rgrp) or not await self.hold_sound(rgrp):
+                continue
+            if found := self._put_aside(rgrp, number if rgrp.is_free(number, count) else 0, count):
+                return found
+        return None
+
+    async def put_aside_in_window(self, skip: int, count: int) -> tuple[Rgrp, int] | None:
+        """Does the same for a run that begins `skip` blocks into a free window. The rest of a window stays free. So the
+        search leaves the share of this slot only when that is full."""
+        order = self._current_order()
+        own = order.end - order.first
+        for _ in range(RUN_TRIES):
+            place = self._windowless = max(self._windowless, self._full)
+            if place >= (own if self._full < own else order.count):
+                break
+            rgrp = self.volume.rgrps[order.group_at(place)]
+            if await self.hold_sound(rgrp):
+                window = rgrp.find_window()
+                if found := self._put_aside(rgrp, window and window + skip, count):
+                    return found
+            self._windowless += place == self._windowless
+        return None
+
+    def _put_aside(self, rgrp: Rgrp, number: int, count: int) -> tuple[Rgrp, int] | None:
+        """Puts blocks of a held group aside, unless `number` is 0, and drops the group."""
+        if number:
+            rgrp.put_aside(number, count)
+        self.volume.locks.drop(rgrp.glock, EX)
+        return (rgrp, number) if number else None
+
+    async def space_for_overwrite(self, nodes: int, inode: Inode, number: int = 0) -> "HeldGroups":
+        """Holds a group for so many nodes, and the group of block `number` unless that is 0. The step adds no data to
+        the file. So its nodes are charged, and no limit of a quota refuses them."""
+        ticket = await self.quotas.admit(inode, 0, NO_INTENTS) if self.volume.has_quotas else None
+        try:
+            if nodes:
+                return (await self._space_with(nodes, inode.number, inode, number)).under(ticket)
+            return (await self._space_of([number] if number else [], inode)).under(ticket)
+        except BaseException:
+            _cancel(ticket)
+            raise
+
     async def space_of(
         self, numbers: Sequence[int], inode: Inode | None, intents: list[Intent] = NO_INTENTS
     ) -> "HeldGroups":
@@ -327,7 +380,7 @@ class Allocation:
         count = len(rgrps)
         order = self._current_order()
         near = rgrps.containing(goal)
-        if near is not None and (order.first <= near.index < order.end or near.glock.state == EX):
+        if near is not None and self._is_near(near):
             yield near
         start = self._full
         for step in range(start, start + count):
@@ -335,19 +388,26 @@ class Allocation:
             yield rgrps[order.group_at(self._full)]
         self._full = start
 
+    def _is_near(self, rgrp: Rgrp) -> bool:
+        order = self._current_order()
+        return rgrp.glock.state == EX or order.first <= rgrp.index < order.end
+
     def _current_order(self) -> GroupOrder:
         """Returns this slot's order of the groups. The shares change when journals or groups are added."""
         volume, order = self.volume, self._order
         count, slots = len(volume.rgrps), max(1, volume.superblock.journals)
         if order.count != count or order.slots != slots:
             order = self._order = GroupOrder(volume.slot, slots, count)
-            self._full = 0
+            self._full = self._windowless = 0
         return order
 
     def make_available(self, rgrp: Rgrp, number: int, count: int) -> None:
         """The commit that freed these blocks is durable, so they can be given out again."""
         rgrp.make_available(number, count)
-        self._full = min(self._full, self._current_order().place_of(rgrp.index))
+        place = self._current_order().place_of(rgrp.index)
+        self._full = min(self._full, place)
+        if count >= WINDOW:
+            self._windowless = min(self._windowless, place)
         if self.freed is not None:
             self.freed(rgrp, number, count)
 
@@ -396,18 +456,28 @@ class HeldGroups:
         the group is full. A quota may shorten the run."""
         if self._ticket is not None:
             want = self._ticket.shorten(want)
-        return self._record(*self.rgrp.allocate(want, goal))
+        return self._record(self.rgrp, *self.rgrp.allocate(want, goal))
 
     def allocate_unit(self, want: int, goal: int, window: int) -> tuple[int, int]:
         """Does the same with the placement of `Rgrp.allocate_unit`."""
         if self._ticket is not None:
             want = self._ticket.shorten(want)
-        return self._record(*self.rgrp.allocate_unit(want, goal, window))
+        return self._record(self.rgrp, *self.rgrp.allocate_unit(want, goal, window))
 
-    def _record(self, number: int, count: int) -> tuple[int, int]:
+    def take_aside(self, rgrp: Rgrp, number: int, count: int) -> None:
+        """Takes blocks that were put aside in one of the held groups."""
+        rgrp.take_aside(number, count)
+        self._record(rgrp, number, count)
+
+    def admits(self, count: int) -> bool:
+        """Returns whether the quotas of the file have room for so many more blocks at once, and admits them."""
+        ticket = self._ticket
+        return ticket is None or ticket.shorten(ticket.run + count) == ticket.run + count
+
+    def _record(self, rgrp: Rgrp, number: int, count: int) -> tuple[int, int]:
         if not count:
             raise OSError(ENOSPC, "no space left")
-        self._volume.touch_group(self.rgrp)
+        self._volume.touch_group(rgrp)
         self._allocation.totals.count(-count, 0)
         if self._inode is not None:
             self._inode.blocks += count

@@ -58,17 +58,35 @@ class Families:
             raise
         return family
 
+    async def fetch(self, inode: Inode) -> None:
+        """Brings the glock of a file's family to this mount, for a caller that holds no glock yet."""
+        locks = self.volume.locks
+        granted = locks.fetch(self._glock(inode.family_formal), EX) if inode.family else None
+        if granted is not None:
+            locks.pump()
+            await granted
+
+    def known_references(self, inode: Inode, number: int) -> int:
+        """Returns the count of a block if it is in memory, and otherwise 0. It needs no hold, and is only a hint."""
+        glock = self.volume.locks.table.glocks.get((FAMILY, inode.family_formal))
+        family: Family | None = None if glock is None else glock.cached
+        if family is None or not family.counts.is_loaded(number, number + 1):
+            return 0
+        return family.counts.find(number)[1]
+
     def drop(self, family: Family) -> None:
         self.volume.locks.drop(family.glock, EX)
 
     async def _hold_glock(self, formal: int) -> Glock:
-        locks = self.volume.locks
+        glock = self._glock(formal)
+        await self.volume.locks.hold(glock, EX)
+        return glock
+
+    def _glock(self, formal: int) -> Glock:
         self._shed()
         self._recent[formal] = None
         self._recent.move_to_end(formal)
-        glock = locks.table.get(FAMILY, formal)
-        await locks.hold(glock, EX)
-        return glock
+        return self.volume.locks.table.get(FAMILY, formal)
 
     def _shed(self) -> None:
         """Forgets the families that were used longest ago, with their glocks."""
@@ -150,6 +168,16 @@ class Families:
                 raise self.damage(error) from None
         start, references, length, _ = counts.find(number)
         return start, references, length
+
+    async def load(self, family: Family, numbers: list[int]) -> None:
+        """Loads the runs of these blocks, several at a time."""
+
+        async def find(number: int) -> None:
+            await self.find(family, number)
+
+        missing = [number for number in numbers if not family.counts.is_loaded(number, number + 1)]
+        if len(missing) > 1:
+            await self.volume.device.in_parallel(missing, find)
 
     async def run_of(self, family: Family, number: int) -> Extent:
         """Does what `find` does, for a block of a shared extent."""

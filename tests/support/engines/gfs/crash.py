@@ -364,7 +364,7 @@ def crash_image(base: bytearray, log: Log, cut: int, rng: Random) -> bytearray:
             image[offset : offset + len(data)] = data
         elif mood != "none":
             for at in range(0, len(data), SECTOR if mood == "torn" else BLOCK):
-                size = SECTOR if mood == "torn" else BLOCK
+                size = min(SECTOR if mood == "torn" else BLOCK, len(data) - at)
                 if rng.random() < 0.5:
                     image[offset + at : offset + at + size] = data[at : at + size]
     return image

@@ -245,6 +245,7 @@ def test_a_write_in_between_does_not_keep_the_kernel_from_learning_the_size(pair
     """Another write of the same program, while the pages of the failed one are dropped."""
     ino = pair.file(b"x" * 4096)
     direct = pair.run(pair.one.open(ino, O_RDWR | O_DIRECT, ME)).handle
+    pair.run(pair.one.open(ino, O_WRONLY, ME))  # Beside this open file, direct writes go through the cache.
     pair.kernel.drops_overwritten = False
     pair.read(pair.one, ino)
     sent = len(pair.kernel.sizes)
@@ -260,6 +261,7 @@ def test_a_write_in_between_does_not_keep_the_kernel_from_learning_the_size(pair
 def test_a_truncation_after_a_failed_direct_write_has_the_last_word(pair: Pair) -> None:
     ino = pair.file(b"x" * 4096)
     direct = pair.run(pair.one.open(ino, O_RDWR | O_DIRECT, ME)).handle
+    pair.run(pair.one.open(ino, O_WRONLY, ME))  # Beside this open file, direct writes go through the cache.
     pair.kernel.drops_overwritten = False
     pair.read(pair.one, ino)
     searched, dropped = pair.world.future(), pair.world.future()

@@ -24,6 +24,7 @@ from corral.gfs.ops.clones import Clones
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.space import families
 from corral.gfs.volume import VolumeOptions
+from tests.support.engines.direct_pump import pass_through
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted, on_sparse_disk
 from tests.support.gfs.quotas import check_counted
 from tests.support.plants.beside import caught_by
@@ -221,12 +222,10 @@ def test_a_clone_waits_for_a_thaw_clears_setuid_and_obeys_o_dsync() -> None:
 def test_the_direct_loop_reads_a_shared_block_and_does_not_write_it() -> None:
     m = twins()
     ino, handle = m.open("a", O_RDWR | O_DIRECT)
-    for _ in range(2):  # The first write copies its unit through the cache, and the second makes a grant.
-        m.put(handle, 0, b"x" * BLOCK)
+    m.put(handle, 0, b"x" * BLOCK)
     grant = m.volume.grants.by_file[ino]
-    admitted = [grant.admit(MIB, BLOCK, *kind) for kind in ((True,), (True, False), (False,))]
+    admitted = [pass_through(grant, MIB, BLOCK, *kind) for kind in ((True,), (True, False), (False,))]
     assert [bool(place) for place in admitted] == [False, False, True], "GFS-67"
-    grant.end(BLOCK)
     m.put(handle, MIB, b"y" * BLOCK)
     m.remount()
     assert m.read("b") == CONTENT

@@ -7,6 +7,7 @@ from corral.gfs.cache import grants
 from corral.gfs.cache.data import FileData
 from corral.gfs.locking import ioqueue
 from corral.gfs.ops.direct import Direct
+from tests.support.engines.direct_pump import pass_through
 from tests.support.engines.gfs import direct
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.gfs.world import BLOCK, World
@@ -63,18 +64,13 @@ def image(m, blocks=16):
 
 
 def admits(grant, offset=0, size=BLOCK, *, write=True):
-    place = grant.admit(offset, size, write)
-    if place:
-        grant.end(size)
-    return bool(place)
+    return bool(pass_through(grant, offset, size, write))
 
 
-@pytest.mark.parametrize(
-    ("offset", "size"), [(512, BLOCK), (0, 512), (0, 0), (15 * BLOCK, 2 * BLOCK), (1 << 63, BLOCK)]
-)
-def test_a_grant_covers_only_whole_blocks_within_the_file(offset, size):
+@pytest.mark.parametrize(("offset", "size"), [(0, 0), (15 * BLOCK + 512, BLOCK), (1 << 63, BLOCK)])
+def test_a_grant_covers_only_bytes_within_the_file(offset, size):
     _, _, grant = image(Mounted())
-    assert admits(grant, 15 * BLOCK)
+    assert pass_through(grant, 15 * BLOCK + 512, 512, True) == pass_through(grant, 15 * BLOCK, BLOCK, True) + 512
     assert not admits(grant, offset, size)
     assert not admits(grant, offset, size, write=False)
 
@@ -127,7 +123,7 @@ def test_a_freeze_withdraws_the_grants():
 
 def test_one_file_cannot_take_more_than_its_weight():
     _, _, grant = image(Mounted())
-    begun = sum(bool(grant.admit(0, BLOCK, True)) for _ in range(1000))
+    begun = sum(bool(grant.admit(grants.BlockRange(), 0, BLOCK, True)) for _ in range(1000))
     assert begun == grants.WEIGHT_MAX // grants.WEIGHT_MIN
 
 

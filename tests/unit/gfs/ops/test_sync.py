@@ -5,11 +5,12 @@ import pytest
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs import filesystem
-from corral.gfs.cache.grants import Grants
+from corral.gfs.cache.grants import BlockRange, Grants
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.space.commits import PeriodicCommits
 from corral.gfs.volume import Volume, VolumeOptions
+from tests.support.engines.direct_pump import pass_through
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import Pair
@@ -65,7 +66,7 @@ def test_syncfs_flushes_the_writes_of_the_direct_loop():
     m.put(handle, 0, bytes(BLOCK))
     m.sync()
     grant = m.volume.grants.by_handle[handle]
-    assert grant.admit(0, BLOCK, True)
+    assert grant.admit(BlockRange(), 0, BLOCK, True)
     wait(m, 3 * SECOND // 2)
     assert needs_the_disk(m), "GFS-88"
     grant.end(BLOCK)
@@ -133,9 +134,7 @@ def test_steady_writes_cause_no_commit(flags):
     before = m.volume.journal.counts["commits"]
     for _ in range(100):
         grant = m.volume.grants.by_handle.get(handle)
-        if grant is not None and grant.admit(0, BLOCK, True):
-            grant.end(BLOCK)
-        else:
+        if grant is None or not pass_through(grant, 0, BLOCK, True):
             m.put(handle, 0, bytes(BLOCK))
         wait(m, 40 * MILLISECOND)
     assert m.volume.journal.counts["commits"] == before, "GFS-92"
@@ -188,5 +187,5 @@ def test_with_the_option_sync_the_direct_loop_only_reads():
     m.put(handle, 0, bytes(BLOCK))
     assert not m.volume.device.unflushed, "GFS-93"
     grant = m.volume.grants.by_handle[handle]
-    assert not grant.admit(0, BLOCK, True), "GFS-93"
-    assert grant.admit(0, BLOCK, False)
+    assert not pass_through(grant, 0, BLOCK, True), "GFS-93"
+    assert pass_through(grant, 0, BLOCK, False)

@@ -12,12 +12,12 @@ Invariants:
 """
 
 from contextlib import suppress
-from errno import EDQUOT, EXDEV
+from errno import EDQUOT, ENOSPC, EXDEV
 from typing import Final, final
 
 from corral.api.gfs import Caller
 from corral.gfs.cache.inode import S_ISGID, Inode
-from corral.gfs.cache.quota import ENTRIES_MAX, OFF, ON, UNKNOWN, UNLIMITED, Entry, Record, Tally, name_key
+from corral.gfs.cache.quota import DIRECTORY, ENTRIES_MAX, OFF, ON, UNKNOWN, UNLIMITED, Entry, Record, Tally, name_key
 from corral.gfs.disk import format as fmt
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.quota.table import Table
@@ -26,6 +26,14 @@ from corral.gfs.volume import Volume
 
 OWING_MAX: Final = 4096  # So many inodes wait for a late charge. Any further one is charged with its next step.
 NO_INTENTS: Final[list[Intent]] = []
+
+
+class DirectoryFull(OSError):
+    """The EDQUOT of a directory quota."""
+
+    def as_full_disk(self) -> OSError:
+        """Returns the error for a write with O_DIRECT. QEMU pauses a guest for ENOSPC, and passes EDQUOT on to it."""
+        return OSError(ENOSPC, self.strerror)
 
 
 @final
@@ -187,7 +195,8 @@ class Admission:
             await table.recall(record)  # GFS-64
             record = await table.ensure(key)
             if demand.is_checked and not _fits(record, demand):
-                raise OSError(EDQUOT, f"the quota of {name_key(key)} is used up")
+                reason = f"the quota of {name_key(key)} is used up"
+                raise DirectoryFull(EDQUOT, reason) if key >> 32 == DIRECTORY else OSError(EDQUOT, reason)
         shares = 2 * (record.slots.bit_count() + 1)
         blocks = _room(record.limit_blocks, record.blocks + record.promised_blocks, demand.blocks, shares)
         files = _room(record.limit_files, record.files + record.promised_files, demand.files, shares)

@@ -1,0 +1,160 @@
+"""The rows `aged` of bench/vm.py: an image as it is in daily use, beside XFS with reflinks.
+
+The image of the cluster lies on the same XFS, which is on a loop device. The guest writes 4 KiB at random into 1 GiB,
+with
+32 requests in flight, unless a row is described here:
+
+    first writes    the first 1,000 writes into a copy that `cp` has made
+    original        the source of that copy, after the copy was removed
+    backup          `dd` reads the image through the page cache, again and again
+    qcow2           `qemu-img bench` writes 4 KiB into each second cluster of a new image, 16 in flight
+    thirty          30 guests on three nodes start together, each on a clone of one template of 128 MiB, beside 30 on
+                    plain images. Each has 4 requests of 4 to 64 KiB in flight, and one in ten is a write
+    pause           the longest write of a guest while its image of 100,000 extents is cloned, and then cloned again
+"""
+
+import contextlib
+import mmap
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from bench import common
+from bench.common import Missing, Row
+from bench.guests import NODES, fill, fio, removed, repeated, sparse, written_cluster
+from bench.peers import MIB, PAGE
+
+SIZE: Final = 1024 * MIB
+WRITES: Final = "--rw=randwrite --bs=4k --iodepth=32"
+START: Final = "--rw=randrw --rwmixread=90 --bssplit=4k/50:16k/25:64k/25 --blockalign=4k --iodepth=4"
+CLONES: Final = 30
+TEMPLATE: Final = 128 * MIB
+EXTENTS: Final = 100_000
+CLUSTERS: Final = 4000
+GOALS: Final = {
+    "a plain image": 0.8,
+    "the first writes into a clone": 0.3,
+    "its original, after the clone is removed": 0.8,
+    "aligned to 512 bytes only": 0.7,
+    "also open without O_DIRECT": 0.7,
+    "a backup reads it on this node": 0.5,
+    "a qcow2 image that grows": 0.5,
+}
+
+
+def _run(*command: object) -> str:
+    return subprocess.run([str(word) for word in command], check=True, capture_output=True, text=True).stdout
+
+
+@contextlib.contextmanager
+def xfs(size: int) -> Iterator[Path]:
+    if not all(map(shutil.which, ("mkfs.xfs", "losetup", "qemu-img"))):
+        raise Missing("install xfsprogs and qemu-utils")
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corral-bench-")))
+        image, mount = fill(directory / "image", size), directory / "mount"
+        _run("mkfs.xfs", "-q", "-K", "-m", "reflink=1", image)
+        device = _run("losetup", "--direct-io=on", "--show", "--find", image).strip()
+        stack.callback(_run, "losetup", "--detach", device)
+        mount.mkdir()
+        _run("mount", device, mount)
+        stack.callback(_run, "umount", mount)
+        yield mount
+
+
+def copy(source: Path, target: Path) -> Path:
+    _run("cp", source, target)
+    return target
+
+
+@contextlib.contextmanager
+def backup(image: Path) -> Iterator[None]:
+    with repeated(lambda: _run("dd", f"if={image}", "of=/dev/null", "bs=1M"), 0):
+        time.sleep(0.5)
+        yield
+
+
+def rates(directory: Path, seconds: float) -> Iterator[float]:
+    """Yields the rate of each row of GOALS."""
+    with removed([fill(directory / name, SIZE) for name in ("image.raw", "base.raw")]) as (image, base):
+        yield fio([image], WRITES, seconds).rate
+        with removed([copy(base, directory / "clone.raw")]) as clone:
+            yield fio(clone, f"{WRITES} --number_ios=1000", 60, once=True).rate
+        time.sleep(2)  # Both filesystems free a file in the background.
+        yield fio([base], WRITES, seconds).rate
+        yield fio([image], f"{WRITES} --blockalign=512", seconds).rate
+        with image.open("rb"):
+            yield fio([image], WRITES, seconds).rate
+        with backup(image):
+            yield fio([image], WRITES, seconds).rate
+    with removed([directory / "new.qcow2"]) as (new,):
+        _run("qemu-img", "create", "-q", "-f", "qcow2", new, "4G")
+        begun = time.perf_counter()
+        _run("qemu-img", "bench", *f"-w -t none -i native -d 16 -c {CLUSTERS} -s 4k -S 132k".split(), new)
+        yield CLUSTERS / (time.perf_counter() - begun)
+
+
+def thirty(mounts: list[Path], seconds: float, runs: int) -> Row:
+    def paths(name: str) -> list[Path]:
+        return [mounts[number % len(mounts)] / f"{name}{number}.raw" for number in range(CLONES)]
+
+    row = Row(f"{CLONES} clones of one template start", "/s", 0.5, f"{CLONES} plain images", marked_ratio=True)
+    with removed([fill(path, TEMPLATE) for path in paths("plain")]) as plain:
+        for _ in range(runs):
+            with removed([copy(path.with_name(plain[0].name), path) for path in paths("clone")]) as clones:
+                rate = fio(clones, START, seconds).rate
+            time.sleep(2)
+            row.add(rate, beside=fio([*plain[1:], plain[0]], START, seconds).rate)
+    return row
+
+
+def longest_write(image: Path, during: Callable[[], object]) -> float:
+    """Returns the milliseconds of the longest write of a guest that writes one block every millisecond."""
+    block, times, file = mmap.mmap(-1, PAGE), [0.0], os.open(image, os.O_RDWR | os.O_DIRECT)
+
+    def write() -> None:
+        begun = time.perf_counter()
+        os.pwrite(file, block, 2 * PAGE * (len(times) % 100))
+        times.append(time.perf_counter() - begun)
+
+    with contextlib.closing(os.fdopen(file)), repeated(write, 0.001):
+        time.sleep(0.1)
+        during()
+        time.sleep(0.1)
+    return max(times) * 1000
+
+
+def pauses(directory: Path) -> list[float]:
+    def clone(target: Path) -> None:
+        with image.open("rb") as source, target.open("wb") as file:
+            while os.copy_file_range(source.fileno(), file.fileno(), 1 << 40):
+                pass
+            os.fsync(file)
+
+    with removed([directory / name for name in ("scattered.raw", "first.raw", "second.raw")]) as (image, *clones):
+        sparse(image, 2 * PAGE * EXTENTS)
+        fio([image], "--rw=write:4k --bs=4k --iodepth=32 --end_fsync=1 --io_size=50%", 600, once=True)
+        return [longest_write(image, lambda: clone(target)) for target in clones]  # noqa: B023
+
+
+def measure(seconds: float, runs: int) -> list[Row]:
+    rows = [Row(title, "/s", goal, "XFS", marked_ratio=True) for title, goal in GOALS.items()]
+    first = Row(f"the pause for a clone of {EXTENTS:,} extents", "ms", 1, "XFS", marked_ratio=True)
+    second = Row("the pause for a second clone", "ms", 0.5, "the first", marked_ratio=True)
+    with xfs(9 * SIZE + SIZE // 2) as plain, written_cluster(6 * SIZE, plain) as layout:
+        mounts = [layout.node(node).mount for node in NODES]
+        for _ in range(runs):
+            ours, theirs = list(rates(mounts[0], seconds)), list(rates(plain, seconds))
+            for row, figure, beside in zip(rows, ours, theirs, strict=True):
+                row.add(figure, beside=beside)
+        for _ in range(runs):
+            ours, theirs = pauses(mounts[0]), pauses(plain)
+            first.add(ours[0], beside=theirs[0])
+            second.add(ours[1], beside=ours[0])
+        common.until(lambda: shutil.disk_usage(mounts[0]).used < SIZE, "the removal of the images", 600)
+        return [*rows, thirty(mounts, seconds, runs), first, second]
