@@ -100,6 +100,10 @@ COMPILED = (
     "corral/gfs/disk/xattrs.py",
     "corral/gfs/space/families.py",
     "corral/gfs/cache/grants.py",
+    "corral/gfs/cache/groups.py",
+    "corral/gfs/ops/glimpses.py",
+    "corral/locks/handles.py",
+    "corral/participant/backend.py",
     "corral/gfs/cache/handovers.py",
     "corral/gfs/cache/inodetable.py",
     "corral/gfs/journal/journal.py",
@@ -229,6 +233,9 @@ def compiled(source: str, *more: str) -> list[Extension]:
     files = [f"{source}/{module}" for module in COMPILED]
     # A higher level makes larger code, which is slower where a request finds it outside the processor's caches.
     found: list[Extension] = mypycify([*MYPY_OPTIONS, *files, *more], opt_level="1", debug_level="0", multi_file=True)
+    for extension in found:
+        # A call into Python then goes there at once, and not by way of a stub.
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]
     return found
 
 

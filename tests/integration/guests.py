@@ -7,7 +7,7 @@ import os
 import random
 import struct
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -146,15 +146,26 @@ class Exerciser:
         self.model = bytearray()
         self.done: list[str] = []
 
-    def run(self, calls: int) -> None:
+    def choices(self) -> list[Callable[[int, int], None]]:
         changes = [self.write, self.write_direct, self.write_direct, self.write_mapped, self.punch, self.zero]
-        others = [self.reserve, self.truncate, self.sync, self.read, self.read_direct, self.read_mapped, self.seek]
-        node = 0
+        return [
+            *changes,
+            self.reserve,
+            self.truncate,
+            self.sync,
+            self.read,
+            self.read_direct,
+            self.read_mapped,
+            self.seek,
+        ]
+
+    def run(self, calls: int) -> None:
+        node, choices = 0, self.choices()
         for _ in range(calls):
             if self.rng.random() < 0.3:  # a node keeps the file for some calls, so that it uses what it has cached
                 node = self.rng.randrange(len(self.files))
             self.fd, self.direct = self.files[node]
-            call = self.rng.choice(changes + others)
+            call = self.rng.choice(choices)
             unit = self.rng.choice((PAGE, PAGE, 512) if "direct" in call.__name__ else (PAGE, 1))
             offset = self.rng.randrange(self.size) // unit * unit
             length = (self.rng.randrange(self.rng.choice((PAGE, 16 * PAGE, self.size // 3))) // unit + 1) * unit
@@ -241,3 +252,44 @@ class Exerciser:
                 raise
             data = max(offset, len(self.model))
         self._compare(offset, data - offset, bytes(data - offset))
+
+
+class SnapshotExerciser(Exerciser):
+    """Changes the file only with O_DIRECT, as a guest does, and reads it also as a backup does. It keeps two clones."""
+
+    def __init__(self, stack: ExitStack, paths: Sequence[Path], seed: int, size: int) -> None:
+        self.rng, self.size, self.paths = random.Random(seed), size, paths
+        self.files = [
+            [stack.enter_context(path.open("rb")).fileno(), stack.enter_context(opened(path, os.O_DIRECT))]
+            for path in paths
+        ]
+        self.model, self.done = bytearray(paths[0].read_bytes()), []
+        self.clones: list[tuple[str, bytes]] = []
+
+    def choices(self) -> list[Callable[[int, int], None]]:
+        return [
+            *[self.write_direct] * 6,
+            self.read,
+            self.read,
+            self.read_direct,
+            self.read_mapped,
+            self.clear,
+            self.clone,
+        ]
+
+    def clear(self, offset: int, length: int) -> None:
+        fallocate(self.direct, self.rng.choice((PUNCH_HOLE, ZERO_RANGE | KEEP_SIZE)), offset, length)
+        if length := self._inside(offset, length):
+            self._put(offset, bytes(length))
+
+    def clone(self, _offset: int, _length: int) -> None:
+        name = f"clone{self.rng.getrandbits(32)}"
+        with opened(self.paths[[direct for _, direct in self.files].index(self.direct)].with_name(name)) as target:
+            assert os.copy_file_range(self.direct, target, os.fstat(self.direct).st_size, 0, 0) == len(self.model)
+        self.clones.append((name, bytes(self.model)))
+        for _ in range(len(self.clones) - self.rng.randrange(3)):
+            name, content = self.clones.pop(0)
+            path = self.rng.choice(self.paths).with_name(name)
+            assert path.read_bytes() == content, "\n".join(self.done)
+            os.truncate(path, 0)
+            path.unlink()

@@ -25,6 +25,11 @@ def resume(coroutine: Coroutine[Any, Any, T], first: Any) -> Generator[Any, Any,
             return result
 
 
+async def continued(coroutine: Coroutine[Any, Any, T], first: Any) -> T:
+    """Returns `resume` as a coroutine, of which a task can be made."""
+    return await resume(coroutine, first)
+
+
 def awaited_by(task: object) -> object:
     """The future for which an asyncio task waits, or None. asyncio has no public name for it, so use it for reports
     only."""

@@ -14,7 +14,9 @@ The kernel itself writes the number of each request into a stamp of the ledger, 
 import errno
 import mmap
 import os
-from collections.abc import Sequence
+import select
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, final
 
 from corral.base.world import Buffer
@@ -42,6 +44,10 @@ class FuseDevice:
         self._out = 0
         self._spares: list[mmap.mmap] = []
         self._use(self._mapping())
+        readable = select.poll()
+        if fd >= 0:
+            readable.register(fd, select.POLLIN)
+        self.has_request: Final[Callable[[], object]] = partial(readable.poll, 0)  # This is cheaper than a failed read.
 
     def _mapping(self) -> mmap.mmap:
         # One page more than the largest WRITE: the kernel refuses a read with less room than header + max_write.

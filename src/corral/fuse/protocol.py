@@ -164,7 +164,7 @@ NOTIFY_PRUNE: Final = 9
 HEADER: Final = struct.Struct("=IIQQIIIHH")
 assert HEADER.size == HEADER_SIZE
 
-Head: TypeAlias = tuple[int, int, int, int, int, int, int, int, int]
+Head: TypeAlias = tuple[int, ...]  # Compiled code would unpack and pack a tuple of a fixed length at each handler.
 
 NO_TAIL: Final = 0
 ONE_NAME: Final = 1

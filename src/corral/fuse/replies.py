@@ -1,8 +1,8 @@
 """The kernel's FUSE protocol, messages of the server: the bytes of all replies and notifications.
 
 These are pure functions from the records of `corral.api.gfs` to bytes. Times are split with floor, so that a file from
-before 1970 has a nanosecond part between 0 and 10^9. Field widths are the kernel's; a value that does not fit is a bug
-in corral.
+before 1970 has a nanosecond part between 0 and 10^9. Compiled code does that much faster by operators than by
+`divmod`. Field widths are the kernel's; a value that does not fit is a bug in corral.
 """
 
 import struct
@@ -55,13 +55,11 @@ def error(unique: int, errno: int) -> bytes:
 
 
 def attributes_out(a: Attributes, valid_ns: int) -> bytes:
-    atime, atime_ns = divmod(a.atime_ns, SECOND)
-    mtime, mtime_ns = divmod(a.mtime_ns, SECOND)
-    ctime, ctime_ns = divmod(a.ctime_ns, SECOND)
-    valid, valid_ns = divmod(valid_ns, SECOND)
+    atime, mtime, ctime = a.atime_ns, a.mtime_ns, a.ctime_ns
     return _ATTR_OUT.pack(
-        valid, valid_ns, 0,
-        a.ino, a.size, a.blocks, atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns,
+        valid_ns // SECOND, valid_ns % SECOND, 0,
+        a.ino, a.size, a.blocks,
+        atime // SECOND, mtime // SECOND, ctime // SECOND, atime % SECOND, mtime % SECOND, ctime % SECOND,
         a.mode, a.nlink, a.uid, a.gid, a.rdev, a.blksize, 0,
     )  # fmt: skip
 
@@ -69,14 +67,12 @@ def attributes_out(a: Attributes, valid_ns: int) -> bytes:
 def entry_out(entry: Entry) -> bytes:
     """Returns the reply that names a file. Node id 0 means "no such name", and the kernel may cache it."""
     a = entry.attributes
-    atime, atime_ns = divmod(a.atime_ns, SECOND)
-    mtime, mtime_ns = divmod(a.mtime_ns, SECOND)
-    ctime, ctime_ns = divmod(a.ctime_ns, SECOND)
-    entry_valid, entry_valid_ns = divmod(entry.entry_valid_ns, SECOND)
-    attr_valid, attr_valid_ns = divmod(entry.attr_valid_ns, SECOND)
+    atime, mtime, ctime = a.atime_ns, a.mtime_ns, a.ctime_ns
+    named, valid = entry.entry_valid_ns, entry.attr_valid_ns
     return _ENTRY_OUT.pack(
-        entry.ino, entry.generation, entry_valid, attr_valid, entry_valid_ns, attr_valid_ns,
-        a.ino, a.size, a.blocks, atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns,
+        entry.ino, entry.generation, named // SECOND, valid // SECOND, named % SECOND, valid % SECOND,
+        a.ino, a.size, a.blocks,
+        atime // SECOND, mtime // SECOND, ctime // SECOND, atime % SECOND, mtime % SECOND, ctime % SECOND,
         a.mode, a.nlink, a.uid, a.gid, a.rdev, a.blksize, 0,
     )  # fmt: skip
 

@@ -35,7 +35,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from corral.api.gfs import Filesystem
+from corral.api.gfs import O_DIRECT, Filesystem
 from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters
@@ -44,7 +44,7 @@ from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence.notify import KernelNotifier
-from corral.fuse.direct.loop import DirectLoop
+from corral.fuse.direct.loop import SMALL, DirectLoop
 from corral.fuse.errors import Withdrawn
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.intake import Intake
@@ -59,6 +59,7 @@ from corral.fuse.statistics import Counts, FuseStatistics
 from corral.real.polling import Polling
 
 TURN_NS: Final = 2 * MILLISECOND  # the session's share of the 5 ms that one turn of the loop may take
+LINGER_NS: Final = MILLISECOND // 2  # For so long, a turn also waits for requests that follow each other closely.
 TURN_REQUESTS: Final = 64  # after so many requests, other work of the loop comes first
 FORGETS_A_TURN: Final = 1000  # the rest of a BATCH_FORGET is handled in later turns
 SUSPENDED_MAX: Final = 16384  # requests that wait, other than reads and writes; a further one is cancelled with EIO
@@ -207,7 +208,7 @@ class Session:
         more requests."""
         self._polling.received()
         now = time.monotonic_ns()
-        until = now + TURN_NS
+        until, lingers_until = now + TURN_NS, now + LINGER_NS
         counts = self.counts
         suspended = counts.suspended
         for _ in range(TURN_REQUESTS):
@@ -216,6 +217,12 @@ class Session:
             now = counts.took(now)
             if now > until:
                 break
+            if self._polling.is_polling and (self._direct is None or not self._direct.is_wanted):
+                if not self._polling.linger(
+                    self.device.has_request, lingers_until if counts.suspended == suspended else 0
+                ):
+                    break
+                now = time.monotonic_ns()
         is_flushing = self._direct is not None and self._direct.flushing > 0
         if counts.suspended == suspended and not is_flushing:  # otherwise the reply is still to come
             self._polling.sent()
@@ -238,7 +245,7 @@ class Session:
         """Serves the request in the buffers of `device`."""
         device = self.device
         head: p.Head = p.HEADER.unpack_from(device.header)
-        length, opcode, unique, node = head[:4]
+        length, opcode, unique, node = head[0], head[1], head[2], head[3]
         if received < p.HEADER_SIZE or length != received or unique == 0:
             self.counts.malformed += 1
             return
@@ -274,8 +281,8 @@ class Session:
                 pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file
             counts.wrote(node, len(body[-1]))
         size = body[2] if opcode in _TRANSFERS else 0
-        if opcode == p.WRITE and device.crowded:
-            # There is no mapping left in case this request has to wait, so it gets a copy.
+        if opcode == p.WRITE and (device.crowded or (body[5] & O_DIRECT and size <= SMALL)):
+            # There is no mapping left in case this request has to wait, or a copy costs less than a new mapping.
             copy = (*body[:-1], bytes(body[-1]))
             self._drive(handler(node, head, copy), unique, opcode, node, pid, size, length, copy[-1])
         else:

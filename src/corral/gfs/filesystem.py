@@ -49,7 +49,7 @@ from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.view import Round
 from corral.gfs.admin.discards import Discards
-from corral.gfs.admin.freezing import Freezing, gated
+from corral.gfs.admin.freezing import Freezing
 from corral.gfs.admin.grow import Grower
 from corral.gfs.admin.jadd import Journals
 from corral.gfs.admin.pausing import Pausing
@@ -116,7 +116,7 @@ class GfsFilesystem:
         self.records = RecordLocks(world, volume.locks, slot, volume.graces, lockspace)
         self.durability = Durability(self.names, self.handles, self.records)
         self.flocks = Flocks(world, lockspace, volume.graces)
-        self.file_locks = FileLocks(volume, self.handles, self.records, self.flocks)
+        self.file_locks = FileLocks(volume, self.files, self.records, self.flocks)
         self.journals = Journals(self.names, self.content, self.superblocks, self.totals)
         self.quotas = QuotaCommands(self.renames, self.superblocks)
         self.grower = Grower(self.superblocks)
@@ -139,22 +139,22 @@ class GfsFilesystem:
         self._bind_operations(volume)
 
     def _bind_operations(self, volume: Volume) -> None:
-        """Fulfils the contract, `corral.api.gfs.Filesystem`, together with `release` and `destroy` below."""
+        """Fulfils the contract, `corral.api.gfs.Filesystem`, together with `destroy` below."""
         self.lookup = self.names.lookup
         self.forget = self.references.forget
         self.getattr = self.files.getattr
         self.setattr = self.files.setattr
         self.readlink = self.names.readlink
-        self.mknod = gated(volume.changes, self.names.mknod)
-        self.mkdir = gated(volume.changes, self.names.mkdir)
-        self.symlink = gated(volume.changes, self.names.symlink)
-        self.link = gated(volume.changes, self.names.link)
-        self.unlink = gated(volume.changes, self.names.unlink)
-        self.rmdir = gated(volume.changes, self.names.rmdir)
-        self.rename = gated(volume.changes, self.renames.rename)
+        self.mknod = self.names.mknod
+        self.mkdir = self.names.mkdir
+        self.symlink = self.names.symlink
+        self.link = self.names.link
+        self.unlink = self.names.unlink
+        self.rmdir = self.names.rmdir
+        self.rename = self.renames.rename
         self.open = self.files.open
-        self.create = gated(volume.changes, self.files.create)
-        self.tmpfile = gated(volume.changes, self.files.tmpfile)
+        self.create = self.files.create
+        self.tmpfile = self.files.tmpfile
         self.getxattr = self.xattrs.get
         self.listxattr = self.xattrs.names
         self.setxattr = self.xattrs.put
@@ -164,6 +164,7 @@ class GfsFilesystem:
         self.read = self.direct.read
         self.write = self.direct.write
         self.flush = self.file_locks.flush
+        self.release = self.file_locks.release
         self.fsync = self.files.fsync
         self.opendir = self.files.opendir
         self.readdir = self.listing.readdir
@@ -195,14 +196,6 @@ class GfsFilesystem:
             self.fallocate = synced(volume, self.files.fallocate)
             self.clone = synced(volume, self.clones.clone)
             self.set_flags = synced(volume, self.file_flags.put)
-
-    async def release(self, ino: int, handle: int, flock_owner: int | None) -> None:
-        """Ends an open file and its locks."""
-        try:
-            await self.direct.release(handle)
-            await self.file_locks.drop_handle(handle, flock_owner)
-        finally:
-            await self.files.release(handle)
 
     @property
     def withdrawn(self) -> str | None:

@@ -298,7 +298,7 @@ class Volume:
         if not superblock.is_older_than(self.superblock):
             self.superblock = superblock.marked() if self.superblock.is_damaged else superblock
             self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)
-            self.rgrps.grown = superblock.grown
+            self.rgrps.take_grown(superblock.grown)
             self.inodes.blocks = max(self.inodes.blocks, superblock.blocks)
 
     # --- blocks ------------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from typing import Final, final
 from corral.base.time import MICROSECOND, MILLISECOND
 
 WINDOW_NS: Final = 300 * MICROSECOND  # covers the answer of another node in a local network
+LINGER_NS: Final = 80 * MICROSECOND  # covers the time between two calls of a program
 CROWDED_NS: Final = 2 * MILLISECOND  # a thread that keeps the processor for so long has work of its own
 REST: Final = 16
 REST_MAX_NS: Final = 250 * MILLISECOND
@@ -45,6 +46,7 @@ class Polling:
         self._clock = clock
         self._give_way = give_way
         self.enabled = False
+        self.is_turn_due = False  # Work waits for the end of this turn of the loop (turn.py).
         self._busy = False  # the last event came within the window of the one before
         self._polls = False
         self._until = _CLOSED
@@ -91,6 +93,15 @@ class Polling:
         if now - before > CROWDED_NS:
             self._rest_until = now + min(REST * (now - before), REST_MAX_NS)
         return now >= self._rest_until
+
+    def linger(self, has_event: Callable[[], object], until: int) -> bool:
+        """Polls one source without a turn of the loop, which costs as much as a short request. Returns whether it has
+        an event. Other sources wait meanwhile, so this ends after LINGER_NS, at `until`, or when they have work."""
+        until = min(until, self._clock() + LINGER_NS)
+        while not has_event():
+            if self.is_turn_due or self._clock() >= until or not self.give_way():
+                return False
+        return True
 
     def _poll(self) -> None:
         """A loop with a callback that is ready looks for events without sleeping."""

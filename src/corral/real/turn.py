@@ -33,6 +33,7 @@ class Turn:
         calls = self._calls
         if not calls:
             self.loop.call_soon(self._end)
+            self.polling.is_turn_due = True
         calls.append(fn)
 
     def close(self) -> None:
@@ -48,5 +49,6 @@ class Turn:
                 fn()
         finally:
             del calls[:done]
+            self.polling.is_turn_due = bool(calls)
             if calls:  # one of them failed; the rest must run all the same
                 self.loop.call_soon(self._end)

@@ -177,12 +177,10 @@ class RealWorld:
         return self._process
 
     now = staticmethod(boottime)  # the clock function itself, because every step of every engine reads it
+    wall_ns = staticmethod(time.time_ns)
 
     def wall_seconds(self) -> int:
         return int(time.time())
-
-    def wall_ns(self) -> int:
-        return time.time_ns()
 
     def call_at(self, when: Instant, fn: Callable[[], None]) -> RealTimer:
         return RealTimer(self._loop, when, fn, self.fatal)

@@ -47,7 +47,8 @@ def test_a_guest_migrates_survives_two_kills_and_gives_its_space_back():
     assert done.returncode == 0, done.stderr
     rows = {row["what"]: row["result"] for row in json.loads(done.stdout)["results"]}
     assert int(rows["flushed and found on node 3"].split()[0]) >= 32
-    assert {"migrated", "node 1 is a member again", "used in df"} <= set(rows)
+    assert {"migrated", "node 1 is a member again", "used in df", "backups meanwhile", "template"} <= set(rows)
+    assert rows["space for its copy from the template"] == "0.0 MiB"
     assert rows["fsck"].startswith("clean")
 
 

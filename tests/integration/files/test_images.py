@@ -1,11 +1,13 @@
 """The image of a virtual machine on three real mounts, while direct requests are in flight."""
 
 import errno
+import fcntl
 import mmap
 import os
 import random
 import resource
 import shutil
+import struct
 import subprocess
 import time
 from collections.abc import Iterator
@@ -22,6 +24,7 @@ from tests.integration.guests import (
     ZERO_RANGE,
     Exerciser,
     Guest,
+    SnapshotExerciser,
     fallocate,
     opened,
     read_direct,
@@ -112,6 +115,28 @@ def test_random_changes_on_three_nodes_agree_with_a_model(image: dict[int, Path]
     image[1].unlink()
     with ExitStack() as stack:
         Exerciser(stack, list(image.values()), seed, size).run(CALLS)
+
+
+def test_a_guest_with_snapshots_and_a_backup_on_three_nodes_agrees_with_a_model(image: dict[int, Path]) -> None:
+    with ExitStack() as stack:
+        SnapshotExerciser(stack, list(image.values()), 3, SIZE).run(2 * CALLS)
+
+
+@pytest.mark.skipif(shutil.which("fio") is None, reason="needs fio (apt-get install fio)")
+def test_fio_finds_its_sectors_in_the_clones_of_three_nodes(image: dict[int, Path]) -> None:
+    command = ["fio", "--direct=1", "--ioengine=libaio", "--iodepth=32", "--thread", "--rw=randwrite", "--io_size=1M"]
+    command += ["--bsrange=512-12k", "--verify=crc32c", "--verify_state_save=0", "--verify_fatal=1"]
+    for node, path in image.items():
+        subprocess.run(["cp", "--sparse=never", path, path.with_name(f"clone{node}")], check=True)
+        command += [f"--name=guest{node}", f"--filename={path.with_name(f'clone{node}')}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stderr
+    assert image[2].read_bytes() == bytes(SIZE)
+
+
+def test_qemu_learns_that_it_may_use_sectors(image: dict[int, Path]) -> None:
+    with opened(image[1], os.O_DIRECT) as fd:
+        assert struct.unpack("=III", fcntl.ioctl(fd, 0x800C581E, bytes(12)))[:2] == (512, 512)
 
 
 @pytest.mark.parametrize("node", [1, 2], ids=["here", "elsewhere"])

@@ -34,9 +34,9 @@ WARM_UP = 8  # The first hand-overs of a file may cost this many further operati
 # --- the counts -------------------------------------------------------------------------------------------------------
 
 
-def test_a_stat_of_another_nodes_files_reads_no_block() -> None:
+def test_a_stat_of_another_nodes_files_reads_their_dinodes_together() -> None:
     counts = count(rows.stat)
-    assert counts.reads == 0
+    assert counts.reads <= OPERATIONS // 4
     assert counts.flushes <= 2
 
 
@@ -206,9 +206,10 @@ def test_the_locks_with_values_are_bounded(monkeypatch: pytest.MonkeyPatch) -> N
         one, two = Program(cluster, 1), Program(cluster, 2)
         for number in range(8):
             await (await one.create(b"%d" % number)).close()
-        for number in range(8):
-            await two.stat(b"%d" % number)
-        assert 0 < one.fs.statistics()["handovers"]["values_sent"] <= 4
+        for program in (two, one, two):
+            for number in range(8):
+                await (await program.open(b"%d" % number)).close()
+        assert 0 < len(one.fs.volume.handovers._visits) <= 2 * 4
         one, two = await shared_file(cluster, 1, 2)
         assert used(one)[1], "a file that passes often still gets its blocks"
 

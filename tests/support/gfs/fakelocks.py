@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from corral.api.dlm import (
+    ECANCEL,
     EUNLOCK,
     EX,
     NL,
@@ -135,6 +136,15 @@ class Manager:
         self._answer(lock, EUNLOCK)
         self._grant(lock.resource)
 
+    def cancel(self, lock: Lock) -> None:
+        queue = self.waiting.get(lock.resource, [])
+        if lock in queue:
+            queue.remove(lock)
+            self._answer(lock, ECANCEL)
+            if lock.mode < NL:
+                self._forget(lock)
+            self._grant(lock.resource)
+
     def kill(self, client: "Client") -> None:
         client.alive = False
         for queue in self.waiting.values():
@@ -185,7 +195,9 @@ class Client:
             handles.append(lock.handle)
             if request.op == "unlock":
                 manager.unlock(lock, completed)
-            elif request.op in ("lock", "convert"):
+            elif request.op == "cancel":
+                manager.cancel(lock)
+            else:
                 manager.ask(lock, request.mode, request.flags, completed)
         return handles
 

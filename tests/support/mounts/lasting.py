@@ -255,6 +255,7 @@ class Ignoring:
         """Does nothing."""
 
     arrived = named = made = renaming = forgotten = received = sent = _ignore
+    is_polling = False
 
 
 class Notifications:

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from corral.base.time import MICROSECOND, SECOND
-from corral.real.polling import CROWDED_NS, REST, REST_MAX_NS, WINDOW_NS, Polling
+from corral.real.polling import CROWDED_NS, LINGER_NS, REST, REST_MAX_NS, WINDOW_NS, Polling
 from corral.real.workers import Workers
 
 LOOK_NS = 10 * MICROSECOND
@@ -115,3 +115,17 @@ def test_it_is_off_with_one_processor_and_until_it_is_enabled(
         machine.receive(LOOK_NS)
         machine.polling.sent()
     assert not machine.ready
+
+
+def test_one_source_is_polled_briefly_and_not_while_the_turn_has_other_work() -> None:
+    machine = Machine()
+    for _ in range(2):
+        machine.receive(LOOK_NS)
+    polling, begun = machine.polling, machine.now
+    assert polling.linger(lambda: machine.now >= begun + 3 * LOOK_NS, begun + SECOND)
+    assert not polling.linger(lambda: False, begun + SECOND)
+    assert machine.now == begun + 3 * LOOK_NS + LINGER_NS
+    begun, polling.is_turn_due = machine.now, True
+    assert polling.linger(lambda: True, begun + SECOND)
+    assert not polling.linger(lambda: False, begun + SECOND)
+    assert machine.now == begun

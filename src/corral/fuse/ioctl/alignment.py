@@ -10,7 +10,8 @@ from typing import Final
 
 from corral.fuse.direct.loop import SECTOR
 
-COMMAND: Final = ord("X") << 8 | 30  # These are its letter and its number. The other bits depend on the architecture.
+# These are the letter and the number of the command. Its other bits depend on the architecture.
+COMMAND: Final[int] = ord("X") << 8 | 30
 
 # These are the alignment of the memory, and the least and the greatest size of a transfer.
 _ANSWER: Final = struct.pack("=III", SECTOR, SECTOR, (1 << 31) - SECTOR)

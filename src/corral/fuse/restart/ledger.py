@@ -101,8 +101,13 @@ class Table:
         if at := self.at.get(key, 0):
             self.words[at + 2] = value
 
+    def add_bits(self, key: int, bits: int) -> None:
+        """Sets bits of the second value."""
+        if at := self.at.get(key, 0):
+            self.words[at + 2] |= bits
+
     def remove(self, key: int) -> None:
-        if at := self.at.pop(key, 0):
+        if self.at and (at := self.at.pop(key, 0)):
             self.words[at] = 0
             self._free.append(at)
 

@@ -69,6 +69,7 @@ class Stakes:
         self._durability: Durability | None = None
         self._ledger: Final = ledger
         self._pids: Final[dict[int, int]] = {}  # These are by thread. The ledger has the ancestors of each.
+        self._noted = 0, 0  # The ledger has this process with this transaction.
         self._closers: Final[dict[int, int]] = {}  # This is the process that has closed each mappable file last.
         self._locking: Final[dict[int, set[int]]] = {}  # These are the handles marked RECORD_LOCKED, by node id.
 
@@ -82,6 +83,7 @@ class Stakes:
         for table in (ledger.writers, ledger.lineage, ledger.changed):
             table.clear()
         self._pids.clear()
+        self._noted = 0, 0
         for handle, node, flags in ledger.handles.rows():
             if flags & RECORD_LOCKED and not flags & DEAD:
                 self._locking.setdefault(node, set()).add(handle)
@@ -128,14 +130,14 @@ class Stakes:
 
     def _note_closed(self, node: int, pid: int, transaction: int) -> None:
         self._note(pid, transaction)
-        row = self._ledger.changed.get(node & INO_MASK)
-        if row is not None:
-            self._ledger.changed.set_second(node & INO_MASK, row[1] | CLOSED)
+        self._ledger.changed.add_bits(node & INO_MASK, CLOSED)
 
     def _note(self, pid: int, transaction: int) -> None:
-        writers = self._ledger.writers
+        if not pid or self._noted == (pid, transaction):
+            return
+        writers, self._noted = self._ledger.writers, (pid, transaction)
         known = writers.get(pid)
-        if pid and (known is None or known[0] < transaction):
+        if known is None or known[0] < transaction:
             writers.put(pid, transaction, ticks_now() if known is None else known[1])
 
     def _file_changed(self, node: int, generation: int, transaction: int) -> None:
@@ -147,7 +149,7 @@ class Stakes:
         self._ledger.changed.put(DETOUR | node & INO_MASK, generation, transaction)
 
     def _committed(self, durable: int) -> None:
-        writers, changed = self._ledger.writers, self._ledger.changed
+        writers, changed, self._noted = self._ledger.writers, self._ledger.changed, (0, 0)
         for pid, transaction, _ in writers.rows():
             if transaction <= durable:
                 writers.remove(pid)

@@ -9,32 +9,19 @@ participant/filesystem/freezefollower.py calls it.
 `drain` and `settle` may be cancelled, and `thaw` follows then too.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, ParamSpec, TypeVar, final
+from typing import Final, final
 
 from corral.base.time import MILLISECOND
 from corral.gfs.disk.format import FROZEN
-from corral.gfs.locking.changes import CLOSED, DRAINING, ChangeGate
+from corral.gfs.locking.changes import CLOSED, DRAINING
 from corral.gfs.ops.files import give_up_written
 from corral.gfs.space.commits import PeriodicCommits
 from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
 
 PAUSE: Final = 2 * MILLISECOND
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def gated(gate: ChangeGate, change: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Returns a wrapper that runs the operation as one change, inside the gate."""
-
-    async def operation(*arguments: P.args, **named: P.kwargs) -> T:
-        with await gate.enter():
-            return await change(*arguments, **named)
-
-    return operation
 
 
 @final

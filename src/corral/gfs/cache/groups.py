@@ -16,6 +16,7 @@ class Groups:
 
     def __init__(self, table: GlockTable, grown: GrownArea) -> None:
         self.grown = grown
+        self._added = len(grown)
         self.used: Final[dict[int, Rgrp]] = {}
         self._table: Final = table
         self._entries: list[Entry] = []
@@ -26,13 +27,16 @@ class Groups:
         self._entries = entries
         self._starts = [address for address, _, _ in entries]
 
+    def take_grown(self, grown: GrownArea) -> None:
+        self.grown, self._added = grown, len(grown)
+
     @property
     def made(self) -> int:
         """Returns the number of groups that mkfs has made."""
         return len(self._entries)
 
     def __len__(self) -> int:
-        return len(self._entries) + len(self.grown)
+        return len(self._entries) + self._added
 
     def __iter__(self) -> Iterator[Rgrp]:
         return map(self.__getitem__, range(len(self)))
@@ -83,7 +87,7 @@ class Groups:
 
     def containing(self, number: int) -> Rgrp | None:
         """Returns the group that has this data block, or None."""
-        added = self.grown.index_of(number)
+        added = self.grown.index_of(number) if self._added else -1
         index = self.made + added if added >= 0 else bisect_right(self._starts, number) - 1
         if index < 0:
             return None

@@ -97,8 +97,8 @@ class HandOvers:
     # --- the lock manager --------------------------------------------------------------------------------------------
 
     def requesting(self, glock: Glock, request: Request) -> None:
-        """Makes a lock request read or write the value block. Only a conversion reads it, because a new lock is
-        granted only if no other node is in its way. So a node that works alone moves no values."""
+        """Makes a lock request read or write the value block. Only a conversion reads it, so a node that works alone
+        moves no values."""
         if glock.target == UN and glock.images is not None:
             self.journal.known.forget_all(glock)
         if self.post is None or glock.kind not in BLOCK_TYPES:
@@ -214,6 +214,8 @@ class HandOvers:
         `chosen` is the result of `choose_data`."""
         if self.post is None or glock.kind not in BLOCK_TYPES or glock.drop:
             return
+        if glock.kind == INODE and glock.losses < 2 and glock not in self._visits:
+            return  # Most files pass only once, to a new lock, which reads no value.
         image = _own_block(glock, self.journal.fsid)
         visits = None if image is None else self._visits_of(glock)
         if image is None or visits is None:

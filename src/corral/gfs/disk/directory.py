@@ -280,10 +280,15 @@ class Directory:
         return leaf is not None and not leaf.next
 
     def find(self, name: bytes, hashed: int) -> Found | None:
-        for _, area in self._areas(hashed):
-            found = area.get(name)
+        if self.area is not None:
+            return self.area.get(name)
+        number = self.pointer(self.index_of(hashed))
+        while number:
+            leaf = self.leaves[number]
+            found = leaf.area.get(name)
             if found is not None:
                 return found
+            number = leaf.next
         return None
 
     def remember(self, name: bytes, found: Found) -> None:

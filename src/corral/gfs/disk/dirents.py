@@ -12,10 +12,16 @@ _NUMBER_AT: Final = 8
 _SLASH: Final = ord("/")  # A search for a number is faster than one for bytes.
 
 
-class Found(NamedTuple):
-    formal: int
-    number: int
-    type: int
+@final
+class Found:
+    """The entry of a name. Each lookup makes one, which would take several times as long for a NamedTuple."""
+
+    __slots__ = ("formal", "number", "type")
+
+    def __init__(self, formal: int, number: int, kind: int) -> None:
+        self.formal: Final = formal
+        self.number: Final = number
+        self.type: Final = kind
 
 
 class Listed(NamedTuple):

@@ -531,9 +531,13 @@ def check(block: bytes | bytearray, kind: int, number: int) -> int:
     return int(generation)
 
 
+_crc32c: Final = google_crc32c.value
+
+
 def name_hash(name: bytes) -> int:
     """The 32-bit hash that places a name in its directory."""
-    return int(google_crc32c.value(name))
+    hashed: int = _crc32c(name)
+    return hashed
 
 
 def name_cookie(name: bytes, hashed: int) -> int:

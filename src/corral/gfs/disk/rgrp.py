@@ -171,6 +171,7 @@ class Rgrp(Meta):
         "flags",
         "free",
         "goal",
+        "has_margin",
         "index",
         "loaded",
         "loads",
@@ -202,6 +203,7 @@ class Rgrp(Meta):
         self.pending = 0  # free blocks that cannot be given out, because they were just freed or are put aside
         self.loads = 0  # Blocks stay put aside only until the bitmap is loaded again.
         self.goal = 0
+        self.has_margin = False  # Large files have left the rest of this group for later (space/allocation.py).
         self.newest_dinode = -1  # index of the dinode that this mount created last
         self.loaded = False
         self.counted = False  # `free` and `unlinked` are right, also without the bitmap

@@ -10,7 +10,7 @@ from corral.gfs.filelocks.flocks import Flocks
 from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.locking.glock import FLOCK, PLOCK
 from corral.gfs.locking.ranges import F_UNLCK
-from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.kernel.lockedreads import LockedReads
 from corral.gfs.volume import Volume
 
@@ -21,9 +21,10 @@ class FileLocks:
     `records` does. `no_records` is the reason why the lock manager cannot carry record locks, or empty.
     `tell` gets it at each refusal."""
 
-    def __init__(self, volume: Volume, handles: Handles, records: RecordLocks, flocks: Flocks) -> None:
+    def __init__(self, volume: Volume, files: FileOperations, records: RecordLocks, flocks: Flocks) -> None:
         self.volume: Final = volume
-        self.handles: Final = handles
+        self.handles: Final = files.handles
+        self._files: Final = files
         self.records: Final = records
         self.flocks: Final = flocks
         self.reads: Final = LockedReads(volume)
@@ -74,14 +75,17 @@ class FileLocks:
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
         await self.records.drop_owner(PLOCK, self.handles.inode_of(ino, handle).number, lock_owner)
 
-    async def drop_handle(self, handle: int, flock_owner: int | None) -> None:
-        """Ends the locks of an open file. Linux gives `flock_owner` only if flock was used, and does not report the end
-        of locks that F_OFD_SETLK took."""
+    async def release(self, ino: int, handle: int, flock_owner: int | None) -> None:
+        """Ends an open file and its locks. Linux gives `flock_owner` only if flock was used, and does not report the
+        end of locks that F_OFD_SETLK took."""
         found = self.handles.by_number.get(handle)
         if found is None:
             return
         number = found.inode.number
-        await self.records.drop_handle(PLOCK, number, handle)
-        if flock_owner is not None:
-            await self.records.drop_handle(FLOCK, number, handle)
-            await self.flocks.drop_handle(number, flock_owner, handle)
+        try:
+            await self.records.drop_handle(PLOCK, number, handle)
+            if flock_owner is not None:
+                await self.records.drop_handle(FLOCK, number, handle)
+                await self.flocks.drop_handle(number, flock_owner, handle)
+        finally:
+            await self._files.release(handle)

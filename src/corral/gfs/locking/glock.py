@@ -20,16 +20,30 @@ Invariants:
   GFS-2  a mode is lowered only by way of SYNCING with no holders: nothing that it protects is left dirty.
   GFS-3  while the gate is closed a mode obtained by an ordinary request is not used.
 
-A glock that the lock manager does not have yet is first requested without waiting. If that fails, the glock is taken in
-NL and converted, and the conversion waits. The reason is that the lock manager grants a new request only when no
-conversion waits, and while several nodes take turns on a busy lock, one always does. A conversion from SH to EX waits
+The lock manager grants a new request only when no conversion waits, and while several nodes take turns on a busy lock,
+one always does. So the first request for an inode waits for at most FIRST_WAIT_NS, and that for any other glock not at
+all. If it fails, the glock is taken in NL and converted, and the conversion waits. A conversion from SH to EX waits
 with SH kept, so the caches stay valid. If two nodes request this of each other, the lock manager answers EDEADLK to one
 of them. That node gives up SH, so that the other gets EX, and requests the lock again from UN.
 """
 
 from typing import Any, Final, final
 
-from corral.api.dlm import CR, CW, EXPEDITE, NL, NOQUEUE, NOQUEUEBAST, PR, PW, QUECVT, VALBLK, Completion, Request
+from corral.api.dlm import (
+    CR,
+    CW,
+    ECANCEL,
+    EXPEDITE,
+    NL,
+    NOQUEUE,
+    NOQUEUEBAST,
+    PR,
+    PW,
+    QUECVT,
+    VALBLK,
+    Completion,
+    Request,
+)
 from corral.api.dlm import EX as DLM_EX
 from corral.base.time import FOREVER, MILLISECOND, Instant
 
@@ -85,6 +99,7 @@ PHASE_NAMES: Final = ("idle", "requesting", "invalidating", "syncing")
 
 EAGAIN: Final = -11
 EDEADLK: Final = -35
+FIRST_WAIT_NS: Final = 20 * MILLISECOND
 MIN_HOLD_NS: Final = 2 * MILLISECOND
 MAX_HOLD_NS: Final = 20 * MILLISECOND
 STREAM_HOLD_NS: Final = 200 * MILLISECOND  # A reader of a long file keeps a mode for at most this long.
@@ -385,7 +400,7 @@ class GlockTable:
     def _refused(self, glock: Glock, status: int) -> None:
         """Handles a refused request: NOQUEUE failed, another conversion waits for ours, or the lock manager gave up."""
         head = glock.queue[0] if glock.queue else None
-        if status == EAGAIN and glock.state == UN and not (head is not None and head.flags & TRY):
+        if status in (EAGAIN, ECANCEL) and glock.state == UN and not (head is not None and head.flags & TRY):
             glock.contended = True
             return
         if status in (EAGAIN, EDEADLK) and not (head is not None and head.flags & TRY) and glock.state != UN:
@@ -576,6 +591,8 @@ class GlockTable:
             # A node that only reads a value again queues behind nodes that want to change it, because it has just given
             # up the lock for them.
             flags = QUECVT if glock.value is not None else 0
+        elif glock.kind == INODE:
+            flags = 0  # glocks.py cancels this request after FIRST_WAIT_NS.
         glock.target = head.state
         if glock.contended and not glock.handle:
             glock.target, flags = UN, EXPEDITE

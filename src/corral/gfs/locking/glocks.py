@@ -1,12 +1,15 @@
 """Carries out the decisions of the glock table: sends requests to the lock manager, starts demotions, wakes holders."""
 
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from errno import EIO
 from typing import Any, Final, final
 
 from corral.api.dlm import (
     EUNLOCK,
+    EXPEDITE,
     NL,
+    NOQUEUE,
     QUERY_ALL,
     QUEUE_CONVERT,
     QUEUE_GRANT,
@@ -22,7 +25,9 @@ from corral.base.time import FOREVER, Instant
 from corral.base.world import Timer, World
 from corral.gfs.locking.glock import (
     EX,
+    FIRST_WAIT_NS,
     IDLE,
+    INODE,
     INVALIDATING,
     IOPEN,
     JOURNAL,
@@ -42,7 +47,7 @@ from corral.gfs.locking.glock import (
 Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
 
 
-def _ignore(_glock: Glock, _message: object) -> None:
+def _ignore(_subject: object, _message: object) -> None:
     pass
 
 
@@ -66,6 +71,8 @@ class Glocks:
         self._lockspace = lockspace
         self._by_handle: dict[int, Glock] = {}
         self._fresh: set[int] = set()  # handles whose first lock has not completed
+        self._first_waits: dict[int, Instant] = {}  # Those of them that may wait are cancelled at these times.
+        self._cancelling: Timer | None = None
         self._drained: dict[tuple[int, int], Any] = {}
         self._pumping = False
         self._timer: Timer | None = None
@@ -251,13 +258,34 @@ class Glocks:
                 glock.handle = handle
                 self._by_handle[handle] = glock
                 self._fresh.add(handle)
+                if glock.kind == INODE and not request.flags & (NOQUEUE | EXPEDITE):
+                    self._first_waits[handle] = self.world.now() + FIRST_WAIT_NS
+        if self._first_waits and self._cancelling is None:
+            self._cancelling = self.world.call_at(next(iter(self._first_waits.values())), self._cancel_late)
+
+    def _cancel_late(self) -> None:
+        """Cancels the first requests that have waited too long. They may be starving behind conversions."""
+        assert self._lockspace is not None
+        now, waits, self._cancelling = self.world.now(), self._first_waits, None
+        if self.stopped:
+            return
+        late = [handle for handle, due in waits.items() if due <= now]
+        for handle in late:
+            del waits[handle]
+        if late:
+            with suppress(LockLost):
+                self._lockspace.submit([Request("cancel", lock=handle) for handle in late], _ignore, None)
+        if waits:
+            self._cancelling = self.world.call_at(next(iter(waits.values())), self._cancel_late)
 
     def _completed(self, handle: int, completion: Completion) -> None:
         glock = self._by_handle.get(handle)
         if glock is None or self.stopped:
             return
         fresh = handle in self._fresh
-        self._fresh.discard(handle)
+        if fresh:
+            self._fresh.discard(handle)
+            self._first_waits.pop(handle, None)
         if glock.target < glock.state and completion.status not in (0, EUNLOCK):
             # If the lock were given up without the value of this request, other nodes would read an old value.
             self.withdraw(f"the lock manager refused to lower {name_glock(glock.name)} ({completion.status})")

@@ -29,7 +29,7 @@ from corral.gfs.ops.copies import UNIT, Copies, Copy
 from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.ops.reading import cut_to, read_runs
 from corral.gfs.space.allocation import NO_ROOM
-from corral.gfs.space.quota.admission import DirectoryFull
+from corral.gfs.space.quota.errors import DirectoryFull
 
 TRIES: Final = 4  # After so many attempts at one piece, a write goes through the cache.
 
@@ -101,12 +101,6 @@ class Direct:
                 thread=thread,
             )  # fmt: skip
         return self._write(ino, handle, found, offset, data, append, kill_suidgid, thread)
-
-    async def release(self, handle: int) -> None:
-        """Withdraws the grant that an open file has used, before the file is closed."""
-        grant = self._grants.by_handle.get(handle)
-        if grant is not None:
-            await self._grants.withdraw(grant.number)
 
     # --- for the direct loop -----------------------------------------------------------------------------------------
 

@@ -39,7 +39,7 @@ from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
 from corral.gfs.ops.reserve import reserve
-from corral.gfs.space.quota.admission import DirectoryFull
+from corral.gfs.space.quota.errors import DirectoryFull
 from corral.gfs.volume import Volume
 
 CREATE_TRIES: Final = 100  # other nodes may create the same name just before each try, and remove it just after
@@ -120,7 +120,8 @@ class FileOperations:
         names = self.names
         for _ in range(CREATE_TRIES):
             try:
-                inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
+                with await self.volume.changes.enter():
+                    inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
             except FileExistsError:
                 if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
                     raise
@@ -129,7 +130,8 @@ class FileOperations:
         raise OSError(EEXIST, "file exists")
 
     async def tmpfile(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
-        inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
+        with await self.volume.changes.enter():
+            inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
         entry = self.names.entry(inode)
         entry.entry_valid_ns = FOREVER  # The overlayfs of Linux 6.1 keeps this entry, and no lookup can renew it.
         return entry, self._add_handle(inode, flags)
@@ -149,7 +151,10 @@ class FileOperations:
         return True
 
     async def release(self, handle: int) -> None:
-        """Ends an open file or directory, but not its locks."""
+        """Ends an open file or directory, and the grant that it has used, but not its locks."""
+        grant = self.volume.grants.by_handle.get(handle)
+        if grant is not None:
+            await self.volume.grants.withdraw(grant.number)
         found = self.handles.by_number.get(handle)
         if found is not None:
             self.glimpses.closed(found)

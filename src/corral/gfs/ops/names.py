@@ -391,7 +391,8 @@ class Names:
         target: bytes = b"",
         opened: bool = False,
     ) -> Inode:
-        """Creates an inode with a name. With `opened` it counts as open before any other operation can find it."""
+        """Creates an inode with a name. With `opened` it counts as open before any other operation can find it. The
+        caller has passed the gate."""
         check_name(name)
         volume = self.volume
         await volume.throttle()
@@ -462,17 +463,20 @@ class Names:
             mode |= S_IFREG
         if mode & S_IFMT not in KINDS or mode >> 16 or not 0 <= rdev < 1 << 32:
             raise OSError(EINVAL, "no such kind of file or device")
-        return self.entry(await self.make(parent, name, mode, caller, rdev=rdev))
+        with await self.volume.changes.enter():
+            return self.entry(await self.make(parent, name, mode, caller, rdev=rdev))
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Entry:
-        return self.entry(await self.make(parent, name, S_IFDIR | mode & 0o7777, caller))
+        with await self.volume.changes.enter():
+            return self.entry(await self.make(parent, name, S_IFDIR | mode & 0o7777, caller))
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Entry:
         if not target:
             raise OSError(ENOENT, "an empty link target")
-        if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.creation.xattrs.turn_on()):
-            raise OSError(ENAMETOOLONG, "link target too long")
-        return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
+        with await self.volume.changes.enter():
+            if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.creation.xattrs.turn_on()):
+                raise OSError(ENAMETOOLONG, "link target too long")
+            return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
 
     async def readlink(self, ino: int) -> bytes:
         inode = self.volume.inodes.known(ino)
@@ -486,6 +490,10 @@ class Names:
             self.volume.drop(inode, SH)
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
+        with await self.volume.changes.enter():
+            return await self._add_name(ino, parent, name)
+
+    async def _add_name(self, ino: int, parent: int, name: bytes) -> Entry:
         check_name(name)
         volume = self.volume
         await volume.throttle()
@@ -548,10 +556,12 @@ class Names:
     # --- removing ----------------------------------------------------------------------------------------------------
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
-        await self._remove(parent, name, caller, directory_wanted=False)
+        with await self.volume.changes.enter():
+            await self._remove(parent, name, caller, directory_wanted=False)
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
-        await self._remove(parent, name, caller, directory_wanted=True)
+        with await self.volume.changes.enter():
+            await self._remove(parent, name, caller, directory_wanted=True)
 
     async def _remove(self, parent: int, name: bytes, caller: Caller, *, directory_wanted: bool) -> None:
         check_name(name)

@@ -14,10 +14,12 @@ Invariant:
 """
 
 from collections import deque
+from collections.abc import Coroutine
 from contextlib import suppress
 from errno import EAGAIN, ESTALE
 from typing import Any, Final, final
 
+from corral.base.coroutines import continued
 from corral.base.time import SECOND
 from corral.gfs.cache.damage import Damaged
 from corral.gfs.cache.inode import Inode
@@ -32,6 +34,7 @@ from corral.gfs.space.xattrstore import free_xattrs
 from corral.gfs.volume import Volume
 
 FREEING_MAX: Final = 256  # inodes freed in the background at a time
+STEPS: Final = 2  # The release of a small file counts as so many steps of a walk (GFS-53).
 PAUSE_MAX: Final = 32 * SECOND  # the longest time between two looks at a removed file that another node uses
 
 
@@ -62,9 +65,23 @@ class References:
             self.dropped(inode)
 
     def dropped(self, inode: Inode) -> None:
-        """A reference has ended. After the last one, a file without names is freed in the background."""
-        if self._ends(inode):
+        """A reference has ended. After the last one, a file without names is freed, in the background if that waits."""
+        if not self._ends(inode):
+            return
+        volume = self.volume
+        if not inode.never_shared or volume.freeing:
             self._reclaim_soon(inode)
+            return
+        reclaiming = self._reclaim_own(inode)  # It seldom waits, and a task would cost as much as the work.
+        try:
+            first = reclaiming.send(None)
+        except StopIteration:
+            return
+        self._spawn(continued(reclaiming, first))
+
+    async def _reclaim_own(self, inode: Inode) -> None:
+        await self.volume.yielder.step(STEPS)  # The rest of a long batch of FORGET gets tasks.
+        await self.reclaim_quietly(inode.number, inode.formal)
 
     def _ends(self, inode: Inode) -> bool:
         """Returns whether a file that is known to have no name has lost its last reference."""
@@ -114,9 +131,12 @@ class References:
             self._kept.clear()
         while self._due and len(volume.freeing) < FREEING_MAX and not volume.refuses():
             number, formal = self._due.popleft()
-            task = volume.world.spawn(self.reclaim_quietly(number, formal), "gfs: reclaim")
-            volume.freeing[task] = None
-            task.add_done_callback(self._reclaim_ended)
+            self._spawn(self.reclaim_quietly(number, formal))
+
+    def _spawn(self, reclaiming: Coroutine[Any, Any, None]) -> None:
+        task = self.volume.world.spawn(reclaiming, "gfs: reclaim")
+        self.volume.freeing[task] = None
+        task.add_done_callback(self._reclaim_ended)
 
     def _reclaim_ended(self, task: Any) -> None:
         del self.volume.freeing[task]

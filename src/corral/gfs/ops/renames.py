@@ -54,6 +54,12 @@ class Renames:
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
     ) -> None:
+        with await self.volume.changes.enter():
+            await self._move_name(parent, name, new_parent, new_name, flags, caller)
+
+    async def _move_name(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
         check_name(name)
         check_name(new_name)
         if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:

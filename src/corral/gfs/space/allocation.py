@@ -1,6 +1,8 @@
 """Allocates blocks for files: chooses the resource group, and holds it while one step takes and frees blocks.
 
 Each slot fills the resource groups in an order of its own (`placement.py`), so that nodes seldom need the same group.
+Large files leave a margin in each group until they have passed through all. Otherwise the last percent of a small
+filesystem would lie in one group, which all nodes would pass back and forth.
 
 Blocks taken or freed are journaled and counted in the same step. A freed block is given out again only after the commit
 that freed it is durable (GFS-5). With quotas, a step gets a ticket before its groups, and `HeldGroups.done` charges it.
@@ -25,6 +27,8 @@ from corral.gfs.volume import Volume
 
 NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
 RUN_TRIES: Final = 8  # groups that one search for a long run examines
+MARGIN_SHARE: Final = 64  # A long run of data leaves one in so many blocks of a small group free at first.
+LONG: Final = 64  # blocks
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
 AHEAD_MAX: Final = BITMAPS_MAX // 4  # bitmaps that are loaded together before they are needed
 
@@ -380,13 +384,26 @@ class Allocation:
         count = len(rgrps)
         order = self._current_order()
         near = rgrps.containing(goal)
-        if near is not None and self._is_near(near):
+        if near is not None and not near.has_margin and self._is_near(near):
             yield near
         start = self._full
         for step in range(start, start + count):
             self._full = step % count
-            yield rgrps[order.group_at(self._full)]
+            rgrp = rgrps[order.group_at(self._full)]
+            rgrp.has_margin = False
+            yield rgrp
         self._full = start
+
+    def leave_margin(self, rgrp: Rgrp, want: int) -> int:
+        """Returns how many of `want` blocks of data a held group gives. If only its margin is left then, the next
+        search passes on to the next group."""
+        room = rgrp.available - rgrp.blocks // MARGIN_SHARE
+        if not 0 < room <= want or rgrp.bitmaps > 1:
+            return want
+        order, rgrp.has_margin = self._current_order(), True
+        if order.group_at(self._full) == rgrp.index:
+            self._full = (self._full + 1) % order.count
+        return room
 
     def _is_near(self, rgrp: Rgrp) -> bool:
         order = self._current_order()
@@ -454,6 +471,8 @@ class HeldGroups:
     def allocate(self, want: int, goal: int) -> tuple[int, int]:
         """One run of data blocks, as long as possible up to `want`: its first block and its length. Raises ENOSPC if
         the group is full. A quota may shorten the run."""
+        if want >= LONG:
+            want = self._allocation.leave_margin(self.rgrp, want)
         if self._ticket is not None:
             want = self._ticket.shorten(want)
         return self._record(self.rgrp, *self.rgrp.allocate(want, goal))

@@ -70,7 +70,7 @@ def test_the_new_groups_fill_the_area_and_stay_in_place(start: int, end: int) ->
 
 def test_a_mount_learns_of_64_tib_without_an_object_for_each_group() -> None:
     m = small()
-    m.volume.rgrps.grown = GrownArea(FIRST, 64 << 28)
+    m.volume.rgrps.take_grown(GrownArea(FIRST, 64 << 28))
     assert len(m.volume.rgrps) > 1_000_000
     assert m.volume.rgrp_of((63 << 28) + 5).contains((63 << 28) + 5)
     assert len(m.volume.rgrps.used) < 10

@@ -66,7 +66,7 @@ def test_a_write_ends_at_the_limit(m: Mounted, kind: Kind, owner: int | str, fla
     m.put(handle, 0, bytes(100 * BLOCK))
     if not flags:
         assert 190 * BLOCK < m.put(handle, 100 * BLOCK, bytes(400 * BLOCK)) < 200 * BLOCK
-    with fails(EDQUOT):
+    with fails(ENOSPC if flags and kind == "directory" else EDQUOT):
         m.put(handle, m.stat("d/f").size, bytes(400 * BLOCK))
     assert 298 <= use(m, kind, owner)[0] <= 300, "GFS-63"
     assert m.put(handle, 0, b"x" * BLOCK) == BLOCK

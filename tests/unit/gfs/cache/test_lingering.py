@@ -55,7 +55,7 @@ def test_the_kernel_is_asked_to_forget_a_file_that_another_node_has_removed():
     ino = site.file(b"x")
     site.run(site.two.unlink(ROOT, b"file", ME))
     site.sleep(PAUSE_MIN // 2)
-    assert (site.pruned, site.kernel.names) == ([ino], [])
+    assert (site.pruned, site.kernel.names) == ([ino, ino], []), "at the hand-over, and after the removal"
     site.sleep(PAUSE_MIN)
     assert site.kernel.names == [(ROOT, b"file")]
     asked = len(site.pruned)
@@ -166,11 +166,12 @@ def test_a_lookup_takes_no_lock_but_that_of_the_file():
 
 def test_files_that_are_forgotten_together_are_freed_a_limited_number_at_a_time():
     site = Site()
-    inos = [site.run(site.one.mknod(ROOT, b"%d" % each, 0o100644, 0, ME)).ino for each in range(FREEING_MAX + 10)]
+    inos = [site.run(site.one.mknod(ROOT, b"%d" % each, 0o100644, 0, ME)).ino for each in range(FREEING_MAX + 99)]
     for each in range(len(inos)):
         site.run(site.one.unlink(ROOT, b"%d" % each, ME))
     for ino in inos:
         site.one.forget(ino, 1)
+    assert 0 < site.freed < 99, "GFS-53: only the first ones are freed within the request"
     assert len(site.one.volume.freeing) == FREEING_MAX
     site.unmount_clean()
     assert site.freed == len(inos)

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from corral.api.dlm import CW, EUNLOCK, EXPEDITE, NL, NOQUEUE, NOQUEUEBAST, PR, Completion
+from corral.api.dlm import CW, ECANCEL, EUNLOCK, EXPEDITE, NL, NOQUEUE, NOQUEUEBAST, PR, Completion
 from corral.api.dlm import EX as DLM_EX
 from corral.gfs.locking.glock import (
     EX,
+    FIRST_WAIT_NS,
     IDLE,
     INODE,
     INVALIDATING,
@@ -16,6 +17,7 @@ from corral.gfs.locking.glock import (
     KEEP,
     NOEXP,
     READ,
+    RGRP,
     SH,
     TRY,
     TRY_CALLBACK,
@@ -25,8 +27,8 @@ from corral.gfs.locking.glock import (
     GlockTable,
 )
 from tests.support.plants.beside import caught_by
+from tests.unit.gfs.pair import Pair
 
-AT_ONCE = NOQUEUE | NOQUEUEBAST
 EAGAIN = -11
 EDEADLK = -35
 
@@ -84,7 +86,7 @@ def s() -> Stepped:
 
 def test_a_hold_asks_once_and_stays_cached(s: Stepped) -> None:
     holder = s.want(SH)
-    assert s.asked() == [("lock", PR, AT_ONCE)]
+    assert s.asked() == [("lock", PR, 0)]
     s.answer()
     assert holder.granted
     s.release(SH)
@@ -92,11 +94,13 @@ def test_a_hold_asks_once_and_stays_cached(s: Stepped) -> None:
     assert s.asked() == []
 
 
-def test_a_request_that_must_wait_does_so_as_a_conversion(s: Stepped) -> None:
+@pytest.mark.parametrize(("kind", "flags", "status"), [(INODE, 0, ECANCEL), (RGRP, NOQUEUE | NOQUEUEBAST, EAGAIN)])
+def test_a_request_that_must_wait_long_does_so_as_a_conversion(s: Stepped, kind: int, flags: int, status: int) -> None:
     # As a new request it would wait until no conversion waits: for ever, beside nodes that take turns.
+    s.glock = s.table.get(kind, 7)
     holder = s.want(EX)
-    assert s.asked() == [("lock", DLM_EX, AT_ONCE)]
-    s.answer(EAGAIN)
+    assert s.asked() == [("lock", DLM_EX, flags)]
+    s.answer(status)
     assert s.asked() == [("lock", NL, EXPEDITE)]
     s.answer()
     assert s.asked() == [("convert", DLM_EX, 0)]
@@ -209,7 +213,7 @@ def test_of_two_that_would_convert_at_once_one_goes_through_unlocked(s: Stepped)
 
 def test_try_fails_instead_of_waiting_and_may_tell_the_holders(s: Stepped) -> None:
     mine = s.want(EX, TRY | TRY_CALLBACK)
-    assert s.asked() == [("lock", DLM_EX, AT_ONCE)]
+    assert s.asked() == [("lock", DLM_EX, NOQUEUE | NOQUEUEBAST)]
     s.answer(EAGAIN)
     assert mine.failed
     assert not mine.granted
@@ -322,7 +326,7 @@ def test_recovery_does_not_queue_behind_holders_that_wait_for_it(s: Stepped) -> 
     s.table.close_gate()
     waiting = s.want(SH)
     recovering = s.want(EX, NOEXP)
-    assert s.asked() == [("lock", DLM_EX, AT_ONCE)]
+    assert s.asked() == [("lock", DLM_EX, 0)]
     s.answer()
     assert recovering.granted
     s.release(EX)
@@ -378,7 +382,7 @@ def test_given_up_but_wanted_again_is_fetched_anew(s: Stepped) -> None:
     assert s.asked() == [("unlock", 0, 0)]
     s.glock.handle = 0
     s.table.completed(s.now, s.glock, Completion(EUNLOCK, 0, 0, b"", False, 0))
-    assert s.asked() == [("lock", PR, AT_ONCE)]
+    assert s.asked() == [("lock", PR, 0)]
     s.answer()
     assert mine.granted
 
@@ -503,3 +507,15 @@ def test_plant_readers_go_beside_a_writer(patch: pytest.MonkeyPatch) -> None:
         return (state == SH and glock.holders < 0 and not glock.queue) or right(self, glock, state)
 
     patch.setattr(GlockTable, "try_hold", try_hold)
+
+
+@pytest.mark.parametrize(("held_ns", "requests"), [(FIRST_WAIT_NS // 2, 1), (2 * FIRST_WAIT_NS, 3)])
+def test_the_first_lock_of_an_inode_is_one_request_unless_it_waits_long(held_ns: int, requests: int) -> None:
+    pair = Pair()
+    one, two = pair.one.volume.locks, pair.two.volume.locks
+    pair.run(pair.world.sleep_until(pair.world.now() + 10 * FIRST_WAIT_NS))  # The mounts tidy up first.
+    pair.run(one.hold(one.table.get(INODE, 7), EX))
+    before = two.table.counts["requests"]
+    pair.world.call_at(pair.world.now() + held_ns, lambda: one.drop(one.table.get(INODE, 7), EX))
+    assert pair.run(two.hold(two.table.get(INODE, 7), SH))
+    assert two.table.counts["requests"] - before == requests

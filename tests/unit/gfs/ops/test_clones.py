@@ -25,23 +25,10 @@ from corral.gfs.ops.sharing import Sharing
 from corral.gfs.space import families
 from corral.gfs.volume import VolumeOptions
 from tests.support.engines.direct_pump import pass_through
+from tests.support.gfs.clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted, on_sparse_disk
 from tests.support.gfs.quotas import check_counted
 from tests.support.plants.beside import caught_by
-
-MIB = 1 << 20
-CONTENT = b"".join(b"%4096d" % block for block in range(512)) + b"tail"
-
-
-def clone(m: Mounted, source: str, target: str, start: int = 0, offset: int = 0, length: int = 1 << 62) -> int:
-    with suppress(FileExistsError):
-        m.touch(target)
-    reader, writer = m.open(source, O_RDONLY)[1], m.open(target, O_WRONLY)[1]
-    try:
-        return int(m.run(m.fs.clone(reader, start, writer, offset, length, kill_suidgid=True)))
-    finally:
-        m.close(reader)
-        m.close(writer)
 
 
 def fallocate(m: Mounted, path: str, offset: int, length: int, mode: int) -> None:
@@ -50,26 +37,10 @@ def fallocate(m: Mounted, path: str, offset: int, length: int, mode: int) -> Non
     m.close(handle)
 
 
-def inode_of(m: Mounted, path: str) -> Inode:
-    m.stat(path)
-    return m.volume.inodes.known(m.ino(path))
-
-
-def free(m: Mounted) -> int:
-    return int(m.run(m.fs.statfs()).blocks_free)
-
-
 def errno_of(call: Callable[[], object]) -> int | None:
     with pytest.raises(OSError) as raised:
         call()
     return raised.value.errno
-
-
-def twins() -> Mounted:
-    m = Mounted(4096)
-    m.write("a", CONTENT)
-    assert clone(m, "a", "b") == len(CONTENT)
-    return m
 
 
 def fragmented(monkeypatch: pytest.MonkeyPatch) -> Mounted:
@@ -80,15 +51,6 @@ def fragmented(monkeypatch: pytest.MonkeyPatch) -> Mounted:
     for block in range(1, 40, 2):
         fallocate(m, "b", block * BLOCK, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
     return m
-
-
-def fill_disk(m: Mounted) -> None:
-    m.touch("ballast")
-    m.put(m.open("ballast")[1], 0, bytes(4096 * BLOCK))
-    with suppress(OSError):
-        for index in range(500):
-            m.touch(f"{index}")
-    assert free(m) == 0
 
 
 def test_a_template_of_100_gb_is_cloned_and_removed_with_a_few_blocks() -> None:

@@ -1,5 +1,4 @@
-"""Images in daily use: what a direct request costs in a clone, in sectors, beside a reader, and in a file that
-grows."""
+"""Direct requests in a clone, in sectors, beside a buffered reader, and in a file that grows."""
 
 from errno import EDQUOT, ENOSPC
 from random import Random
@@ -15,11 +14,11 @@ from corral.gfs.locking.glock import EX
 from corral.gfs.ops.copies import UNIT, Copies
 from tests.support.engines.direct_pump import pass_through
 from tests.support.engines.gfs import images
+from tests.support.gfs.clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, Mounted, fails
 from tests.support.gfs.quotas import check_counted
 from tests.support.plants.beside import caught_by
 from tests.support.plants.gfs_plants import every_range_is_alone
-from tests.unit.gfs.ops.test_clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
 from tests.unit.gfs.pair import Pair
 
 DIRECT = O_RDWR | O_DIRECT

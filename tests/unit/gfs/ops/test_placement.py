@@ -12,6 +12,7 @@ from corral.gfs.ops import reserve
 from corral.gfs.space.commits import PUBLISH_INTERVAL
 from corral.gfs.space.placement import GroupOrder
 from tests.support.engines.gfs.nodes import ME
+from tests.support.gfs.mounted import on_sparse_disk
 from tests.support.gfs.world import BLOCK
 from tests.unit.gfs.small_files import O_WRONLY, make_files, two_nodes
 
@@ -125,3 +126,13 @@ def test_space_that_another_node_has_just_freed_can_be_reserved(monkeypatch: pyt
         world.run(two.unlink(ROOT, name, ME))
     world.run(cluster.unmount())
     world.run(cluster.check())
+
+
+def test_a_large_file_leaves_the_last_percent_of_the_space_in_many_groups():
+    m = on_sparse_disk(1 << 20)
+    m.touch("ballast")
+    ino, handle = m.open("ballast")
+    total = m.run(m.fs.statfs()).blocks_free
+    m.run(m.fs.fallocate(ino, handle, 0, total * 99 // 100 * BLOCK, 0))
+    assert sum(rgrp.free > 100 for rgrp in m.volume.rgrps) > len(m.volume.rgrps) // 2
+    m.run(m.fs.fallocate(ino, handle, 0, (total - 200) * BLOCK, 0))

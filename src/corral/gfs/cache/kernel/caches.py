@@ -30,7 +30,6 @@ from corral.gfs.locking.glock import EX, INVALIDATING
 from corral.gfs.locking.glocks import Glocks
 
 UNWANTED_MAX: Final = 512  # inodes that the kernel is asked to forget at once
-TOGETHER_MIN: Final = 4  # If so many files leave together, another node is probably removing them.
 REPLY_PAUSE: Final = MILLISECOND  # before the second invalidation of an inode that a reply has just named
 RECEIVED_MAX: Final = 8  # waits for the queued requests of the kernel before a file is given up
 NOTIFYING_MAX: Final = 16384  # Writes are refused while this many notifications are under way.
@@ -312,7 +311,7 @@ class KernelCaches:
             self._world.spawn(self.forget_unused(unwanted), "gfs: ask the kernel to forget files")
 
     async def forget_leaving(self, inode: Inode) -> None:
-        """Asks the kernel to forget a closed file, if several such files are given up in this turn of the loop. A
+        """Asks the kernel to forget a closed file, together with the others that are given up in this turn. A
         forgotten file needs no invalidation and no iopen glock, so the node that removes it can free it at once."""
         if self.notifier is None or not self._forgets or inode.opens or not inode.view.lookups or inode.is_directory:
             return
@@ -323,8 +322,7 @@ class KernelCaches:
 
     async def _forget_leaving(self) -> None:
         leaving, self._leaving = self._leaving, {}
-        if len(leaving) >= TOGETHER_MIN:
-            await self.forget_unused(list(leaving))
+        await self.forget_unused(list(leaving))
         for asked in leaving.values():
             if not asked.done():
                 asked.set_result(None)

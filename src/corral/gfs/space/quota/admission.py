@@ -12,7 +12,7 @@ Invariants:
 """
 
 from contextlib import suppress
-from errno import EDQUOT, ENOSPC, EXDEV
+from errno import EDQUOT, EXDEV
 from typing import Final, final
 
 from corral.api.gfs import Caller
@@ -20,20 +20,13 @@ from corral.gfs.cache.inode import S_ISGID, Inode
 from corral.gfs.cache.quota import DIRECTORY, ENTRIES_MAX, OFF, ON, UNKNOWN, UNLIMITED, Entry, Record, Tally, name_key
 from corral.gfs.disk import format as fmt
 from corral.gfs.locking.glock import EX, SH
+from corral.gfs.space.quota.errors import DirectoryFull
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Demand, Intent, Ticket
 from corral.gfs.volume import Volume
 
 OWING_MAX: Final = 4096  # So many inodes wait for a late charge. Any further one is charged with its next step.
 NO_INTENTS: Final[list[Intent]] = []
-
-
-class DirectoryFull(OSError):
-    """The EDQUOT of a directory quota."""
-
-    def as_full_disk(self) -> OSError:
-        """Returns the error for a write with O_DIRECT. QEMU pauses a guest for ENOSPC, and passes EDQUOT on to it."""
-        return OSError(ENOSPC, self.strerror)
 
 
 @final

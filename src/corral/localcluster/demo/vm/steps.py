@@ -18,6 +18,7 @@ from corral.localcluster.demo.vm.qemu import INITRAMFS, WAIT_SECONDS, Qemu
 
 BLOCKS_EACH: Final = 32  # that the guest must flush between two events
 QUICK_BLOCKS_EACH: Final = 8
+TEMPLATE_BLOCKS: Final = 64  # The template has content in so many blocks, which the guest overwrites first.
 RETURNED: Final = 0.9  # the least share of the discarded data that `df` must show as free again
 
 
@@ -48,14 +49,14 @@ class VmDemo:
 
     def _run(self) -> None:
         began = time.monotonic()
-        self._step(1, "start three nodes that mount one disk, and create a thin qcow2 image")
-        self._prepare()
+        self._step(1, "start three nodes that mount one disk, create a thin qcow2 template, and clone it")
+        template = self._prepare()
         empty = self._hosts.used(1)
-        self._step(2, "start a guest on node 1 that writes numbered blocks")
+        self._step(2, "start a guest on node 1 that writes numbered blocks into the clone, while a backup reads it")
         first = self._start(1, Reports(self._directory / "first-boot.log"))
         self._row("guest", f"{self._kernel.name}, {'KVM' if first.ask('query-kvm')['enabled'] else 'emulated'}")
         first.tell_guest("write")
-        self._see_writes(first, "on node 1")
+        self._back_up(first)
         self._step(3, "migrate the guest live to node 2")
         second = self._start(2, first.reports, incoming=True)
         self._row("migrated", f"the guest stood still for {first.migrate(second, self._hosts.migration(2))} ms")
@@ -74,7 +75,7 @@ class VmDemo:
         self._discard(third, empty, flushed * BLOCK_SIZE)
         self._step(7, "stop the guest, and check the image and the filesystem")
         third.quit()
-        self._finish()
+        self._finish(template)
         self._row("total time", f"{time.monotonic() - began:.1f} s")
 
     def _step(self, number: int, what: str) -> None:
@@ -84,22 +85,48 @@ class VmDemo:
         self._show(what, result)
         self._tell(f"      {what}: {result}")
 
-    def _qemu_img(self, action: str, *more: str, good: tuple[int, ...] = (0,)) -> "subprocess.CompletedProcess[str]":
-        command = self._hosts.command(1, [parts.QEMU_IMG, action, "-f", "qcow2", self._hosts.image(1), *more])
+    def _call(self, *argv: str, good: tuple[int, ...] = (0,)) -> "subprocess.CompletedProcess[str]":
+        """Runs a program on node 1."""
         done = subprocess.run(
-            command, cwd=self._directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace",
-            timeout=WAIT_SECONDS, check=False,
+            self._hosts.command(1, argv), cwd=self._directory, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            errors="replace", timeout=WAIT_SECONDS, check=False,
         )  # fmt: skip
         if done.returncode not in good:
-            raise Failed(f"`qemu-img {action}` has failed: {(done.stderr or done.stdout).strip()[:500]}")
+            raise Failed(f"`{' '.join(argv[:2])}` has failed: {(done.stderr or done.stdout).strip()[:500]}")
         return done
 
-    def _prepare(self) -> None:
+    def _checksum(self, path: str) -> str:
+        return self._call("md5sum", path).stdout.split()[0]
+
+    def _prepare(self) -> str:
+        """Returns the checksum of the template."""
         (self._directory / INITRAMFS).write_bytes(guest.initramfs(parts.find(self._kernel)))
         self._hosts.start()
-        self._qemu_img("create", str(BLOCKS * BLOCK_SIZE))
-        sizes = json.loads(self._qemu_img("info", "--output=json").stdout)
+        template, content = self._template, f"-w --pattern=0xcc -c {TEMPLATE_BLOCKS} -s {BLOCK_SIZE}".split()
+        self._call(parts.QEMU_IMG, "create", "-f", "qcow2", template, str(BLOCKS * BLOCK_SIZE))
+        self._call(parts.QEMU_IMG, "bench", "-f", "qcow2", *content, template)
+        before = self._hosts.used(1)
+        self._call("cp", "--sparse=auto", template, self._hosts.image(1))
+        sizes = json.loads(self._call(parts.QEMU_IMG, "info", "--output=json", self._hosts.image(1)).stdout)
         self._row("image", f"{_mib(sizes['virtual-size'])}, of which {_mib(sizes['actual-size'])} exist")
+        self._row("space for its copy from the template", _mib(self._hosts.used(1) - before))
+        return self._checksum(template)
+
+    @property
+    def _template(self) -> str:
+        return f"{self._hosts.image(1)}.template"
+
+    def _back_up(self, qemu: Qemu) -> None:
+        """Reads the image through the page cache, again and again, until the guest has written enough."""
+        backups: list[str] = []
+
+        def has_written() -> bool:
+            backups.append(self._checksum(self._hosts.image(1)))
+            return qemu.reports.flushed() >= self._blocks_each
+
+        qemu.wait("writes of the guest on node 1", has_written)
+        self._row("flushed on node 1", f"{qemu.reports.flushed()} blocks")
+        self._row("backups meanwhile", str(len(backups)))
 
     def _start(self, node: NodeId, reports: Reports, *, incoming: bool = False) -> Qemu:
         on_node, image = partial(self._hosts.command, node), self._hosts.image(node)
@@ -143,10 +170,13 @@ class VmDemo:
         qemu.wait("`df` to show the discarded space", lambda: full - used() >= RETURNED * written)
         self._row("used in df", f"{_mib(empty)} at first, {_mib(full)} with the data, {_mib(used())} after the discard")
 
-    def _finish(self) -> None:
+    def _finish(self, template: str) -> None:
         # The status 3 stands for clusters that are counted but not used, which qcow2 allows after a crash.
-        leaks = self._qemu_img("check", good=(0, 3)).returncode
+        leaks = self._call(parts.QEMU_IMG, "check", "-f", "qcow2", self._hosts.image(1), good=(0, 3)).returncode
         self._row("qemu-img check", "no errors" + (", but unused clusters from the kill" if leaks else ""))
+        if self._checksum(self._template) != template:
+            raise Failed("the writes of the guest have changed the template")
+        self._row("template", "unchanged")
         if result := self._hosts.finish():
             self._row("fsck", result)
 
