@@ -79,6 +79,7 @@ COMPILED = (
     "corral/fuse/window.py",
     "corral/fuse/xattrs.py",
     "corral/gfs/space/allocation.py",
+    "corral/gfs/space/aside.py",
     "corral/gfs/locking/changes.py",
     "corral/gfs/durability.py",
     "corral/gfs/space/commits.py",

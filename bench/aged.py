@@ -1,8 +1,7 @@
 """The rows `aged` of bench/vm.py: an image as it is in daily use, beside XFS with reflinks.
 
 The image of the cluster lies on the same XFS, which is on a loop device. The guest writes 4 KiB at random into 1 GiB,
-with
-32 requests in flight, unless a row is described here:
+with 32 requests in flight, unless a row is described here:
 
     first writes    the first 1,000 writes into a copy that `cp` has made
     original        the source of that copy, after the copy was removed

@@ -84,7 +84,8 @@ def peers_table(bench: str = "peers") -> str:
 
 
 def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
-    """The rows of all peers, with the CPU time for each request in brackets, and then those of corral alone."""
+    """The rows of all peers, with the CPU time for each request in brackets; those of corral alone; and those of
+    bench/aged.py, which come last."""
     rows = json.loads(path.read_text())["rows"]
     found: dict[str, dict[str, dict[str, Any]]] = {}
     for row in rows:
@@ -97,7 +98,15 @@ def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
         own = beside.get("corral", {})
         cells += [f"{_ratio(own)} of {VM_COLUMNS[own['of']]}", f"{own['mark']:g}"] if "ratio" in own else ["", ""]
         lines.append(f"| {title} | {' | '.join(cells)} |")
-    return ["\n".join(lines), _table_of([row for row in rows if ": " not in row["name"]])]
+    others = [row for row in rows if ": " not in row["name"]]
+    aged = next((index for index, row in enumerate(others) if row.get("of") == "XFS"), len(others))
+    shares = [f"| {row['name']}, {row['unit']} | {_share(row)} |" for row in others[aged:]]
+    head = ["| | corral | beside | ratio | target |", "|---" * 5 + "|"]
+    return ["\n".join(lines), _table_of(others[:aged]), *(["\n".join(head + shares)] if shares else [])]
+
+
+def _share(row: dict[str, Any]) -> str:
+    return f"{_number(row['median'])} | {_number(row['beside'])} ({row['of']}) | {_ratio(row)} | {row['mark']:g}"
 
 
 def growth_table() -> str:

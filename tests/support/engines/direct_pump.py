@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
-from corral.fuse.direct.loop import DirectLoop
+from corral.fuse.direct.loop import SMALL, DirectLoop
 from corral.gfs.cache.grants import BlockRange
 from corral.gfs.disk.format import BLOCK
 
@@ -21,7 +21,10 @@ class Request:
     size: int
     data: bytes | None
     answer: object
+    memory: bytearray
     place: int = 0
+    moved: int = 0
+    writes: bool = False
 
 
 class SimulatedPump:
@@ -40,7 +43,9 @@ class SimulatedPump:
         """Returns the data of a read, None for another request that the loop has answered, or PASSED_ON."""
         if not self.loop.is_wanted:
             return PASSED_ON
-        request = Request(opcode, handle, offset, size, data, self._world.future())
+        request = Request(
+            opcode, handle, offset, size, data, self._world.future(), bytearray((data or b"").ljust(max(size, SMALL)))
+        )
         self._queued.append(request)
         self._world.call_at(self._world.now() + 1, self._readable)  # Requests of the same moment form a batch.
         return await request.answer
@@ -50,15 +55,15 @@ class SimulatedPump:
             self.serve(length)
 
     async def _transfer(self, index, request):
-        result = request.size
-        if (request.place | request.size) % getattr(self._disk, "sector", BLOCK) and request.opcode != p.FSYNC:
-            result = -errno.EINVAL
-        elif request.opcode == p.READ:
-            request.data = bytes(await self._disk.read(request.place, request.size))
-        elif request.opcode == p.WRITE:
-            await self._disk.write(request.place, [memoryview(request.data)])
-        else:
+        result = size = request.moved
+        if request.opcode == p.FSYNC:
             await self._disk.flush()
+        elif (request.place | size) % getattr(self._disk, "sector", BLOCK):
+            result = -errno.EINVAL
+        elif request.writes:
+            await self._disk.write(request.place, [memoryview(bytes(request.memory[:size]))])
+        else:
+            request.memory[:size] = await self._disk.read(request.place, size)
         self._results.append((index, result))
         self._world.call_at(self._world.now() + 1, lambda: self.loop.completed(self.collect()))
 
@@ -74,7 +79,14 @@ class SimulatedPump:
         return p.HEADER_BUFFER + len(request.data or b""), request.opcode, request.handle, request.offset, request.size
 
     def prepare(self, index, place):
-        self._slots[index].place = place
+        self.prepare_unit(index, place, self._slots[index].size, self._slots[index].opcode == p.WRITE)
+
+    def prepare_unit(self, index, place, size, writes):
+        request = self._slots[index]
+        request.place, request.moved, request.writes = place, size, writes
+
+    def data(self, index):
+        return memoryview(self._slots[index].memory)
 
     def submit(self, indexes, waits):
         for index in indexes:
@@ -87,11 +99,12 @@ class SimulatedPump:
 
     def reply(self, index, error):
         request = self._slots.pop(index)
-        request.answer.set_result(request.data if request.opcode == p.READ else None)
+        request.answer.set_result(bytes(request.memory[: request.size]) if request.opcode == p.READ else None)
         return True
 
     def take(self, index, length):
-        self._taken = self._slots.pop(index)
+        request = self._taken = self._slots.pop(index)
+        assert request.data is None or request.memory.startswith(request.data), "the session gets other data"
 
     def shrink(self, index):
         pass

@@ -320,7 +320,7 @@ def search_record_locks_once(patch: pytest.MonkeyPatch) -> None:
 def every_range_is_alone(patch: pytest.MonkeyPatch) -> None:
     """A write that copies blocks, or fills a part of one, does not wait for the other requests on these blocks."""
     patch.setattr(Grant, "excluding", lambda *_: None)
-    patch.setattr(Grant, "beside", lambda *_: None)
+    patch.setattr(Grant, "overlapping", lambda *_: None)
 
 
 def withdraw_without_a_drain(patch: pytest.MonkeyPatch, *, in_hand_overs: bool = True) -> None:

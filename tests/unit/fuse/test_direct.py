@@ -70,6 +70,9 @@ class Rig:
     def mark_written(self, grant, offset, size):
         return self.is_marked
 
+    def begin_copy(self, grant, entry, offset, size):
+        return None
+
     def sync(self, unique, flags):
         request = p.HEADER.pack(56, p.FSYNC, unique, 7, 0, 0, 1, 0, 0) + struct.pack("=QII", HANDLE, flags, 0)
         self.kernel.send(request)

@@ -87,6 +87,25 @@ def test_every_result_arrives_once_while_the_ring_wraps(calls, tmp_path):
         assert kernel.recv(ROOM) == struct.pack("=IiQ", 16 + PAGE, 0, 103) + b"\3" * PAGE
 
 
+def test_the_slot_of_a_small_write_can_read_and_write_a_larger_unit(calls, tmp_path):
+    (tmp_path / "disk").write_bytes(b"u" * 2 * PAGE + bytes(2 * PAGE))
+    with (tmp_path / "disk").open("r+b") as disk, connected(calls, disk.fileno()) as (transfers, kernel, wake):
+        body = struct.pack("=QQIIQII", 5, 0, 512, 0, 0, 0, 0) + b"w" * 512
+        kernel.send(p.HEADER.pack(p.HEADER_SIZE + len(body), p.WRITE, 100, 7, 0, 0, 1, 0, 0) + body)
+        transfers.receive(0)
+        for place, writes in ((0, False), (2 * PAGE, True)):
+            transfers.prepare_unit(0, place, 2 * PAGE, writes)
+            assert transfers.submit([0], True) == []
+            os.eventfd_read(wake)
+            assert transfers.collect() == [(0, 2 * PAGE)]
+        transfers.reply(0, 0)
+        assert kernel.recv(ROOM) == struct.pack("=IiQII", 24, 0, 100, 512, 0)
+        for size in (-1, 2 * PAGE + 1):
+            with pytest.raises(ValueError, match="does not fit"):
+                transfers.prepare_unit(0, 0, size, False)
+    assert (tmp_path / "disk").read_bytes() == b"u" * 4 * PAGE
+
+
 def test_the_end_of_the_connection_is_an_error_of_receive_but_not_of_reply(calls):
     memory, wake = memoryview(mmap.mmap(-1, SLOTS * ROOM)), -1
     with closing(calls(memory, SLOTS, -1, -1, wake, stamps())) as transfers:

@@ -169,6 +169,25 @@ static PyObject *prepare(Transfers *self, PyObject *const *arguments, Py_ssize_t
     Py_RETURN_NONE;
 }
 
+static PyObject *prepare_unit(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
+{
+    if (count != 4)
+        return PyErr_Format(PyExc_TypeError, "this method takes four arguments");
+    struct slot *slot = slot_at(self, arguments[0]);
+    Py_ssize_t size = slot ? PyLong_AsSsize_t(arguments[2]) : 0;
+    if (PyErr_Occurred())
+        return NULL;
+    if (size < 0 || size > self->room - self->page)
+        return PyErr_Format(PyExc_ValueError, "the transfer does not fit into the slot");
+
+    PyObject *result = prepare(self, arguments, 2);
+    if (result && slot->opcode != FSYNC) {
+        slot->control.aio_lio_opcode = arguments[3] == Py_True ? IOCB_CMD_PWRITE : IOCB_CMD_PREAD;
+        slot->control.aio_nbytes = size;
+    }
+    return result;
+}
+
 static PyObject *submit(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
 {
     struct iocb *batch[SLOTS_MAX];
@@ -309,6 +328,7 @@ static PyObject *new_transfers(PyTypeObject *type, PyObject *arguments, PyObject
 static PyMethodDef methods[] = {
     METHOD("receive", receive, METH_O),
     METHOD("prepare", prepare, METH_FASTCALL),
+    METHOD("prepare_unit", prepare_unit, METH_FASTCALL),
     METHOD("submit", submit, METH_FASTCALL),
     METHOD("collect", collect, METH_NOARGS),
     METHOD("reply", reply, METH_FASTCALL),

@@ -1,8 +1,9 @@
 """The direct loop: serves the reads, writes and flushes that a grant covers, from /dev/fuse to the disk and back.
 
 `receive` reads requests until one is not covered, and submits the covered ones with one system call. `completed`
-answers them. The data of a request stays in the slot into which the kernel has put it. Only a write into unwritten
-blocks calls the filesystem, before its reply (docs/internals/design/direct.md).
+answers them. The data of a request stays in the slot into which the kernel has put it. Only a write into unwritten or
+shared blocks calls the filesystem (docs/internals/design/direct.md). For shared blocks, the slot first reads the unit
+around the data, then writes it to its new place, and then waits for the remap.
 
 The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
 the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
@@ -17,6 +18,7 @@ import errno
 import logging
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, TypeAlias, final
 
 from corral.base.hitters import HeavyHitters
@@ -26,6 +28,7 @@ from corral.fuse import protocol as p
 from corral.gfs.cache.grants import BlockRange, Grant, Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops.copies import Copy
 
 SLOTS: Final = 192  # One slot is for the next request, and the others are for transfers.
 BYTES_MAX: Final = 16 << 20  # While so many bytes are under way, no transfer above SMALL begins.
@@ -54,6 +57,9 @@ class Calls(Protocol):
     def prepare(self, index: int, place: int) -> None:
         """Sets the offset on the disk for the request in a slot."""
 
+    def prepare_unit(self, index: int, place: int, size: int, writes: bool) -> None:
+        """Prepares another transfer of the slot's memory than that of its request."""
+
     def submit(self, indexes: list[int], waits: bool) -> Results:
         """Begins prepared transfers, and returns those that the kernel has refused. With `waits`, this may sleep. Any
         thread may call it."""
@@ -79,6 +85,9 @@ class Pump(Protocol):
 
     def take(self, index: int, length: int) -> None:
         """Copies the request in a slot to the session."""
+
+    def data(self, index: int) -> memoryview:
+        """Returns the first SMALL bytes of a slot's data."""
 
     def shrink(self, index: int) -> None:
         """Frees the memory of a slot beyond SMALL bytes of data."""
@@ -127,6 +136,10 @@ class Granter(Protocol):
 
     def mark_written(self, grant: Grant, offset: int, size: int) -> bool: ...
 
+    def begin_copy(self, grant: Grant, entry: BlockRange, offset: int, size: int) -> Copy | None: ...
+
+    def end_copy(self, copy: Copy, ended: Callable[[bool | OSError], None]) -> bool: ...
+
 
 class DiskWatch(Protocol):
     """The part of a mount that handles the errors of its disk, and the holds of corrald."""
@@ -152,9 +165,13 @@ class _Slot:
         self.entry: Final = BlockRange()
         self.file = 0
         self.opcode = 0
-        self.length = 0  # This is the length of the request, and `size` that of its transfer.
+        self.length = 0  # This is the length of the request, and `size` that of its data.
         self.offset = 0
         self.size = 0
+        self.moved = 0  # This is the length of its transfer. It is -1 when the last one has ended.
+        self.copy: Copy | None = None  # The request writes to shared blocks.
+        self.saved = b""  # This is the data of the request while the slot has the unit around it.
+        self.reads_unit = False
         self.waits = False  # The transfer was submitted without RWF_NOWAIT.
         self.converts = False  # The request writes to unwritten blocks.
         self.covers = 0  # A flush covers so many writes of the loop.
@@ -240,7 +257,11 @@ class DirectLoop:
 
     def close(self) -> None:
         """Takes no further request, sends no further reply, and closes the pump when the last transfer has ended."""
-        self._is_closed = True
+        if not self._is_closed:
+            self._is_closed = True
+            for slot in self._slots:
+                if slot.copy is not None and slot.moved < 0:  # Its remap may wait for a lock that never comes.
+                    self._pass_on(slot)
         if self._is_open and not self._under_way:
             self._is_open = False
             self._pump.close()
@@ -306,7 +327,7 @@ class DirectLoop:
         grant = self._granted.get(handle) if slot.opcode else None
         if grant is None:
             return False
-        slot.converts = False
+        slot.converts, slot.moved = False, slot.size
         if slot.opcode == p.FSYNC:
             if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
                 return False
@@ -325,9 +346,23 @@ class DirectLoop:
                 slot.converts = True
                 place = grant.admit(slot.entry, slot.offset, slot.size, True, False)
             if not place:
-                return False
+                return slot.opcode == p.WRITE and self._admit_copy(slot, grant)
         slot.grant, slot.file = grant, grant.number
         self._calls.prepare(slot.index, place)
+        return True
+
+    def _admit_copy(self, slot: _Slot, grant: Grant) -> bool:
+        copy = self._granter.begin_copy(grant, slot.entry, slot.offset, slot.size)
+        if copy is None:
+            return False
+        slot.grant, slot.file, slot.converts = grant, grant.number, False
+        slot.copy, slot.moved = copy, copy.aside.count * BLOCK
+        grant.begin(slot.moved)
+        if slot.moved == slot.size:
+            self._calls.prepare(slot.index, copy.aside.place * BLOCK)
+        else:
+            slot.saved, slot.reads_unit = bytes(self._pump.data(slot.index)[: slot.size]), True
+            self._calls.prepare_unit(slot.index, copy.former * BLOCK, slot.moved, False)
         return True
 
     def _clearance(self, *, writes: bool) -> int:
@@ -369,6 +404,7 @@ class DirectLoop:
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
+        units: list[_Slot] = []
         others: list[_Slot] = []
         for index, result in results:
             slot = self._slots[index]
@@ -376,18 +412,21 @@ class DirectLoop:
             if result < 0:
                 if -result in _NOT_BEGUN:
                     (again if self._may_try_waiting(slot, -result) else others).append(slot)
-            elif result == slot.size and slot.clearance == clearance and self._finish(slot):
-                self._calls.reply(index, 0)  # The session learns of the end of the connection when it reads.
-                self._free(slot)
-            else:
+            elif result != slot.moved or slot.clearance != clearance:
                 others.append(slot)
+            elif slot.reads_unit:
+                units.append(self._fill_unit(slot))
+            elif not (self._finish(slot) if slot.copy is None else self._remap(slot, slot.copy)):
+                others.append(slot)
+        if units:
+            self._submit(units, in_thread=self._in_thread)
         if again:
             self._submit(again, in_thread=True)
         for slot in others:  # These come last, because the session can take long.
             self._pass_on(slot)
 
     def _finish(self, slot: _Slot) -> bool:
-        """Counts a transfer that has succeeded. Returns False if it must not be answered."""
+        """Counts and answers a transfer that has succeeded. Returns False if it must not be answered."""
         size, device, grant = slot.size, self._device, slot.grant
         assert grant is not None
         if slot.opcode == p.READ:
@@ -397,15 +436,14 @@ class DirectLoop:
             device.read_bytes += size
             self._count_use(slot.file, size, 0)
         elif slot.opcode == p.WRITE:
-            self.written += 1
-            if grant.pages is not None and grant.pages.overlaps(slot.offset, slot.offset + size):
-                return False  # GFS-142. A buffered read has come since the write began.
+            if slot.copy is None:
+                self._count_written(size)
+            if grant.pages is not None and grant.has_pages(slot.offset, size):
+                return False  # A buffered read has come since the write began.
             if slot.converts and not self._granter.mark_written(grant, slot.offset, size):
                 return False
             self.writes += 1
             self.write_bytes += size
-            device.writes += 1
-            device.write_bytes += size
             self._count_use(slot.file, 0, size)
         else:
             if not self._disk.can_flush:  # Another flush may have taken the error of this one.
@@ -413,7 +451,40 @@ class DirectLoop:
             self.flushes += 1
             self.durable = max(self.durable, slot.covers)
             self._count_use(slot.file, 0, 0)
+        self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
+        self._free(slot)
         return True
+
+    def _fill_unit(self, slot: _Slot) -> _Slot:
+        """Puts the data of a request into the unit that has been read, and prepares the write of the unit."""
+        copy = slot.copy
+        assert copy is not None
+        self._device.reads += 1
+        self._device.read_bytes += slot.moved
+        at, slot.reads_unit = slot.offset - copy.first * BLOCK, False
+        self._pump.data(slot.index)[at : at + slot.size] = slot.saved
+        self._calls.prepare_unit(slot.index, copy.aside.place * BLOCK, slot.moved, True)
+        return slot
+
+    def _remap(self, slot: _Slot, copy: Copy) -> bool:
+        """Ends the transfer of a copy, because its remap needs the glock, whose holder may wait for the transfers."""
+        self._count_written(slot.moved)
+        copy.grant.end(slot.moved)
+        slot.moved = -1
+        self._passed_on += 1
+        return self._granter.end_copy(copy, partial(self._remapped, slot, copy))
+
+    def _remapped(self, slot: _Slot, copy: Copy, result: bool | OSError) -> None:
+        if slot.copy is not copy:
+            return  # The loop was closed meanwhile.
+        may_reply = result is True and self._session.may_reply() and slot.clearance == self._clearance(writes=False)
+        if not (may_reply and self._finish(slot)):
+            self._pass_on(slot)
+
+    def _count_written(self, size: int) -> None:
+        self.written += 1
+        self._device.writes += 1
+        self._device.write_bytes += size
 
     def _count_use(self, file: int, read: int, written: int) -> None:
         hitters = self._hitters
@@ -456,6 +527,8 @@ class DirectLoop:
     def _pass_on(self, slot: _Slot) -> None:
         """Hands a request to the session. Its caller has no reply yet, so a write may be carried out again."""
         self._passed_on += 1
+        if slot.saved:
+            self._pump.data(slot.index)[: slot.size] = slot.saved
         self._pump.take(slot.index, slot.length)
         self._free(slot)
         self._session.serve(slot.length)
@@ -468,7 +541,11 @@ class DirectLoop:
         self._shrink(slot, slot.size)
         (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
         assert grant is not None
-        grant.end(slot.size)
+        if slot.copy is not None:
+            slot.copy.aside.put_back()
+            slot.copy, slot.saved, slot.reads_unit = None, b"", False
+        if slot.moved >= 0:
+            grant.end(slot.moved)
         grant.leave(slot.entry)
         if self._is_closed:
             self.close()

@@ -110,6 +110,10 @@ class RealPump:
         start = index * self._room + PAGE - p.HEADER_BUFFER
         self._fuse.take(self._memory[start : start + length])
 
+    def data(self, index: int) -> memoryview:
+        start = index * self._room + PAGE
+        return self._memory[start : start + SMALL]
+
     def shrink(self, index: int) -> None:
         kept = PAGE + SMALL
         release_pages(self._mapping, self._start + index * self._room + kept, self._room - kept)

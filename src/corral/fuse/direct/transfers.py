@@ -37,7 +37,9 @@ class _Slot:
         self.opcode = 0
         self.unique = 0
         self.size = 0
-        self.place = 0
+        self.place = 0  # These three describe the transfer.
+        self.moved = 0
+        self.writes = False
 
 
 @final
@@ -80,7 +82,14 @@ class Transfers:
         return length, opcode, handle, offset, size
 
     def prepare(self, index: int, place: int) -> None:
-        self._slots[index].place = place
+        slot = self._slots[index]
+        slot.place, slot.moved, slot.writes = place, slot.size, slot.opcode == p.WRITE
+
+    def prepare_unit(self, index: int, place: int, size: int, writes: bool) -> None:
+        slot = self._slots[index]
+        if not 0 <= size <= slot.room:
+            raise ValueError("the transfer does not fit into the slot")
+        slot.place, slot.moved, slot.writes = place, size, writes
 
     def submit(self, indexes: list[int], waits: bool) -> Results:
         for index in indexes:
@@ -88,7 +97,7 @@ class Transfers:
             if slot.opcode == p.FSYNC:
                 self._queue.prepare_flush(index)
             else:
-                self._queue.prepare(index, slot.opcode == p.WRITE, slot.at, slot.size, slot.place, waits)
+                self._queue.prepare(index, slot.writes, slot.at, slot.moved, slot.place, waits)
         return self._queue.submit(indexes)
 
     def collect(self) -> Results:

@@ -62,20 +62,28 @@ class Grant:
         device. Otherwise it returns 0, and the request must go to the filesystem. Without `written`, it covers only
         whole, unwritten blocks, and the caller must have them marked before it replies. It covers no write to a shared
         block."""
-        if not size or self.weight >= WEIGHT_MAX or offset + size > self.size:
-            return 0
-        if not (self.is_writable if write else self.is_active) or (not written and (offset | size) % BLOCK):
+        if not self.allows(offset, size, write) or (not written and (offset | size) % BLOCK):
             return 0
         first, end = offset // BLOCK, (offset + size + BLOCK - 1) // BLOCK
         physical = self.extents.place(first, end - first, written, write)
         if not physical or (self._exclusive and self.excluding(first, end) is not None):
             return 0
-        if write and self.pages is not None and self.pages.overlaps(offset, offset + size):
-            return 0
         entry.first, entry.end = first, end
         self._ranges[entry] = None
         self.begin(size)
         return physical * BLOCK + offset % BLOCK
+
+    def allows(self, offset: int, size: int, write: bool) -> bool:
+        """Returns whether the direct loop may begin such a transfer now, whatever blocks the file has there."""
+        if not size or self.weight >= WEIGHT_MAX or offset + size > self.size:
+            return False
+        return (
+            self.is_writable and (self.pages is None or not self.has_pages(offset, size)) if write else self.is_active
+        )
+
+    def has_pages(self, offset: int, size: int) -> bool:
+        """Returns whether a write of these bytes must drop pages of the kernel before its reply (GFS-142)."""
+        return self.pages is not None and self.pages.overlaps(offset, offset + size)
 
     def excluding(self, first: int, end: int) -> BlockRange | None:
         """Returns an exclusive range that has one of these blocks. No other request may enter before it has left."""
@@ -85,17 +93,17 @@ class Grant:
         return None
 
     def enter(self, entry: BlockRange, first: int, end: int, *, is_exclusive: bool) -> None:
-        """Enters a range that nothing excludes. An exclusive one must then wait until nothing is `beside` it."""
+        """Enters a range that nothing excludes. An exclusive one must then wait until nothing is `overlapping` it."""
         assert self.excluding(first, end) is None, "GFS-143"
         entry.first, entry.end = first, end
         self._ranges[entry] = None
         if is_exclusive:
             self._exclusive.append(entry)
 
-    def beside(self, entry: BlockRange) -> BlockRange | None:
-        """Returns another range that has a block of this one."""
+    def overlapping(self, first: int, end: int, own: BlockRange) -> BlockRange | None:
+        """Returns another range than `own` that has one of these blocks."""
         for other in self._ranges:
-            if other.first < entry.end and entry.first < other.end and other is not entry:
+            if other.first < end and first < other.end and other is not own:
                 return other
         return None
 
@@ -104,6 +112,7 @@ class Grant:
         self._ranges.pop(entry, None)
         if self._exclusive and entry in self._exclusive:
             self._exclusive.remove(entry)
+            entry.place = 0
         if entry.waiters:
             _complete(entry.waiters)
 

@@ -9,6 +9,7 @@ from corral.gfs.disk.format import DIRENT, BlockDamaged, name_cookie, name_hash
 _HEAD: Final = DIRENT.size
 _NUMBER: Final = Struct("<Q")
 _NUMBER_AT: Final = 8
+_PADDINGS: Final = [bytes(size) for size in range(8)]
 _SLASH: Final = ord("/")  # A search for a number is faster than one for bytes.
 
 
@@ -95,9 +96,8 @@ class Dirents:
         if self.used + length > self.limit:
             self._compact()
         at = self.base + self.used
-        self.buffer[at : at + length] = bytes(length)
-        DIRENT.pack_into(self.buffer, at, formal, number, hashed, length, len(name), kind)
-        self.buffer[at + _HEAD : at + _HEAD + len(name)] = name
+        head = DIRENT.pack(formal, number, hashed, length, len(name), kind)
+        self.buffer[at : at + length] = head + name + _PADDINGS[length - _HEAD - len(name)]
         self.names[name] = at
         self.used += length
         self.live += length

@@ -83,10 +83,16 @@ def first_free(bits: bytes | bytearray, start: int, end: int) -> int:
             if byte[index & 3] == FREE:
                 return index
         start = (start | 3) + 1
-    match = _HAS_FREE.search(bits, start >> 2, end + 3 >> 2)
-    if match is None:
-        return -1
-    index = match.start() * 4 + STATES[bits[match.start()]].index(FREE)
+    at, upto = start >> 2, end + 3 >> 2
+    near = min(upto, len(bits), at + fmt.CLUSTER_BYTES)  # A loop over so few bytes is faster than the pattern.
+    while at < near and (bits[at] | bits[at] >> 1) & 0x55 == 0x55:
+        at += 1
+    if at >= near:
+        match = _HAS_FREE.search(bits, at, upto) if at < upto else None
+        if match is None:
+            return -1
+        at = match.start()
+    index = at * 4 + STATES[bits[at]].index(FREE)
     return index if index < end else -1
 
 

@@ -253,13 +253,15 @@ class Glocks:
             handles = self._lockspace.submit([request for _, request in requests], self._completed, self._blocking)
         except LockLost:
             return  # The mount learns of the loss in the next turn of the loop. It withdraws, which ends all waits.
-        for (glock, request), handle in zip(requests, handles, strict=True):
+        due = self.world.now() + FIRST_WAIT_NS
+        for at, (glock, request) in enumerate(requests):
+            handle = handles[at]
             if request.op == "lock":
                 glock.handle = handle
                 self._by_handle[handle] = glock
                 self._fresh.add(handle)
                 if glock.kind == INODE and not request.flags & (NOQUEUE | EXPEDITE):
-                    self._first_waits[handle] = self.world.now() + FIRST_WAIT_NS
+                    self._first_waits[handle] = due
         if self._first_waits and self._cancelling is None:
             self._cancelling = self.world.call_at(next(iter(self._first_waits.values())), self._cancel_late)
 

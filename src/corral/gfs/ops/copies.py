@@ -7,48 +7,37 @@ Invariant GFS-141: a file gets the copy of a shared block only after its content
 transfer of the former block has ended. No other step, and no other mount, takes the new block in the meantime.
 """
 
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Final, final
 
 from corral.gfs.cache.grants import BlockRange, Grant
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.disk.rgrp import WINDOW, Rgrp
+from corral.gfs.disk.rgrp import WINDOW
 from corral.gfs.locking.glock import EX
-from corral.gfs.ops.sharing import STEPS, Sharing, extents_of
+from corral.gfs.ops.sharing import STEPS, Sharing, extents_of, place_of
+from corral.gfs.space.aside import Aside, Wish
 
 UNIT: Final = 16  # A direct write copies aligned units of 64 KiB.
 
 
 @final
 class Copy:
-    """The blocks [first, end) of a file, which lie at `former`, and are copied to the blocks at `place`. These four
-    numbers describe the rest that the file has not got yet."""
+    """The blocks of a file from `first` on, which lie at `former`, and are copied to the blocks `aside`. These describe
+    the rest that the file has not got yet. `ended` gets the result of `Copies.remap_later`."""
 
-    def __init__(self, grant: Grant, first: int, end: int, former: int, rgrp: Rgrp, place: int) -> None:
+    def __init__(self, inode: Inode, grant: Grant, first: int, former: int, aside: Aside) -> None:
+        self.inode: Final = inode
         self.grant: Final = grant
         self.first = first
-        self.end = end
         self.former = former
-        self.rgrp: Final = rgrp
-        self.place = place
-        self.remapped: Any = None  # This future completes with None or an OSError.
-        self._loads: Final = rgrp.loads
+        self.aside: Final = aside
+        self.ended: Callable[[bool | OSError], None]
 
     @property
     def is_wanted(self) -> bool:
-        return self.first < self.end and self.grant.is_active
-
-    def advance(self, count: int) -> None:
-        self.first += count
-        self.former += count
-        self.place += count
-
-    def put_back(self) -> None:
-        """Returns the blocks that the file has not got. No transfer to them is under way."""
-        if self.first < self.end and self.rgrp.loads == self._loads:
-            self.rgrp.make_available(self.place, self.end - self.first)
-        self.end = self.first
+        return self.aside.count > 0 and self.grant.is_active
 
 
 @final
@@ -68,41 +57,50 @@ class Copies:
         border = min(logical + count, first - first % WINDOW + WINDOW)
         return max(logical, first - first % UNIT), min(border, end + -end % UNIT)
 
-    async def put_aside(self, inode: Inode, grant: Grant, entry: BlockRange, first: int, end: int) -> Copy | None:
+    async def begin(self, inode: Inode, grant: Grant, entry: BlockRange, first: int, end: int) -> Copy | None:
         """Finds new blocks for a result of `units`, or returns None. The caller holds the glock in EX, and `entry` is
-        its exclusive range. The units of a window lie side by side if possible, so that their extents merge."""
-        extents, allocation, count, low = extents_of(inode), self._allocation, end - first, first - first % WINDOW
-        await self._volume.load_extents(extents, low, low + WINDOW)
-        logical, physical, _, _ = extents.find(first)
-        shifts = grant.shifts(low, low + WINDOW) or extents.own_shifts(low, low + WINDOW)
-        shifts = [shift for shift in shifts if shift != physical - logical]
-        found = await allocation.put_aside_at([first + shift for shift in shifts], count) if shifts else None
-        if not shifts and inode.size > WINDOW * BLOCK:
-            found = await allocation.put_aside_in_window(first - low, count)
-        if found is None:
-            found = await allocation.put_aside(count, inode.goal_data or inode.number)
-        if found is None:
+        its exclusive range."""
+        low = first - first % WINDOW
+        await self._volume.load_extents(grant.extents, low, low + WINDOW)
+        former = place_of(inode, first)
+        aside = await self._allocation.put_aside(_wish(inode, grant, first, end, former))
+        return None if aside is None else _copy(inode, grant, entry, first, former, aside)
+
+    def begin_nowait(self, inode: Inode, grant: Grant, entry: BlockRange, first: int, end: int) -> Copy | None:
+        """Does the same for the direct loop, and enters the range. It returns None in place of any wait, and if the
+        file seems to have the last reference."""
+        low = first - first % WINDOW
+        if grant.overlapping(first, end, entry) is not None or not grant.extents.is_loaded(low, low + WINDOW):
             return None
-        rgrp, place = found
-        entry.place, entry.shift = place, place - first
-        return Copy(grant, first, end, physical + first - logical, rgrp, place)
+        former = place_of(inode, first)
+        if self._families.known_references(inode, former) == 1:
+            return None
+        aside = self._allocation.put_aside_nowait(_wish(inode, grant, first, end, former))
+        if not isinstance(aside, Aside):
+            return None
+        grant.enter(entry, first, end, is_exclusive=True)
+        return _copy(inode, grant, entry, first, former, aside)
 
     # --- after the write ---------------------------------------------------------------------------------------------
 
-    async def remap(self, inode: Inode, copy: Copy) -> bool:
-        """Gives the file the blocks of a copy that has been written. Returns False if the write must be repeated. The
-        caller has passed the gate, and holds no glock. Raises ENOSPC if there is no block for a node."""
-        volume = self._volume
+    async def remap(self, copy: Copy) -> bool:
+        """Waits for the result of `remap_later`. Raises its error."""
+        remapped = self._volume.world.future()
+        self.remap_later(copy, lambda result: None if remapped.done() else remapped.set_result(result))
+        result: bool | OSError = await remapped
+        if isinstance(result, OSError):
+            raise result
+        return result
+
+    def remap_later(self, copy: Copy, ended: Callable[[bool | OSError], None]) -> None:
+        """Gives the file the blocks of a copy that has been written. Then `ended` gets True, or False if the write must
+        be repeated, or ENOSPC if there is no block for a node. The caller may pass the gate, and holds no glock."""
+        volume, inode, copy.ended = self._volume, copy.inode, ended
         if inode.number not in self._written:
             self._written[inode.number] = []
             volume.changes.under_way += 1  # The task may outlast its callers.
             volume.world.spawn(self._remap_all(inode), "gfs: remap copied blocks")
         self._written[inode.number].append(copy)
-        copy.remapped = volume.world.future()
-        failure: OSError | None = await copy.remapped
-        if failure is not None:
-            raise failure
-        return copy.first == copy.end
 
     async def _remap_all(self, inode: Inode) -> None:
         """Remaps together the copies that were written in one turn of the event loop, or during the last step."""
@@ -118,8 +116,7 @@ class Copies:
                 if not batch:
                     _move(copies, batch)
                 for copy in batch:
-                    if not copy.remapped.done():
-                        copy.remapped.set_result(failure if copy.is_wanted else None)
+                    copy.ended(failure if failure is not None and copy.is_wanted else not copy.aside.count)
         finally:
             del self._written[inode.number]
             self._volume.changes.leave()
@@ -157,20 +154,32 @@ class Copies:
             await self._sharing.take_over(family, inode, first)
             return False
         logical, _, size, _ = extents.find(first)
-        count = min(copy.end - first, start + length - former, logical + size - first)
+        count = min(copy.aside.count, start + length - former, logical + size - first)
         await volume.journal.wait_for_room()
         nodes = extents.cost(first, 2) + family.counts.cost(start, 2)
-        space = await self._allocation.space_for_overwrite(nodes, inode, copy.place)
+        space = await self._allocation.space_for_overwrite(nodes, inode, copy.aside.place)
         try:
             if not copy.is_wanted:
                 return False
-            space.take_aside(copy.rgrp, copy.place, count)
-            self._sharing.move(family, inode, space, (first, copy.place, count), True)
+            self._sharing.move(family, inode, space, (first, space.take_aside(copy.aside, count), count), True)
             volume.journal.running.flush_first = volume.device.flushes + 1  # GFS-141
-            copy.advance(count)
+            copy.first, copy.former = first + count, former + count
         finally:
             space.done()
         return True
+
+
+def _wish(inode: Inode, grant: Grant, first: int, end: int, former: int) -> Wish:
+    """The units of a window lie side by side if possible, so that their extents merge."""
+    low = first - first % WINDOW
+    shifts = grant.shifts(low, low + WINDOW) or grant.extents.own_shifts(low, low + WINDOW)
+    places = [first + shift for shift in shifts if first + shift != former]
+    return Wish(end - first, places, first - low if not places and inode.size > WINDOW * BLOCK else -1)
+
+
+def _copy(inode: Inode, grant: Grant, entry: BlockRange, first: int, former: int, aside: Aside) -> Copy:
+    entry.place, entry.shift = aside.place, aside.place - first
+    return Copy(inode, grant, first, former, aside)
 
 
 def _move(source: list[Copy], target: list[Copy]) -> None:

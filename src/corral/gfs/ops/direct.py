@@ -12,7 +12,7 @@ once. That is an append, an extension of the file by a part of a block, and any 
   GFS-40  A write with O_DIRECT has reached the device when it returns.
 """
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from enum import Enum, auto
 from errno import EIO, ENOSPC
 from typing import Any, Final, final
@@ -64,7 +64,7 @@ class Piece:
         """Gives the range and the blocks of a copy back, unless the device still has the transfer."""
         if self.grant is not None and not self.is_under_way:
             if self.copy is not None:
-                self.copy.put_back()
+                self.copy.aside.put_back()
             self.grant.leave(self.entry)
             self.grant = None
 
@@ -122,6 +122,27 @@ class Direct:
         is_marked = self._content.thin.mark_written_nowait(inode, offset // BLOCK, (offset + size) // BLOCK)
         volume.drop(inode, EX)
         return is_marked
+
+    def begin_copy(self, grant: Grant, entry: BlockRange, offset: int, size: int) -> Copy | None:
+        """Begins a write to the shared blocks of one extent, which has whole units or lies within one. Returns None if
+        that would have to wait."""
+        volume = self._volume
+        if not grant.allows(offset, size, True) or volume.changes.is_busy:
+            return None
+        inode, first, end = volume.inodes.by_number[grant.number], offset // BLOCK, -(-(offset + size) // BLOCK)
+        if not inode.family or not grant.extents.is_loaded(first, first + 1) or not grant.extents.is_shared(first):
+            return None
+        low, high = self._copies.units(inode, first, end)
+        if high < end or (high - low > UNIT and (high - low) * BLOCK != size):
+            return None
+        return self._copies.begin_nowait(inode, grant, entry, low, high)
+
+    def end_copy(self, copy: Copy, ended: Callable[[bool | OSError], None]) -> bool:
+        """Lets a copy be remapped whose data is on the device. Returns False if the write must be repeated."""
+        if self._volume.changes.is_busy or not copy.is_wanted:
+            return False
+        self._copies.remap_later(copy, ended)
+        return True
 
     # --- grants ------------------------------------------------------------------------------------------------------
 
@@ -311,7 +332,7 @@ class Direct:
         await self._transfer(grant, piece, data[: piece.upto - piece.offset])
         try:
             if piece.copy is not None:
-                return Outcome.WRITTEN if await self._copies.remap(inode, piece.copy) else Outcome.WITHDRAWN
+                return Outcome.WRITTEN if await self._copies.remap(piece.copy) else Outcome.WITHDRAWN
             return await self._convert(grant, piece) if piece.converts else Outcome.WRITTEN
         except OSError as error:
             if error.errno not in NO_ROOM:
@@ -370,8 +391,8 @@ class Direct:
             kept = [(first, count)]
         piece.sources = [run for start, length in kept if length for run in extents.runs(start, length) if run[1]]
         if is_shared:
-            piece.copy = await self._copies.put_aside(inode, grant, piece.entry, first, piece.end)
-            piece.targets = [] if piece.copy is None else [(first, piece.copy.place, count)]
+            piece.copy = await self._copies.begin(inode, grant, piece.entry, first, piece.end)
+            piece.targets = [] if piece.copy is None else [(first, piece.copy.aside.place, count)]
             return
         piece.targets = extents.runs(first, count)
         piece.converts = piece.upto > inode.size
@@ -462,7 +483,7 @@ def _enter(grant: Grant, piece: Piece, *, is_exclusive: bool) -> BlockRange | No
             return other
         grant.enter(piece.entry, piece.first, piece.end, is_exclusive=is_exclusive)
         piece.grant = grant
-    return grant.beside(piece.entry) if is_exclusive else None
+    return grant.overlapping(piece.entry.first, piece.entry.end, piece.entry) if is_exclusive else None
 
 
 def _may_write(inode: Inode, upto: int) -> bool:

@@ -151,7 +151,7 @@ class Names:
             return None
         directory = above.directory
         directory.searches += 1
-        found = directory.seen.get(name)
+        found = directory.seen.get(name) or self._find_file(above, directory, (parent, name))
         if found is None:
             return None
         inode = by_number.get(found.number)
@@ -168,6 +168,26 @@ class Names:
         if inode.directory is not None and not self._local:
             entry.entry_valid_ns = self._lease(directory, name, inode, inode.directory.searches, thread)
         return entry
+
+    def _find_file(self, above: Inode, directory: Directory, place: Place) -> Found | None:
+        """Does what `_find` does, if that needs no wait and the name is missing or that of a file in memory. Otherwise
+        it returns None."""
+        name = place[1]
+        if len(name) > fmt.NAME_MAX or name in (b".", b"..") or not above.nlink or self.volume.refusal is not None:
+            return None
+        hashed = name_hash(name)
+        if not directory.ready(hashed):
+            return None
+        found = directory.find(name, hashed)
+        if found is None:
+            self.volume.inodes.name_asked(place)
+            raise FileNotFoundError(ENOENT, "no such file or directory")
+        if found.type == S_IFDIR >> 12 or found.number not in self._by_number:
+            return None
+        if not self._local:
+            self._kept.found(directory, name, found.formal)
+        directory.remember(name, found)
+        return found
 
     def _lease(self, directory: Directory, name: bytes, inode: Inode, searches: int, thread: int) -> int:
         """Returns how long the kernel may keep the name of a subdirectory, in the reply that has just been counted."""

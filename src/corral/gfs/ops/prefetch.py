@@ -85,10 +85,12 @@ class Prefetch:
         beside: list[Inode] = []
         for block, formal in self._worth_fetching(directory, self._removed, before):
             if block != number and len(beside) < BESIDE_MAX:
-                with suppress(OSError):
+                try:
                     inode = inodes.inode(block, formal)
-                    if not table.is_cached(inode.glock, EX):
-                        beside.append(inode)
+                except OSError:
+                    continue
+                if not table.is_cached(inode.glock, EX):
+                    beside.append(inode)
         if beside:
             self.volume.world.spawn(self._fetch_quietly(beside, EX), "gfs: fetch the files beside")
 
@@ -154,9 +156,11 @@ class Prefetch:
         `Volume.load` finds the error again when an operation needs the inode."""
         if fmt.fsid_of(block) not in (0, self.volume.fsid):
             return
-        with suppress(BlockDamaged, OSError):
+        try:
             if self.volume.knows_size and fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0] == inode.formal:
                 self.volume.take_content(inode, block)
+        except (BlockDamaged, OSError):
+            return
 
 
 def _listed_behind(listed: dict[int, int], number: int) -> list[File]:

@@ -141,7 +141,7 @@ class Sharing:
     def move(self, family: Family, inode: Inode, space: HeldGroups, extent: Extent, written: bool) -> None:
         """Replaces blocks of one run with several references by this extent, whose blocks the file has just taken."""
         extents, (first, number, count) = extents_of(inode), extent
-        former = _place_of(inode, first)
+        former = place_of(inode, first)
         extents.move(space, first, first + count, number, written)
         family.counts.carve(self.families.for_counts(space), former, former + count)
         self._lower(family, inode, former, former + count)
@@ -158,7 +158,7 @@ class Sharing:
     async def take_if_last(self, inode: Inode, block: int) -> bool:
         """Calls `take_over` if this mount knows that no other extent has the block, and returns whether it has. It does
         not fetch the family only to look, because a copy is right in any case."""
-        families, number = self.families, _place_of(inode, block)
+        families, number = self.families, place_of(inode, block)
         if families.known_references(inode, number) != 1:
             return False
         family = await families.hold(inode)
@@ -319,7 +319,7 @@ class Sharing:
             space.done()
 
 
-def _place_of(inode: Inode, block: int) -> int:
+def place_of(inode: Inode, block: int) -> int:
     logical, physical, _, _ = extents_of(inode).find(block)
     return physical + block - logical
 

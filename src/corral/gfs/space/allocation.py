@@ -18,6 +18,7 @@ from corral.gfs.disk.format import CLUSTER, BlockDamaged
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import WINDOW, Rgrp
 from corral.gfs.locking.glock import EX, SH
+from corral.gfs.space.aside import Aside, Wish
 from corral.gfs.space.placement import GroupOrder
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
@@ -272,45 +273,55 @@ class Allocation:
                 break
         return None
 
-    async def put_aside(self, count: int, goal: int) -> tuple[Rgrp, int] | None:
-        """Puts a run of blocks aside (`Rgrp.put_aside`), and returns its group and its first block. Returns None if the
-        next few groups have no such run."""
-        rgrp = await self._hold_run(count, count, goal)
-        return None if rgrp is None else self._put_aside(rgrp, rgrp.find_run(count), count)
-
-    async def put_aside_at(self, numbers: list[int], count: int) -> tuple[Rgrp, int] | None:
-        """Does the same for the first of these places that is free, and in a group that no other node is filling."""
-        for number in numbers:
-            rgrp = self.volume.rgrps.containing(number)
-            if rgrp is None or not self._is_near(rgrp) or not await self.hold_sound(rgrp):
-                continue
-            if found := self._put_aside(rgrp, number if rgrp.is_free(number, count) else 0, count):
-                return found
-        return None
-
-    async def put_aside_in_window(self, skip: int, count: int) -> tuple[Rgrp, int] | None:
-        """Does the same for a run that begins `skip` blocks into a free window. The rest of a window stays free. So the
-        search leaves the share of this slot only when that is full."""
-        order = self._current_order()
-        own = order.end - order.first
+    async def put_aside(self, wish: Wish) -> Aside | None:
+        """Does what `put_aside_nowait` does, and waits for groups. Returns None if the next few have no such run."""
+        found = self.put_aside_nowait(wish)
         for _ in range(RUN_TRIES):
-            place = self._windowless = max(self._windowless, self._full)
-            if place >= (own if self._full < own else order.count):
+            if not isinstance(found, Rgrp):
                 break
-            rgrp = self.volume.rgrps[order.group_at(place)]
-            if await self.hold_sound(rgrp):
-                window = rgrp.find_window()
-                if found := self._put_aside(rgrp, window and window + skip, count):
-                    return found
-            self._windowless += place == self._windowless
-        return None
+            rgrp, is_held = found, await self.hold_sound(found)
+            found = self.put_aside_nowait(wish, rgrp)
+            if is_held:
+                self.volume.locks.drop(rgrp.glock, EX)
+        if isinstance(found, Aside):
+            return found
+        held = await self._hold_run(wish.count, wish.count, 0)
+        if held is None:
+            return None
+        found = Aside(held, held.find_run(wish.count), wish.count)
+        self.volume.locks.drop(held.glock, EX)
+        return found
 
-    def _put_aside(self, rgrp: Rgrp, number: int, count: int) -> tuple[Rgrp, int] | None:
-        """Puts blocks of a held group aside, unless `number` is 0, and drops the group."""
-        if number:
-            rgrp.put_aside(number, count)
-        self.volume.locks.drop(rgrp.glock, EX)
-        return (rgrp, number) if number else None
+    def put_aside_nowait(self, wish: Wish, held: Rgrp | None = None) -> Aside | Rgrp | None:
+        """Puts a run aside: at a wanted place, in a new window, or in the group that is being filled. If it needs a
+        group that is not loaded and idle, and not `held` by the caller, it returns that group.
+
+        It takes no group that another node is filling. The rest of a window stays free, so the search for one leaves
+        the share of this slot only when that is full."""
+        rgrps, order, count = self.volume.rgrps, self._current_order(), wish.count
+        for number in wish.places:
+            near = rgrps.containing(number)
+            if near is not None and self._is_near(near) and not near.damaged:
+                if near is not held and not self._is_idle(near):
+                    return near
+                if near.is_free(number, count):
+                    return Aside(near, number, count)
+        own = order.end - order.first
+        self._windowless = max(self._windowless, self._full)
+        while wish.skip >= 0 and self._windowless < (own if self._full < own else order.count):
+            rgrp = rgrps[order.group_at(self._windowless)]
+            if not rgrp.damaged:
+                if rgrp is not held and not self._is_idle(rgrp):
+                    return rgrp
+                if window := rgrp.find_window():
+                    return Aside(rgrp, window + wish.skip, count)
+            self._windowless += 1
+        rgrp = rgrps[order.group_at(self._full)]
+        return Aside(rgrp, rgrp.find_run(count), count) if self._is_idle(rgrp) and rgrp.has_run(count) else None
+
+    def _is_idle(self, rgrp: Rgrp) -> bool:
+        """Returns whether a step that does not wait may change the group without a hold."""
+        return rgrp.loaded and rgrp.glock.is_idle and self.volume.locks.table.is_cached(rgrp.glock, EX)
 
     async def space_for_overwrite(self, nodes: int, inode: Inode, number: int = 0) -> "HeldGroups":
         """Holds a group for so many nodes, and the group of block `number` unless that is 0. The step adds no data to
@@ -483,10 +494,10 @@ class HeldGroups:
             want = self._ticket.shorten(want)
         return self._record(self.rgrp, *self.rgrp.allocate_unit(want, goal, window))
 
-    def take_aside(self, rgrp: Rgrp, number: int, count: int) -> None:
-        """Takes blocks that were put aside in one of the held groups."""
-        rgrp.take_aside(number, count)
-        self._record(rgrp, number, count)
+    def take_aside(self, aside: Aside, count: int) -> int:
+        """Takes blocks that were put aside in one of the held groups, and returns the first."""
+        aside.take(count)
+        return self._record(aside.rgrp, aside.place - count, count)[0]
 
     def admits(self, count: int) -> bool:
         """Returns whether the quotas of the file have room for so many more blocks at once, and admits them."""

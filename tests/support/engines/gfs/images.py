@@ -335,7 +335,7 @@ class Play:
         await self.close(node, template, opened.handle)
         if self.is_full:
             _, opened = await filesystem.create(ROOT, b"ballast", 0o644, O_RDWR, ME)
-            blocks = (await filesystem.statfs()).blocks_free - self.rng.randrange(30, 150)
+            blocks = (await filesystem.statfs()).blocks_free - self.rng.randrange(56, 176)
             await filesystem.fallocate(0, opened.handle, 0, blocks * BLOCK, FALLOC_KEEP_SIZE)
         await filesystem.sync()
         return node

@@ -165,7 +165,7 @@ def test_sectors_of_one_new_block_from_several_requests_are_all_kept():
 @caught_by("GFS-143", test_sectors_of_one_new_block_from_several_requests_are_all_kept)
 def test_plant_a_part_of_a_block_is_filled_beside_another_write(monkeypatch):
     monkeypatch.setattr(Grant, "excluding", lambda *_: None)
-    monkeypatch.setattr(Grant, "beside", lambda *_: None)
+    monkeypatch.setattr(Grant, "overlapping", lambda *_: None)
 
 
 def test_the_last_file_takes_all_its_blocks_back_without_a_copy(monkeypatch):
