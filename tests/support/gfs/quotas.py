@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from errno import EDQUOT, EEXIST, EINVAL, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, EOPNOTSUPP, EPERM, ESTALE, EXDEV
+from errno import EDQUOT, EEXIST, EINVAL, EISDIR, ENOENT, ENOSPC, ENOTDIR, ENOTEMPTY, EOPNOTSUPP, EPERM, ESTALE, EXDEV
 from random import Random
 from stat import S_ISDIR
 from typing import Any, Final
@@ -159,14 +159,20 @@ class QuotaWork:
 
     async def _write(self, caller: Caller) -> None:
         fs, rng, ino = self.fs, self.rng, await self._file(caller)
-        handle = (await fs.open(ino, O_RDWR | rng.choice((0, 0, O_DIRECT)), caller)).handle
+        direct = rng.choice((0, 0, O_DIRECT))
+        handle = (await fs.open(ino, O_RDWR | direct, caller)).handle
         offset, length = rng.randrange(30) * BLOCK, rng.choice((100, BLOCK, 3 * BLOCK, 20 * BLOCK))
         async with closing(fs, ino, handle):
             if rng.random() < 0.3:
                 mode = rng.choice((0, FALLOC_KEEP_SIZE, FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE))
                 await fs.fallocate(ino, handle, offset, length, mode)
             else:
-                await fs.write(ino, handle, offset, bytes(length), append=False, from_cache=False, kill_suidgid=False)
+                try:
+                    await fs.write(0, handle, offset, bytes(length), append=False, from_cache=False, kill_suidgid=False)
+                except OSError as error:
+                    if not direct or error.errno != ENOSPC:  # The disk is never full, so this is a directory quota.
+                        raise
+                    self.refused += 1
             if rng.random() < 0.3:
                 await fs.fsync(ino, handle, data_only=False)
 
