@@ -100,14 +100,14 @@ def is_dead(path: str, *, hidden: bool = False) -> bool:
     if mounted is None or not mounted.type.startswith("fuse"):
         return False
     try:
-        return not in_time(lambda: _is_served(path))
+        return not _in_time(lambda: _is_served(path))
     except PermissionError:
         return hidden
     except TimeoutError:
         return False  # such as the mount of a node without quorum
 
 
-def in_time(question: Callable[[], T]) -> T:
+def _in_time(question: Callable[[], T]) -> T:
     """The result of a function that asks a mount, which may never answer. Raises TimeoutError after PROBE_S."""
     answer: Future[T] = Future()
 

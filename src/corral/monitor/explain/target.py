@@ -1,19 +1,32 @@
 """Finds what the operator has named. This is the only part of an explanation that looks at this machine."""
 
+import atexit
 import os
+import select
+import subprocess
+import sys
 from errno import ENOTCONN
 from pathlib import Path
 from typing import Final
 
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
-from corral.fuse.mounting import in_time
+from corral.fuse.mounting import PROBE_S
 from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.facts import WaitFacts
 from corral.mount import servers
 
 PID_MAX: Final = 1 << 22  # the limit of Linux
+STAT: Final = """
+import os, sys
+os.write(1, b"\\n")
+try:
+    found = os.stat(sys.argv[1])
+except OSError as error:
+    sys.exit(error.errno)
+os.write(1, b"%d %d" % (found.st_dev, found.st_ino))
+"""
 
 
 def find_target(text: str | None, facts: WaitFacts) -> Target:
@@ -35,19 +48,39 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
     if above and servers.waiting_at(above[-1]) is not None:
         return Target(text)  # The path would not answer, and its name is enough for the explanation.
     try:
-        found = in_time(Path(text).stat)
+        found = _stat(text)
     except (FileNotFoundError, NotADirectoryError):
         return Target(text, lock=os.fsencode(text))
-    except TimeoutError:  # this process now waits for the path itself, and its wait leads to the cause
-        target = _file(text, path, above[-1], facts) if above else Target(text)
-        return target._replace(lock=os.fsencode(text), prober=os.getpid())
     except OSError as error:
         remedy = "; mount it again" if error.errno == ENOTCONN else ""
         raise ClusterError(f"{text}: {error.strerror}{remedy}") from None
+    if isinstance(found, int):  # That process now waits for the path, and its wait leads to the cause.
+        target = _file(text, path, above[-1], facts) if above else Target(text)
+        return target._replace(lock=os.fsencode(text), prober=found)
+    device, inode = found
     for mounted in (*above[::-1], *ours):
-        if (0, mounted.device) == (os.major(found.st_dev), os.minor(found.st_dev)):
-            return _file(text, path, mounted, facts)._replace(inode=found.st_ino)
+        if (0, mounted.device) == (os.major(device), os.minor(device)):
+            return _file(text, path, mounted, facts)._replace(inode=inode)
     raise ClusterError(f"{text} is not on a filesystem that corral mounts; name a lock, a pid or a node")
+
+
+def _stat(path: str) -> tuple[int, int] | int:
+    """Returns the device and the inode of a path, or the pid of a process that still waits for them after PROBE_S.
+
+    A thread could keep this command from ending, because no signal ends the wait behind another program's lookup of
+    the same name."""
+    command = [sys.executable, "-I", "-S", "-c", STAT, path]
+    child = subprocess.Popen(command, 0, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    assert child.stdout is not None
+    with child.stdout as answer:
+        answer.read(1)  # The time for the start of Python does not count.
+        if not select.select([answer], [], [], PROBE_S)[0]:
+            atexit.register(child.kill)
+            return child.pid
+        numbers = answer.read().split()
+    if status := child.wait():
+        raise OSError(status, os.strerror(status))
+    return int(numbers[0]), int(numbers[1])
 
 
 def check_found(target: Target) -> None:

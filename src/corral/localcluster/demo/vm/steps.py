@@ -106,7 +106,7 @@ class VmDemo:
         self._call(parts.QEMU_IMG, "create", "-f", "qcow2", template, str(BLOCKS * BLOCK_SIZE))
         self._call(parts.QEMU_IMG, "bench", "-f", "qcow2", *content, template)
         before = self._hosts.used(1)
-        self._call("cp", "--sparse=never", template, self._hosts.image(1))
+        self._call("sh", "-c", 'cat "$0" > "$1"', template, self._hosts.image(1))  # It shares a sparse file, too.
         sizes = json.loads(self._call(parts.QEMU_IMG, "info", "--output=json", self._hosts.image(1)).stdout)
         self._row("image", f"{_mib(sizes['virtual-size'])}, of which {_mib(sizes['actual-size'])} exist")
         self._row("space for its copy from the template", _mib(self._hosts.used(1) - before))
