@@ -213,7 +213,10 @@ def error_of(call: Callable[[], object]) -> int | None:
 
 
 def lockspaces() -> list[str]:
-    return [path.name for path in (CLUSTER / "spaces").iterdir()]
+    try:
+        return os.listdir(CLUSTER / "spaces")
+    except FileNotFoundError:  # dlm_controld removes the directory when it ends.
+        return []
 
 
 def grow_clone_and_limit(layout: Layout) -> None:
@@ -301,7 +304,7 @@ def stopped() -> None:
     control.write_text("1")
     assert program.wait(SECONDS) == 0
     os.kill(int(subprocess.check_output(["pidof", "corosync"])), signal.SIGKILL)
-    until(lambda: not (CLUSTER / "spaces").exists() or not lockspaces(), "dlm_controld gives the lockspace up")
+    until(lambda: not lockspaces(), "dlm_controld gives the lockspace up")
     touch("never", "corosync or dlm_controld has ended")
 
 
