@@ -104,7 +104,6 @@ COMPILED = (
     "corral/gfs/cache/groups.py",
     "corral/gfs/ops/glimpses.py",
     "corral/locks/handles.py",
-    "corral/participant/backend.py",
     "corral/gfs/cache/handovers.py",
     "corral/gfs/cache/inodetable.py",
     "corral/gfs/journal/journal.py",

@@ -84,7 +84,7 @@ class Pages:
     void_answers = invalidate_inode
 
     async def nothing(self, *_):
-        pass
+        return False
 
     raise_size = learn_size = invalidate_entry = requests_received = setattr_applied = forget_unused = nothing
 

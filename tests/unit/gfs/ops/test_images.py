@@ -218,6 +218,7 @@ def test_a_clone_of_many_extents_has_them_all_whichever_are_shared_already(monke
 
 
 @pytest.mark.parametrize("flags", [O_RDWR, DIRECT])
+@pytest.mark.interpreted
 def test_a_clone_can_be_overwritten_at_its_quota_also_if_that_needs_nodes(flags, monkeypatch):
     monkeypatch.setattr(extent, "ROOT_ITEMS", 2)
     m = Mounted()
