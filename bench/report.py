@@ -92,9 +92,11 @@ def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
         title, _, peer = row["name"].partition(": ")
         if peer:
             found.setdefault(f"{title}, {row['unit']}", {})[peer] = row
-    lines = [f"| | {' | '.join(VM_COLUMNS.values())} | corral reaches | target |", "|---" * 7 + "|"]
+    peers = [peer for peer in VM_COLUMNS if any(peer in beside for beside in found.values())]
+    titles = ["", *(VM_COLUMNS[peer] for peer in peers), "corral reaches", "target"]
+    lines = [f"|{' | '.join(titles)} |", "|---" * len(titles) + "|"]
     for title, beside in found.items():
-        cells = [_cell(beside[peer]) if peer in beside else "" for peer in VM_COLUMNS]
+        cells = [_cell(beside[peer]) if peer in beside else "" for peer in peers]
         own = beside.get("corral", {})
         cells += [f"{_ratio(own)} of {VM_COLUMNS[own['of']]}", f"{own['mark']:g}"] if "ratio" in own else ["", ""]
         lines.append(f"| {title} | {' | '.join(cells)} |")
