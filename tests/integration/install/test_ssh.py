@@ -6,11 +6,13 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from corral.deploy.ssh import probe
 from tests.integration import machines
 from tests.integration.machines import Machines
 
@@ -191,3 +193,12 @@ def test_a_machine_without_systemd_runs_the_command_of_the_unit(tmp_path: Path) 
         assert machine.run("alpha", "stat -c %G /run/corral/lock.sock") == "corral\n"
     finally:
         machine.close()
+
+
+def test_only_a_lasting_claim_counts_as_a_use_of_the_disk(tmp_path: Path) -> None:
+    """udev claims a disk for a moment after each write, and so does the check on another machine of this kernel."""
+    with machines.loop_device(tmp_path / "disk.img") as device:
+        claim = os.open(device, os.O_RDONLY | os.O_EXCL)
+        assert probe.examine("", device, "")["disk"]["used"]
+        threading.Timer(0.2, os.close, [claim]).start()
+        assert not probe.examine("", device, "")["disk"]["used"]

@@ -25,12 +25,14 @@ import stat
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
 BLOCK = 4096
 HEAD = 1 << 20  # bytes at the beginning of a disk, which are zero if it is unused
 CALL_SECONDS = 3
+CLAIM_TRIES = 10
 FUSE = "/dev/fuse"
 CONFIG = "/etc/corral/cluster.toml"
 CERTIFICATES = "/etc/corral/pki"
@@ -190,12 +192,13 @@ def _read(file: int, offset: int, size: int) -> bytes:
 
 
 def _is_used(device: str) -> bool:
-    """Returns whether this machine has mounted it, or a part of it, or uses it for swap, RAID or LVM."""
-    try:
-        with _opened(device, os.O_RDONLY | os.O_EXCL):
+    """Returns whether this machine has mounted it, or a part of it, or uses it for swap, RAID or LVM. udev, multipathd
+    and another run of this file claim a disk for a moment, so only a claim that lasts counts."""
+    for _ in range(CLAIM_TRIES):
+        with contextlib.suppress(OSError), _opened(device, os.O_RDONLY | os.O_EXCL):
             return False
-    except OSError:
-        return True
+        time.sleep(0.1)
+    return True
 
 
 def _content(device: str) -> str:
