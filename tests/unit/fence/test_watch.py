@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from corral.api.fence import Device, FenceConfig
+from corral.base.errors import ConfigurationError
 from corral.cli.fence import warnings_of
 from corral.ipc.answers import FenceSetup
-from corral.node.fencing.readiness import CHECK_SECONDS, FenceWatch, digest_of
+from corral.node.fencing.readiness import CHECK_SECONDS, LOGIN_SECONDS, FenceWatch, digest_of
 from tests.support.fence.pacemaker import Pacemaker, device
 from tests.support.plants.beside import caught_by
 from tests.unit.fence.rig import UUID, Rig, table
@@ -67,6 +68,27 @@ def test_an_agent_that_is_removed_later_is_noticed_and_so_is_its_return():
     rig.run(body)
     assert rig.log[-1] == "the problems of fencing on this node are gone"
     assert not switch.calls, "only the metadata is read"
+
+
+def test_a_device_that_refuses_its_login_is_noticed_with_few_logins():
+    rig = Rig(table(APC))
+    switch = rig.install("fence_apc")
+
+    async def body(fencing):
+        await asyncio.sleep(LOGIN_SECONDS + 60)
+        assert ([call["action"] for call in switch.calls], fencing.watch.problems) == (["status"], [])
+        switch.missing.add(switch.calls[0].get("plug") or switch.calls[0]["nodename"])
+        await asyncio.sleep(LOGIN_SECONDS)
+        assert "fence device pdu does not report the state of node 2" in "".join(fencing.watch.problems), "FENCE-13"
+        with pytest.raises(ConfigurationError, match="does not report the state"):
+            await fencing.check()
+        switch.missing.clear()
+        await fencing.check()
+        assert not fencing.watch.problems
+
+    rig.run(body)
+    assert not switch.off
+    assert "sesame" not in "".join(rig.log)
 
 
 def test_a_change_of_the_devices_of_pacemaker_is_noticed():

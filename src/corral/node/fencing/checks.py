@@ -7,17 +7,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, final
 
-from corral.api.fence import NONE
 from corral.base.errors import FenceError
-from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.ids import NodeId
 from corral.base.machine import MachineControl
 from corral.base.reservations import Reservation, Unit, Units, Unsupported
-from corral.config.fence import BUILT_IN_PROOF, RESERVATIONS, DeviceUse
+from corral.config.fence import RESERVATIONS, DeviceUse
 from corral.config.schema import ClusterConfig
 from corral.fence.key import Key, cluster_tag
 from corral.fence.preparations import objection_of_writer
 from corral.node.fencing.agents.registry import Registry
-from corral.node.fencing.agents.runner import ProgramAgent
 from corral.node.fencing.changes import FenceChanges, Host, fenced_in, names_of, why_no_keys, witnesses_of
 
 AGENTS_SECONDS: Final = 30  # for the metadata of all programs, and the answers of all devices
@@ -143,25 +141,7 @@ class FenceChecks:
         devices = {use.device for _, use in changed}
         if problems := (await after.examine(devices)).problems if devices else []:
             return problems[0]
-        answers = await asyncio.gather(*(self._ask(after, device, changed) for device in sorted(devices)))
-        return next(filter(None, answers), "")
-
-    async def _ask(self, registry: Registry, device: str, uses: list[tuple[NodeId, DeviceUse]]) -> str:
-        """Asks a device for the state of each node, one after the other, because many devices allow one login. A node
-        does not fence itself, and often cannot reach its own BMC."""
-        if registry.config.device(device).agent in BUILT_IN_PROOF:
-            return ""
-        for node, use in uses:
-            if use.device != device or node == self._me or (agent := registry.agent(use)).proof == NONE:
-                continue
-            try:
-                if not isinstance(agent, ProgramAgent):
-                    await agent.status(NodeIncarnation(node, 0))
-                elif "status" in (metadata := await agent.metadata()).actions:
-                    await agent.is_on(NodeIncarnation(node, 0), metadata)
-            except FenceError as error:
-                return f"fence device {device} does not report the state of node {node} ({error}): check its parameters"
-        return ""
+        return next(iter((await after.ask_devices(self._me, changed)).values()), "")
 
 
 def _meaning(registry: Registry, config: ClusterConfig, node: NodeId, use: DeviceUse) -> tuple[object, ...]:

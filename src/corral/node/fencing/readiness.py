@@ -1,6 +1,7 @@
 """Finds out whether fencing would work, before a node fails (FENCE-13).
 
-The agents are checked at the start, when one of their programs changes, and at intervals. The members compare their
+The agents are checked at the start, when one of their programs changes, and at intervals. Less often, each node logs in
+to the devices of the next node, so a changed password is found with few logins. The members compare their
 [fence] tables by a digest that each adds to its promise. A problem is logged and shown, but stops nothing, because an
 operator edits the table and installs packages node by node. After the first change of the configuration all members
 have the table of the quorum record, and nothing is compared.
@@ -28,6 +29,7 @@ from corral.node.fencing.agents.registry import Findings, Registry
 LOOK_NS: Final = 2 * SECOND  # between two looks at the files of the programs
 CHECK_SECONDS: Final = 60  # between two checks, which run the programs
 RETRY_SECONDS: Final = 10  # between two checks while an agent has a problem
+LOGIN_SECONDS: Final = 600  # between two logins to a device, which may lock an account after many wrong ones
 SAME: Final = "same"
 DIFFERENT: Final = "different"
 UNKNOWN: Final = "unknown"
@@ -69,6 +71,7 @@ class FenceWatch:
         self._fences = fences
         self._key_problems = key_problems
         self._findings: Findings | None = None
+        self._refused: dict[str, str] = {}  # the problem of each device whose last login has failed
         self._tables: dict[NodeId, str] = {}
         self._logged: list[str] = []
         self._checking = asyncio.Lock()
@@ -77,12 +80,13 @@ class FenceWatch:
 
     def start(self) -> None:
         self._tasks.append(self._world.spawn(self._check_again_and_again(), "fence: check the agents"))
+        self._tasks.append(self._world.spawn(self._log_in_again_and_again(), "fence: log in to the devices"))
         if self._files is not None:
             self._tasks.append(self._world.spawn(self._look(self._files), "fence: watch the programs"))
 
     def reconfigure(self, digest: bytes, registry: Registry) -> None:
         """Checks the agents of another table from now on."""
-        self.digest, self._registry = digest, registry
+        self.digest, self._registry, self._refused = digest, registry, {}
         self._changed.set()
 
     def agree(self) -> None:
@@ -104,7 +108,8 @@ class FenceWatch:
     @property
     def agent_problems(self) -> list[str]:
         """One sentence for each fence device that cannot work on this node."""
-        return [*(() if self._findings is None else self._findings.problems), *self._key_problems()]
+        of_agents = [] if self._findings is None else self._findings.problems
+        return [*(of_agents or self._refused.values()), *self._key_problems()]
 
     @property
     def problems(self) -> list[str]:
@@ -136,6 +141,23 @@ class FenceWatch:
             findings = self._findings = await self._registry.examine() if self._fences else Findings([], {})
         self._log()
         return findings
+
+    async def log_in(self, *, everywhere: bool) -> None:
+        """Asks the devices for the state of the next node, or of all nodes. A device that has failed is asked again."""
+        registry = self._registry
+        uses = [(node, use) for node, _, use in registry.uses() if node != self._me and self._fences]
+        following = min((node for node, _ in uses), key=lambda node: (node < self._me, node), default=0)
+        asked = [(node, use) for node, use in uses if everywhere or node == following or use.device in self._refused]
+        refused = await registry.ask_devices(self._me, asked)
+        if registry is self._registry:
+            self._refused = refused
+            self._log()
+
+    async def _log_in_again_and_again(self) -> None:
+        """The pauses differ, so that the nodes do not ask a common device at the same moment."""
+        while True:
+            await self._world.sleep_until(self._world.now() + (LOGIN_SECONDS + 7 * (self._me % 32)) * SECOND)
+            await self.log_in(everywhere=False)
 
     async def _check_again_and_again(self) -> None:
         while True:

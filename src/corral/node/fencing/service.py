@@ -341,9 +341,12 @@ class Fencing:
         return {victim: watchdog.explained(cause, self._config) for victim, cause in causes.items()}
 
     async def check(self) -> list[dict[str, Any]]:
-        """Every method for every node, after asking the agents' programs for their requirements and Pacemaker for its
-        devices. Raises ClusterError with all problems."""
-        found = (await self.watch.check()).proofs
+        """Every method for every node, after asking the agents' programs for their requirements and the devices for
+        the state of the nodes. Raises ClusterError with all problems."""
+        findings = await self.watch.check()
+        if not findings.problems:
+            await self.watch.log_in(everywhere=True)
+        found = findings.proofs
         if self.watch.problems:
             raise ConfigurationError("; ".join(self.watch.problems))
         try:

@@ -1,6 +1,7 @@
 """Creates the agents by name: one per device and, for programs and packages, one per use of the device."""
 
-from collections.abc import Callable, Collection, Mapping
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -146,6 +147,27 @@ class Registry:
         findings = await self.examine()
         if findings.problems:
             raise ConfigurationError("; ".join(findings.problems))
+
+    async def ask_devices(self, me: NodeId, uses: Sequence[tuple[NodeId, DeviceUse]]) -> dict[str, str]:
+        """Logs in to the devices of these uses, and switches nothing. Returns the problem of each device that fails."""
+        devices = sorted({use.device for _, use in uses if self.config.device(use.device).agent not in BUILT_IN_PROOF})
+        problems = await asyncio.gather(*(self._ask(me, device, uses) for device in devices))
+        return {device: problem for device, problem in zip(devices, problems, strict=True) if problem}
+
+    async def _ask(self, me: NodeId, device: str, uses: Sequence[tuple[NodeId, DeviceUse]]) -> str:
+        """Asks a device for the state of each node, one after the other, because many devices allow one login. A node
+        does not fence itself, and often cannot reach its own BMC."""
+        for node, use in uses:
+            try:
+                if use.device != device or node == me or (agent := self.agent(use)).proof == NONE:
+                    continue
+                if not isinstance(agent, ProgramAgent):
+                    await agent.status(NodeIncarnation(node, 0))
+                elif "status" in (metadata := await agent.metadata()).actions:
+                    await agent.is_on(NodeIncarnation(node, 0), metadata)
+            except FenceError as error:
+                return f"fence device {device} does not report the state of node {node} ({error}): check its parameters"
+        return ""
 
     async def examine(self, devices: Collection[str] | None = None) -> Findings:
         """Compares all uses with the present metadata of their programs and with the present devices of Pacemaker. It
