@@ -36,6 +36,7 @@ from setuptools.command.build_ext import build_ext
 COMPILED = (
     "corral/base/engine.py",
     "corral/base/hitters.py",
+    "corral/base/latency.py",
     "corral/comm/actions.py",
     "corral/comm/dialer.py",
     "corral/comm/engine.py",

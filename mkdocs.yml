@@ -79,6 +79,7 @@ nav:
       - docs/workloads/file-servers.md
       - docs/workloads/containers.md
   - Storage:
+      - docs/storage/datastores.md
       - docs/storage/mount.md
       - docs/storage/grow.md
       - docs/storage/trim.md

@@ -21,7 +21,7 @@ MOVED: Final = (
     ("cli", "cli.node", "join nodeoptions=options nodestep=step"),
     ("cli", "cli.setup", "demo init initstep local over providercheck providers upgrade"),
     ("cli", "localcluster", "layout localcluster=cluster"),
-    ("corrald", "corrald", "remounting=autoremount room=freespace"),
+    ("corrald", "corrald", "remounting=mounting room=freespace"),
     ("deploy", "config", "edits linkedits"),
     ("fuse", "fuse.coherence", "applied notify sizes"),
     ("fuse", "fuse.direct", "pump transfers"),

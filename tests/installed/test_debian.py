@@ -1,22 +1,16 @@
-"""The Debian package, built and installed in an empty Debian of the release of this machine. The machine does not
-change: the other Debian is a directory, and its commands run in namespaces of their own."""
+"""The Debian package, built and installed in an empty Debian."""
 
-import platform
 import re
 import shutil
-import subprocess
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support import builds
+from tests.support.emptydebian import SECONDS, Machine, empty, run
 
-SECONDS = 1800  # a busy machine compiles the engines for minutes
-# What users have on a machine, so that removing corral can be compared with the state before it came.
-PACKAGES = "bash-completion,fuse3,man-db,python3,systemd"
-ENTER = 'mount --rbind /dev "$0/dev" && mount -t proc proc "$0/proc" && exec chroot "$0" "$@"'
+__all__ = ["empty"]  # a fixture
+
 # Directories in which programs of Debian write while packages come and go.
 NOTED = ("/root/", "/run/systemd", "/tmp/", "/var/cache/", "/var/log/")
 
@@ -29,52 +23,9 @@ pytestmark = [
 ]
 
 
-def run(*command: object, given: str | None = None, check: bool = True) -> str:
-    done = subprocess.run([*map(str, command)], input=given, capture_output=True, text=True, timeout=SECONDS)
-    assert done.returncode == 0 or not check, f"{command}:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
-    return done.stdout
-
-
-class Machine:
-    """A directory with a Debian. Its processes end with the command that started them."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-
-    def run(self, script: str, *, given: str | None = None) -> str:
-        variables = ("HOME=/root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin", "DEBIAN_FRONTEND=noninteractive")
-        return run(
-            *("env", "-i", *variables),
-            *("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", ENTER, self.root),
-            *("bash", "-ec", f"cd /root; {script}"),
-            given=given,
-        )
-
-    def asked(self, arguments: str) -> str:
-        """Runs apt-get, and returns what the packages ask systemd to do. A program takes its place, because systemd
-        runs only as the first process of a machine."""
-        self.run(
-            "mkdir -p /tmp/bin /run/systemd/system; rm -f /tmp/asked;"
-            "printf '#!/bin/sh\necho \"$@\" >> /tmp/asked\n' > /tmp/bin/systemctl; chmod +x /tmp/bin/systemctl;"
-            f"apt-get -y -o DPkg::Path=/tmp/bin:/usr/sbin:/usr/bin:/sbin:/bin {arguments}"
-        )
-        return (self.root / "tmp/asked").read_text()
-
-    def files(self) -> set[str]:
-        return set(self.run("find / -xdev -path /proc -prune -o -path /dev -prune -o -print").splitlines())
-
-
 @pytest.fixture(scope="module")
 def package() -> Path:
     return builds.debian()
-
-
-@pytest.fixture(scope="module")
-def empty() -> Iterator[Machine]:
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    with tempfile.TemporaryDirectory(prefix="corral-debian-") as directory:
-        run("mmdebstrap", "--variant=apt", "--skip=cleanup/apt", f"--include={PACKAGES}", release, directory)
-        yield Machine(Path(directory))
 
 
 @pytest.fixture(scope="module")
@@ -121,6 +72,10 @@ def test_metrics_and_page_wait_until_they_are_enabled(machine: Machine) -> None:
 def test_the_timer_of_the_scrub_is_enabled(machine: Machine) -> None:
     assert machine.run("systemctl is-enabled corral-scrub.timer") == "enabled\n"
     assert machine.run("systemd-analyze verify corral-scrub.timer corral-scrub.service 2>&1") == ""
+
+
+def test_proxmox_would_find_the_plugin(machine: Machine) -> None:
+    assert "sub api" in machine.run("cat /usr/share/perl5/PVE/Storage/Custom/CorralPlugin.pm")
 
 
 def test_bash_completes_a_command(machine: Machine) -> None:

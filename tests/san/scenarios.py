@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from tests.san import direct, faults, stories, vm
+from tests.san import datastores, direct, faults, stories, vm
 from tests.san.faults import MOMENTS, Fault
 from tests.san.stage import Scenario
 from tests.san.systems import Setup
@@ -30,6 +30,7 @@ VM: Final = Setup("vm", Shape(3, "queue", ("plain",), memory_mib=1024, lun_mib=1
 RELEASED: Final = Setup("released", Shape(3, "single", ("plain",)), agent="manual", options=("--fence-by", "manual"))
 # The numbers of its nodes change, so it serves no other scenario.
 CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
+PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
 
 FAULTS: Final[dict[str, Fault]] = {
@@ -75,6 +76,10 @@ STORIES: Final = {
     "rebooted": stories.rebooted_after_init,
     "node-added": stories.node_added,
     "demo": vm.demo,
+    "weekly-jobs": datastores.weekly_jobs,
+    "catch-up": datastores.host_catches_up,
+    "health": datastores.health_names_the_san,
+    "majority-lost": datastores.majority_lost,
 }
 
 # For each setup: its stories, the faults that come alone, and the faults that come at every moment.
@@ -100,6 +105,7 @@ PLAN: Final = {
     VM: ("demo", "", ""),
     RELEASED: ("grow-and-freeze", "", ""),
     CHANGING: ("node-added", "", ""),
+    PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
     BY_PIP: ("power-lost", "", ""),
 }
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from corral.deploy.ssh.steps import FSTAB_OPTIONS
+from tests.support import proxmox
 from tests.support.san import shape as names
 from tests.support.san.array import Array
 from tests.support.san.rig import PATIENCE, Rig, RigError, on_each, wait_for
-from tests.support.san.shape import CLUSTER, Shape
+from tests.support.san.shape import CLUSTER, CONTROL, Shape
 from tests.support.san.writers import mountpoint
 
 CORRAL: Final = Path(sys.executable).with_name("corral")
@@ -39,6 +39,7 @@ class Setup(NamedTuple):
     fence: str = ""  # the [fence] tables
     options: tuple[str, ...] = ()  # of `corral init`
     installed: bool = True  # otherwise `corral init` installs corral
+    proxmox: bool = False  # The nodes look like hosts of Proxmox VE, and run its corosync on two networks.
 
 
 class Corral:
@@ -58,12 +59,21 @@ class Corral:
         command += ["--device", rig.shape.device(1), "--mount", mountpoint(1), *map(str, more)]
         return subprocess.run([*rig.enter(), *command], capture_output=True, text=True, timeout=INIT_SECONDS)
 
-    def node(self, *words: str) -> str:
-        """Runs `corral node` on the operator's machine, and returns its output."""
-        command = [CORRAL, "node", *words, "--dir", self.rig.directory / "san", "--timeout", "600"]
-        done = subprocess.run([*self.rig.enter(), *command], capture_output=True, text=True, timeout=INIT_SECONDS)
+    def attempt(self, *words: str) -> "subprocess.CompletedProcess[str]":
+        """Runs a command that changes the cluster on the operator's machine."""
+        command = [CORRAL, *words, "--dir", self.rig.directory / "san", "--timeout", "600"]
+        return subprocess.run([*self.rig.enter(), *command], capture_output=True, text=True, timeout=INIT_SECONDS)
+
+    def operate(self, *words: str) -> str:
+        """Works like `attempt` for a command that must succeed, and returns its output."""
+        done = self.attempt(*words)
+        with (self.rig.directory / "commands.log").open("a") as log:
+            log.write(f"$ corral {shlex.join(words)}\n{done.stderr}{done.stdout}")
         assert done.returncode == 0, done.stderr + done.stdout
         return done.stderr + done.stdout
+
+    def add_datastore(self, lun: int) -> str:
+        return self.operate("datastore", "add", self.rig.shape.device(lun), "--name", f"lun{lun}")
 
     def set_up(self) -> None:
         options = [*self.setup.options]
@@ -72,6 +82,8 @@ class Corral:
         if self.setup.fence:
             (self.rig.directory / "fence.toml").write_text(self.setup.fence)
             options += ["--fence", self.rig.directory / "fence.toml"]
+        if self.setup.proxmox:
+            self._start_proxmox()
         if self.setup.installed:
             self.rig.install(source=self.source)
         for _ in range(INIT_CALLS):
@@ -83,17 +95,19 @@ class Corral:
         assert done.returncode == 0, done.stderr + done.stdout
         assert f'agent = "{self.setup.agent}"' in self.rig.run(1, "cat /etc/corral/cluster.toml"), done.stdout
         for lun in self.rig.shape.lun_numbers[1:]:
-            self._add_filesystem(lun)
+            self.add_datastore(lun)
 
-    def _add_filesystem(self, lun: int) -> None:
-        device, place = self.rig.shape.device(lun), mountpoint(lun)
-        self.rig.run(1, f"corral gfs mkfs {device} --table san:lun{lun} --journals {len(self.nodes)} --yes")
+    def _start_proxmox(self) -> None:
+        hosts = {names.host_name(n): [names.address(n, CLUSTER), names.address(n, CONTROL)] for n in self.nodes}
+        (self.rig.directory / "pve").mkdir()
         self.rig.run_on_nodes(f"""
-            echo {device} {place} corral {FSTAB_OPTIONS} 0 0 >> /etc/fstab
-            systemctl daemon-reload
-            mkdir -p {place}
-            mount {place}
+            ln -sT /rig/pve /etc/pve
+            {proxmox.disguise(hosts)}
+            printf '[Service]\\nExecStart=corosync -f\\n' > /etc/systemd/system/pve-corosync.service
+            systemctl add-wants multi-user.target pve-corosync
+            systemctl start pve-corosync
         """)
+        wait_for("the quorum of corosync", lambda: self.rig.attempt(1, "corosync-quorumtool -s").status == 0, pause=2)
 
     def wait_for_words(self, node: int, command: str, pattern: str) -> str:
         """Repeats a command until a line of its output matches. Returns that line."""

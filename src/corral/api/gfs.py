@@ -289,7 +289,10 @@ class WaitingRequest(msgspec.Struct, frozen=True):
 class FileUse(msgspec.Struct, gc=False):
     """The use of a file or directory of a mount: `count` requests of the kernel in the last `counted_ns`; the kernel
     answers others from its caches. `waited_ns`: the sum of the times for which requests have waited for locks or the
-    disk. `waiting`: requests that wait now. `path` begins with / if it is whole; empty: not known."""
+    disk. `waiting`: requests that wait now. `path` begins with / if it is whole; empty: not known.
+
+    `latencies` is the histogram (base/latency.py) of its `reads` and `writes`, and `latency_ns` their sum. An image is
+    a file that is open with O_DIRECT. `guest` is the name of the guest or the program that has it open."""
 
     file: int
     count: int
@@ -299,6 +302,12 @@ class FileUse(msgspec.Struct, gc=False):
     waited_ns: int
     waiting: int
     path: str = ""
+    reads: int = 0
+    writes: int = 0
+    latencies: list[int] = []
+    latency_ns: int = 0
+    is_image: bool = False
+    guest: str = ""
 
 
 RENAME_NOREPLACE: Final = 1

@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, Generic, TypeVar, final
 
+from corral.base.latency import Latencies
 from corral.base.time import MILLISECOND, SECOND, Instant, Nanoseconds
 
 SIZE: Final = 256
@@ -32,22 +33,23 @@ Key = TypeVar("Key")
 
 
 @final
+class Transfers:
+    """The reads and writes of a file that have been answered."""
+
+    def __init__(self) -> None:
+        self.reads = 0
+        self.read_bytes = 0
+        self.writes = 0
+        self.write_bytes = 0
+        self.latencies: Final = Latencies()
+
+
+@final
 class Hitter(Generic[Key]):
     """One key. `count`: its uses since `since`. `waited_ns`: the sum of the times for which its users have waited.
-    `read_bytes` and `write_bytes` are the caller's, for keys that are files."""
+    `transfers` is the caller's, for a key that is a file with reads or writes."""
 
-    __slots__ = (
-        "changed_at",
-        "count",
-        "key",
-        "rank",
-        "read_bytes",
-        "serial",
-        "since",
-        "waited_ns",
-        "waiting",
-        "write_bytes",
-    )
+    __slots__ = ("changed_at", "count", "key", "rank", "serial", "since", "transfers", "waited_ns", "waiting")
 
     def __init__(self, key: Key, rank: int, serial: int, now: Instant) -> None:
         self.key = key
@@ -55,8 +57,7 @@ class Hitter(Generic[Key]):
         self.serial = serial
         self.since = now
         self.count = 0
-        self.read_bytes = 0
-        self.write_bytes = 0
+        self.transfers: Transfers | None = None
         self.waiting = 0  # users that wait now
         self.waited_ns: Nanoseconds = 0
         self.changed_at = now  # when `waited_ns` was right
@@ -91,6 +92,22 @@ class HeavyHitters(Generic[Key]):
 
     def get(self, key: Key) -> Hitter[Key] | None:
         return self._hitters.get(key)
+
+    def transferred(self, key: Key, is_write: bool, size: int, took_ns: Nanoseconds) -> None:
+        """Counts a read or a write of a file, if that is in the table."""
+        hitter = self._hitters.get(key)
+        if hitter is None:
+            return
+        transfers = hitter.transfers
+        if transfers is None:
+            transfers = hitter.transfers = Transfers()
+        if is_write:
+            transfers.writes += 1
+            transfers.write_bytes += size
+        else:
+            transfers.reads += 1
+            transfers.read_bytes += size
+        transfers.latencies.add(took_ns)
 
     def take(self, now: Instant, key: Key) -> None:
         """Count a use of `key`, and those since the last call."""

@@ -98,6 +98,7 @@ class _Cluster:
         def checked(old: ClusterConfig) -> ClusterConfig:
             new = edit(old)
             edits.require_same_nodes(old, new)
+            edits.require_same_datastores(old, new)
             bases.append(old)
             return new
 

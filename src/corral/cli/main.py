@@ -42,8 +42,14 @@ TASKS: Final = {
         "metrics": "monitor.metrics",
     },
     "Find a cause": {"explain": "monitor.explain", "report": "monitor.report"},
-    "Filesystems and LUNs": {"gfs": "gfs.commands"},
-    "Change the cluster": {"node": "node.commands", "config": "config", "link": "link", "cert": "cert"},
+    "Filesystems and LUNs": {"datastore": "datastore", "gfs": "gfs.commands"},
+    "Change the cluster": {
+        "node": "node.commands",
+        "cluster": "cluster",
+        "config": "config",
+        "link": "link",
+        "cert": "cert",
+    },
     "Quorum and fencing": {"cman": "cman", "fence": "fence"},
     "Locks and messages": {"dlm": "dlm", "group": "group", "event": "event", "providers": "setup.providers"},
 }

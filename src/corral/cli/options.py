@@ -57,3 +57,7 @@ ssh_config_option = click.option(
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="The configuration of ssh, if it is not that of `corral init`.",
 )
+no_guests_option = click.option(
+    "--no-guests", is_flag=True, help="Leave Proxmox VE and libvirt as they are, because no guest uses the filesystem."
+)
+yes_option = click.option("--yes", is_flag=True, help="Go on without a question.")

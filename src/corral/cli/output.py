@@ -178,5 +178,13 @@ def confirm(question: str) -> None:
     click.confirm(printable(question), abort=True)
 
 
+def confirm_unless(yes: bool, question: str) -> None:
+    """Asks at a terminal. A script must give --yes."""
+    if not yes and not sys.stdin.isatty():
+        raise click.UsageError(f"{question} There is no terminal for an answer; add --yes")
+    if not yes:
+        click.confirm(printable(question), abort=True, err=True)
+
+
 def ask_secret(question: str) -> str:
     return str(click.prompt(printable(question), hide_input=True, err=True))

@@ -220,9 +220,10 @@ def table_of_version(history: Sequence[PastVersion], version: int) -> Table:
 
 
 def rolled_back(config: ClusterConfig, history: Sequence[PastVersion], version: int) -> ClusterConfig:
-    """Returns an earlier version with the present secrets and the present list of nodes. Raises ClusterError if only
+    """Returns an earlier version with the present secrets, datastores and list of nodes. Raises ClusterError if only
     that list differs, because the operator then wants to undo an addition or a removal."""
     table, present = table_of_version(history, version), table_of(config)
+    table["datastore"] = present.get("datastore", [])
     earlier = {node["id"]: node.get("name", "") for node in table["node"]}
     if earlier.keys() != set(config.node_ids):
         _take_nodes(table, config)
@@ -302,6 +303,15 @@ def _other_secrets(present: Table, own: Table) -> list[str]:
 
 def require_same_nodes(old: ClusterConfig, new: ClusterConfig) -> None:
     _require_nodes(old, {node.id: node.name for node in new.nodes})
+
+
+def require_same_datastores(old: ClusterConfig, new: ClusterConfig) -> None:
+    before, after = ({(each.name, each.mountpoint) for each in config.datastores} for config in (old, new))
+    if before != after:
+        raise ClusterError(
+            f"the change would add, remove or move the datastore {min(before ^ after)[0]}, which all hosts must check "
+            "first; use `corral datastore`"
+        )
 
 
 def _require_nodes(config: ClusterConfig, nodes: dict[int, str]) -> None:

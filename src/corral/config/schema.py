@@ -20,6 +20,7 @@ from corral.base.limits import CLUSTER_NAME_MAX, FILE_MAX, NODE_NAME_MAX, PROGRA
 from corral.base.time import SECOND, Nanoseconds, Seconds, from_seconds
 from corral.base.world import DEFAULT_TRANSPORT
 from corral.config.agents import check_parameters, with_declared_proofs
+from corral.config.datastores import DatastoreConfig, check_datastores
 from corral.config.fence import FenceConfig, parse_fencing
 from corral.config.providers import LOCK_MANAGERS, MEMBERSHIPS, TRANSPORTS
 from corral.config.providertables import check_form, check_settings
@@ -325,6 +326,10 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     ] = None
     comm: CommTable = CommTable()
     lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
+    datastores: tuple[DatastoreConfig, ...] = ()
+
+    def datastore(self, name: str) -> DatastoreConfig | None:
+        return next((each for each in self.datastores if each.name == name), None)
 
     def priority_of(self, link: int) -> int:
         priorities = self.link_priorities or []
@@ -400,6 +405,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     certificates: CertificatesTable = CertificatesTable()
     comm: CommTable = CommTable()
     lockproto: dict[str, dict[str, Any]] = {}
+    datastore: list[DatastoreConfig] = []
 
 
 def load(path: Path, *, for_node: bool = True) -> ClusterConfig:
@@ -493,7 +499,9 @@ def _of_table(table: dict[str, Any]) -> ClusterConfig:
     decided = bool(file.cman.tie_breaker) or len({node.votes for node in nodes}) > 1
     fence = parse_fencing(with_declared_proofs(file.fence), ids, witnesses=witnesses, votes_decide=decided)
     _check_provider(file.cman, fence, nodes)
-    config = ClusterConfig(**options, nodes=nodes, fence=fence, cman=file.cman)
+    check_datastores(file.datastore)
+    datastores = tuple(sorted(file.datastore, key=lambda datastore: datastore.name))
+    config = ClusterConfig(**options, nodes=nodes, fence=fence, cman=file.cman, datastores=datastores)
     lockproto = {name: settings for name, settings in file.lockproto.items() if settings}
     config = msgspec.structs.replace(config, certificates=file.certificates, comm=file.comm, lockproto=lockproto)
     _check_votes(config)

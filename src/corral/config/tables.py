@@ -19,7 +19,7 @@ Table: TypeAlias = dict[str, Any]
 Key: TypeAlias = tuple[str, ...]
 
 # The order of these arrays has no meaning. Each has the field that names its elements.
-UNORDERED: Final[dict[Key, str]] = {("node",): "id", ("fence", "devices"): "name"}
+UNORDERED: Final[dict[Key, str]] = {("node",): "id", ("datastore",): "name", ("fence", "devices"): "name"}
 
 
 class Difference(NamedTuple):
@@ -49,7 +49,7 @@ def dotted(key: Key) -> str:
 
 
 def differences(old: Table, new: Table) -> list[Difference]:
-    """Returns the values that differ. An array counts as one value, except for the nodes and the fence devices."""
+    """Returns the values that differ. An array counts as one value, except for those of UNORDERED."""
     before, after = dict(_values(_tree(old))), dict(_values(_tree(new)))
     keys = dict.fromkeys([*after, *before])
     return [Difference(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]

@@ -38,6 +38,8 @@ def tables_in_file(config: ClusterConfig) -> dict[str, Any]:
         tables["comm"] = msgspec.to_builtins(config.comm)
     if config.lockproto:
         tables["lockproto"] = msgspec.to_builtins(config.lockproto)
+    if config.datastores:
+        tables["datastore"] = msgspec.to_builtins(list(config.datastores))
     tables["fence"] = msgspec.to_builtins(config.fence, str_keys=True)
     if config.certificates != CertificatesTable():
         tables["certificates"] = msgspec.to_builtins(config.certificates, str_keys=True)

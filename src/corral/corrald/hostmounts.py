@@ -6,7 +6,6 @@ with the default socket. The process of a mount is recognized by its name, so no
 
 import asyncio
 import os
-import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +15,8 @@ from corral.api.lockproto import gives_of
 from corral.base.errors import ProviderError
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
-from corral.fuse.mounttable import SUBTYPE, absolute, mounts, unescape
+from corral.corrald import fstab
+from corral.fuse.mounttable import SUBTYPE, absolute, mounts
 from corral.fuse.restart.waiting import waiting_of, waits_at
 from corral.fuse.servername import servers_among
 from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
@@ -25,8 +25,6 @@ from corral.real.installation import DEFAULT_SOCKET, local_node_of
 from corral.real.proc import procfs
 from corral.real.workers import Workers
 
-FSTAB: Final = Path("/etc/fstab")
-TYPES: Final = ("corral", SUBTYPE)
 ON_DEMAND: Final = frozenset({"noauto", "x-systemd.automount"})
 
 
@@ -34,7 +32,7 @@ ON_DEMAND: Final = frozenset({"noauto", "x-systemd.automount"})
 class RealHostMounts:
     """Implements `HostMounts`. Tables and notes have a thread each, because each may meet a disk that hangs."""
 
-    def __init__(self, socket: str, notes: Path, fstab: Path = FSTAB) -> None:
+    def __init__(self, socket: str, notes: Path, fstab: Path = fstab.FSTAB) -> None:
         loop = asyncio.get_running_loop()
         self._socket = socket
         self._notes = notes
@@ -104,18 +102,11 @@ class RealHostMounts:
         return MountTables(tuple(shown), expected, namespaces, frozenset(own_servers.values()))
 
     def _expected(self, mounted: Collection[str]) -> Iterator[Expected]:
-        try:
-            text = os.fsdecode(self._fstab.read_bytes())
-        except FileNotFoundError:
-            text = ""
-        for line in text.replace("\r\n", "\n").split("\n"):
-            fields = [unescape(field) for field in line.replace("\t", " ").split(" ") if field]
-            if len(fields) < 3 or fields[0].startswith("#") or fields[2] not in TYPES or "\0" in line:
-                continue
-            options = _options(fields[3]) if fields[3:] else []
+        for entry in fstab.entries(fstab.read(self._fstab)):
+            options = [option.replace('"', "") for option in entry.options]
             if self._uses_this_corrald(options):
-                path = _canonical(fields[1], mounted)
-                yield Expected(encodable(path), encodable(fields[0]), True, not ON_DEMAND.intersection(options))
+                path = _canonical(entry.mountpoint, mounted)
+                yield Expected(encodable(path), encodable(entry.device), True, not ON_DEMAND.intersection(options))
         if local := local_node_of(self._socket):
             yield Expected(encodable(absolute(str(local.mountpoint))))
 
@@ -131,11 +122,6 @@ def _needs_no_cluster(lockproto: str) -> bool:
         return not gives_of(lockproto).shared
     except ProviderError:
         return False  # Its mount fails, and health reports it as missing.
-
-
-def _options(field: str) -> list[str]:
-    """Splits at the commas outside of double quotes, and removes the quotes."""
-    return [option.replace('"', "") for option in re.findall(r'(?:"[^"]*"|[^,])+', field)]
 
 
 def _canonical(path: str, mounted: Collection[str]) -> str:

@@ -21,7 +21,7 @@ from corral.api.transport import uses_ip
 from corral.base.errors import ClusterError
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import excerpt
-from corral.corrald.autoremount import OF_THE_UNIT
+from corral.corrald.mounting import OF_THE_UNIT
 from corral.ipc import joining
 from corral.ipc.joining import Invitation, Invited, StoredInvitation
 from corral.node.node import Node

@@ -18,7 +18,7 @@ import re
 import resource
 import signal
 import sys
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -35,13 +35,13 @@ from corral.config.providertables import check_settings
 from corral.config.schema import ClusterConfig, load
 from corral.config.toml import WrongSetting
 from corral.corrald import restarting
-from corral.corrald.autoremount import Remounting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
 from corral.corrald.freespace import FreeSpaceWatch
 from corral.corrald.guardians import unmount_waiting
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.joining import Invitations
+from corral.corrald.mounting import DatastoreWatch, Remounting
 from corral.corrald.presence import follow, provider_of
 from corral.corrald.records import RecordReader
 from corral.corrald.reporting import extend_start, extend_watchdog, keep_alive, report
@@ -53,7 +53,8 @@ from corral.node.supervision.incarnations import StateNotKept
 from corral.real import endnote, systemd
 from corral.real.disk.hostfiles import RealHostFiles
 from corral.real.disk.reservations import RealUnits
-from corral.real.installation import local_node_of
+from corral.real.installation import DEFAULT_SOCKET, local_node_of
+from corral.real.net.interfaces import mtu_between
 from corral.real.pki.certificate import ends_of, load_certificate
 from corral.real.pki.identity import NodeCertificate
 from corral.real.proc.process import machine_id, start_time
@@ -65,6 +66,8 @@ RESTART_SECONDS: Final = 0.5  # between the end of a lock service and the start 
 RESTART_SECONDS_MAX: Final = 30.0
 DESCRIPTORS: Final = 8192  # as in the unit of systemd
 WEB_USER: Final = "corral-web"
+
+Service = CertificateKeeper | Invitations | DatastoreWatch  # These outlast an incarnation.
 
 log = logging.getLogger("corral")
 
@@ -143,6 +146,7 @@ def installation_of(
     certificate: NodeCertificate,
     keeper: CertificateKeeper | None = None,
     free_space: FreeSpaceWatch | None = None,
+    mtus: Callable[[], dict[int, int]] = dict,
 ) -> Installation:
     local = local_node_of(paths.socket)
     certificate.refresh()
@@ -155,7 +159,20 @@ def installation_of(
         authority_ends=authority_ends,
         certificate_problem="" if keeper is None else keeper.problem,
         state_disk=None if free_space is None else free_space.disk,
+        mtus=mtus(),
     )
+
+
+def mtus_of(config: ClusterConfig, node: int) -> dict[int, int]:
+    """Returns the MTU towards another host on each link. Witnesses are left out, because they are often far away."""
+    own = config.node(node)
+    others = [each.hosts for each in config.nodes if not each.witness and not own.witness and each.host != own.host]
+    found = {}
+    for link, host in enumerate(own.hosts):
+        peers = [hosts[link] for hosts in others if any(hosts[link : link + 1])]
+        if peers and (mtu := mtu_between(host, peers[0])):
+            found[link] = mtu
+    return found
 
 
 def join(group: str) -> None:
@@ -197,13 +214,20 @@ async def serve(
     records = RecordReader(paths.socket, Path(paths.participants).parent)
     remounting = Remounting(paths.socket)
     keeper = CertificateKeeper(world, certificate)
-    services = keeper, Invitations(world, certificate, Path(paths.participants).parent)
+    services: list[Service] = [keeper, Invitations(world, certificate, Path(paths.participants).parent)]
+    if paths.socket == DEFAULT_SOCKET:  # /etc/fstab does not belong to a corrald in other places.
+        services.append(datastores := DatastoreWatch(node_id))
+        world.spawn(datastores.run(), "follow the datastores")
     config_file = RealConfigFile(config_path)
     free_space = FreeSpaceWatch(Path(paths.participants).parent)
     await free_space.require()
+
+    def mtus() -> dict[int, int]:
+        return mtus_of(node.config, node_id)
+
     while True:
         presence = provider_of(config, node_id, log.info)
-        node = Node(
+        node: Node = Node(
             world,
             config,
             node_id,
@@ -219,7 +243,7 @@ async def serve(
             records=records,
             units=units,
             machine=machine,
-            installation=partial(installation_of, paths, certificate, keeper, free_space),
+            installation=partial(installation_of, paths, certificate, keeper, free_space, mtus),
             config_file=config_file,
         )
         node.roster.check(free_space.objection)
@@ -279,7 +303,7 @@ async def _run_incarnation(
     lock_service: list[str] | None,
     lock_socket: str,
     again: Remounting,
-    services: Iterable[CertificateKeeper | Invitations],
+    services: Iterable[Service],
     free_space: FreeSpaceWatch,
 ) -> NodeExit:
     extend_start(node.config)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from corral.api.transport import uses_ip
+from corral.base.ids import NodeId
 from corral.config.schema import ClusterConfig, NodeConfig, least_ports
 
 PORTS: Final = 16
@@ -25,3 +26,10 @@ def firewall_lines(config: ClusterConfig) -> list[str]:
         f"A firewall on {'each node' if len(nodes) == 1 else ', '.join(names)} must admit {ports} from all nodes."
         for ports, names in nodes.items()
     ]
+
+
+def firewalld_command(config: ClusterConfig, node: NodeId) -> str:
+    """Returns the command that opens the ports of a node in the default zone of its firewalld."""
+    port = config.node(node).port
+    tcp = f"{port}-{port + config.ports}" if config.ports else "1024-65535"
+    return f"firewall-cmd --permanent --add-port={tcp}/tcp --add-port={port}/udp && firewall-cmd --reload"

@@ -22,7 +22,7 @@ from corral.base.text import shortened
 from corral.base.troubles import Troubles, lines_of
 from corral.config.schema import ClusterConfig, parse
 from corral.corrald.certificates import trust_of
-from corral.deploy import nodes, tokens
+from corral.deploy import tokens, waiting
 from corral.deploy import units as unit
 from corral.deploy.machine import Machine
 from corral.deploy.member import Share, Tell
@@ -55,7 +55,7 @@ class Destination(Protocol):
     def start(self, config: ClusterConfig, node: NodeId, credentials: dict[str, bytes]) -> str:
         """Installs and starts the node, unless that is done. Returns the socket of a corrald that sees it join."""
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
         """Mounts the filesystems on the new member."""
 
 
@@ -74,8 +74,8 @@ def join(token: Token, destination: Destination, tell: Tell) -> str:
         f"node-{node}.key": key_bytes(key),
     }
     try:
-        nodes.wait_joined(destination.start(config, node, credentials), node, tell)
-        destination.finish(node, offer.shares)
+        waiting.wait_joined(destination.start(config, node, credentials), node, tell)
+        destination.finish(config, node, offer.shares)
     except ClusterError as error:
         advice = f"The same command continues here, and `corral node remove {node}` on a member undoes the addition"
         raise Troubles([*lines_of(error), advice]) from None
@@ -187,13 +187,14 @@ class ThisMachine:
     def start(self, config: ClusterConfig, node: NodeId, credentials: dict[str, bytes]) -> str:
         if not self._machine.has_files(config, node):
             self._machine.furnish(config, node, credentials)
+            if not self._mounts:
+                self._machine.mount_nothing()
         self._tell("start corrald")
         self._machine.start(node)
         return DEFAULT_SOCKET
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
-        for share in shares if self._mounts else ():
-            self._tell(f"mount {share.mountpoint}, now and at each start of corrald")
-            self._machine.mount(share)
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
+        if self._mounts:
+            self._machine.mount(config, shares, self._tell)
         if not self._machine.examine().systemd:
             self._tell(f"no systemd runs here; start at each boot: {unit.command(sys.prefix, node)}")

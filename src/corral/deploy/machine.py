@@ -1,6 +1,7 @@
 """A machine with corral in its usual places, which becomes a node or stops being one. Each step may be repeated."""
 
 import shlex
+import shutil
 import tempfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -9,15 +10,23 @@ from typing import Final, final
 import msgspec
 
 from corral.api.transport import uses_ip
+from corral.base.hostmounts import split_options
 from corral.base.ids import NodeId
-from corral.config.schema import ClusterConfig
-from corral.deploy import agents, archives, member
-from corral.deploy.member import Said, Share, Task
+from corral.config.schema import ClusterConfig, NodeConfig, parse
+from corral.config.text import dumps
+from corral.corrald.fstab import NO_MOUNT
+from corral.deploy import agents, archives, tasks
+from corral.deploy.datastores.lun import report_on
+from corral.deploy.firststate import first_states
+from corral.deploy.member import Share, Tell
 from corral.deploy.shell import Shell
 from corral.deploy.ssh import checks, probe, steps
 from corral.deploy.ssh.checks import Facts, Met
-from corral.deploy.ssh.survey import ANSWER_SECONDS
+from corral.deploy.ssh.disk import DiskReport
+from corral.deploy.ssh.survey import ANSWER_SECONDS, MARK
+from corral.deploy.tasks import Said, Task
 from corral.mount.options import MountOptions
+from corral.real.atomic import write_file
 
 STEP_SECONDS: Final = 900.0  # An unmount may have much to write.
 
@@ -36,6 +45,23 @@ rm -f /etc/systemd/system/corral*.service /etc/systemd/system/corrald.service.d/
 rm -f /etc/systemd/system/corrald.service.d/reload.conf /etc/systemd/system/corral-scrub.timer
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 for each in /var/lib/corral /etc/corral; do [ ! -e $each ] || mv -T --backup=t $each $each.old; done
+"""
+
+# The configuration comes last, because it shows that this step is done. The former files stay for an examination.
+TAKE_OVER: Final = """\
+umask 077
+new=$(mktemp -d /var/lib/corral/.new-XXXXXX)
+trap 'rm -rf "$new"' EXIT
+tar -C "$new" --no-same-owner -xf -
+old=/var/lib/corral/before-takeover
+mkdir -p $old
+for each in /var/lib/corral/*.store; do [ ! -e "$each" ] || mv --backup=t "$each" $old; done
+cp --backup=t /etc/corral/cluster.toml $old
+mv "$new"/*.store /var/lib/corral
+cp "$new/cluster.toml" /etc/corral/.cluster.toml.new
+sync /var/lib/corral /var/lib/corral/*.store /etc/corral/.cluster.toml.new
+mv /etc/corral/.cluster.toml.new /etc/corral/cluster.toml
+sync /etc/corral
 """
 
 
@@ -122,11 +148,22 @@ class Machine:
         if not facts.running:
             self._run(steps.start_script(self._prefix, node, facts))
 
-    def mount(self, share: Share) -> None:
-        """Mounts the filesystem now and at each start of corrald."""
+    def mount_nothing(self) -> None:
+        """Keeps corrald from mounting the datastores."""
+        self._run(f"touch {NO_MOUNT}")
+
+    def mount(self, config: ClusterConfig, shares: Sequence[Share], tell: Tell) -> None:
+        """Mounts the datastores and the other filesystems, now and at each start of corrald."""
+        for share in shares:
+            tell(f"{self.name}: mount {share.mountpoint}, now and at each start of corrald")
+        if config.datastores:
+            self._run(f"rm -f {NO_MOUNT}")
+            for line in self.perform(Task("datastores")):
+                tell(f"{self.name}: {line}")
         usual = str(MountOptions()).split(",")
-        options = [option for option in share.options.split(",") if option and option not in usual]
-        self._run(steps.mount_script(share.device, share.mountpoint, self.examine(share), options))
+        for share in shares:
+            options = [option for option in split_options(share.options) if option not in usual]
+            self._run(steps.mount_script(share.device, share.mountpoint, self.examine(share), options))
 
     # -- a node
 
@@ -135,6 +172,12 @@ class Machine:
         output = self._run(f"PATH={shlex.quote(self._prefix)}/bin:$PATH\n{command}")
         return checks.decode(self.name, output, Said).lines
 
+    def disk(self, device: str) -> DiskReport:
+        return self.examine(Share("", device, "")).disk or DiskReport()
+
+    def is_running(self) -> bool:
+        return self.examine().running
+
     def stop(self) -> None:
         self.perform(Task("leave"))
         self._run(DISABLE)
@@ -142,6 +185,26 @@ class Machine:
     def set_aside(self) -> str:
         self._run(SET_ASIDE)
         return "/etc/corral.old and /var/lib/corral.old"
+
+    # -- a survivor of a lost majority
+
+    def configuration(self) -> ClusterConfig:
+        """Returns the content of its cluster.toml."""
+        output = self._run(f"echo {MARK}; cat {probe.CONFIG}")
+        return parse(output.partition(f"{MARK}\n")[2], f"{probe.CONFIG} of {self.name}", for_node=False)
+
+    def reaches(self, entries: Sequence[NodeConfig]) -> list[NodeConfig]:
+        """Returns those nodes whose corrald accepts a connection from this machine."""
+        called = (f"{entry.id}={entry.address}" for entry in entries)
+        unreached = checks.decode(self.name, self._probe("call", "", *called), Met).unreached
+        return [entry for entry in entries if str(entry.id) not in unreached]
+
+    def restart_as_new(self, config: ClusterConfig, node: NodeId) -> None:
+        """Gives a stopped node the configuration and the first state of a new cluster. It keeps its certificate."""
+        with tempfile.TemporaryDirectory(prefix="corral-node-") as directory:
+            first_states(config, lambda each: Path(directory, str(each)))
+            write_file(Path(directory, str(node), "cluster.toml"), dumps(config).encode(), 0o600)
+            self._run(TAKE_OVER, Path(shutil.make_archive(f"{directory}/new", "tar", f"{directory}/{node}")))
 
 
 @final
@@ -152,7 +215,13 @@ class Unmanaged:
         self._socket = socket
 
     def perform(self, task: Task) -> list[str]:
-        return member.perform(self._socket, task)
+        return tasks.perform(self._socket, task)
+
+    def disk(self, device: str) -> DiskReport:
+        return report_on(device)
+
+    def is_running(self) -> bool:
+        return True
 
     def stop(self) -> None:
         self.perform(Task("leave"))

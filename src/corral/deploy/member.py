@@ -1,16 +1,15 @@
 """The part of `corral node` that runs on the machine of a member: it examines and changes the mounts there.
 
-A command calls these functions itself for its own machine, and through the hidden command `corral node-step` for
-another one. Each of them may be repeated.
+tasks.py calls these functions. Each of them may be repeated.
 """
 
 import asyncio
 import os
 import shlex
+import time
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
@@ -21,7 +20,7 @@ from corral.base.ids import NodeId
 from corral.base.words import count
 from corral.deploy import host, restarting
 from corral.deploy.host import Action, Text
-from corral.deploy.shell import Here
+from corral.deploy.shell import Failed, Here
 from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.users import named, users_of
@@ -36,6 +35,7 @@ from corral.mount.unmounting import unmount_and_wait
 from corral.real.atomic import write_file
 
 LEAVE_SECONDS: Final = 300.0
+SETTLE_SECONDS: Final = 60.0
 MOUNT_SECONDS: Final = 300.0
 
 Tell = Callable[[str], None]
@@ -55,44 +55,7 @@ class Share(msgspec.Struct, frozen=True):
         return cls(mount.filesystem, mount.device, mount.mountpoint, mount.options, mount.in_fstab)
 
 
-class Task(msgspec.Struct, frozen=True):
-    """The work for one member. `nodes` is the number of nodes that need a journal, and `newcomer` is one of them."""
-
-    name: Literal["journals", "units", "users", "unmount", "remount", "leave", "restart"]
-    force: bool = False
-    nodes: int = 0
-    newcomer: NodeId = 0
-    seconds: float = 0  # A restarted node has this time to become healthy.
-
-
-class Said(msgspec.Struct, frozen=True):
-    """The answer of `corral node-step`."""
-
-    lines: list[Text]
-
-
-def perform(socket: str, task: Task, mount: Callable[[Share], None] | None = None) -> list[str]:
-    """Runs a task beside the corrald at that socket, and returns the lines of its result. `mount` replaces the usual
-    way to mount a filesystem again. Raises ClusterError."""
-    match task.name:
-        case "journals":
-            return provide_journals(socket, task.nodes, task.newcomer)
-        case "units":
-            return units(socket)
-        case "users":
-            return users(socket)
-        case "unmount":
-            return unmount(socket, force=task.force)
-        case "remount":
-            return remount(socket, mount or partial(mount_again, socket))
-        case "leave":
-            asyncio.run(_leave(socket))
-            return []
-        case "restart":
-            return restart(socket, task, mount or partial(mount_again, socket))
-
-
-def _mounts(socket: str) -> tuple[MountCondition, ...]:
+def mounts_of(socket: str) -> tuple[MountCondition, ...]:
     condition = answer_to(NODE_STATE, socket).condition
     if condition is None or condition.mounts_error:
         reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
@@ -112,7 +75,7 @@ def provide_journals(socket: str, nodes: int, newcomer: NodeId = 0) -> list[str]
     """Adds the missing journals to each filesystem that this member may write to. As after `corral init`, there is one
     for each of `nodes` and one for a program without a mount. Returns a sentence for each changed filesystem."""
     groups = {group.name: group for group in answer_to(SERVICE_GROUPS, socket)}
-    writable = {mount.filesystem: mount for mount in _mounts(socket) if is_usable(mount) and not mount.read_only}
+    writable = {mount.filesystem: mount for mount in mounts_of(socket) if is_usable(mount) and not mount.read_only}
     done = []
     for name, mount in writable.items():
         group = groups.get(FILESYSTEM_PREFIX + name)
@@ -125,18 +88,18 @@ def provide_journals(socket: str, nodes: int, newcomer: NodeId = 0) -> list[str]
 
 def units(socket: str) -> list[str]:
     """Returns the names of the units with reservations below the mounts of this member."""
-    devices = {mount.device for mount in _mounts(socket) if is_usable(mount)}
+    devices = {mount.device for mount in mounts_of(socket) if is_usable(mount)}
     return sorted({unit.name for device in devices for unit in host.act(device, [Action("look")]).units})
 
 
 # --- unmounting, and mounting again ----------------------------------------------------------------------------------
 
 
-def users(socket: str) -> list[str]:
-    """Returns a sentence for each mount that programs use."""
+def users(socket: str, filesystem: str = "") -> list[str]:
+    """Returns a sentence for each mount that programs use, of one filesystem or of all."""
     found = []
-    for mount in _mounts(socket):
-        is_kept = mount.served or mount.waiting is not None
+    for mount in mounts_of(socket):
+        is_kept = (mount.served or mount.waiting is not None) and filesystem in ("", mount.filesystem)
         if is_kept and mount.namespace_pid:
             found.append(f"{mount.mountpoint} is mounted in the mount namespace of process {mount.namespace_pid}")
         elif is_kept:
@@ -148,7 +111,7 @@ def users(socket: str) -> list[str]:
 def unmount(socket: str, *, force: bool) -> list[str]:
     """Unmounts all filesystems of the node, and notes them for `remount`. It returns when their data is on the disk.
     With `force`, programs that still use one get errors."""
-    mounts = [each for each in _mounts(socket) if each.state is not MountState.MISSING]
+    mounts = [each for each in mounts_of(socket) if each.state is not MountState.MISSING]
     own = [each for each in mounts if not each.namespace_pid and each.state is not MountState.DETACHED]
     _note(socket, [*_noted(socket), *map(Share.of, own)])
     said: list[str] = []
@@ -160,7 +123,7 @@ def unmount(socket: str, *, force: bool) -> list[str]:
         if mounted_at(mount.mountpoint) is not None:
             unmount_and_wait(Path(mount.mountpoint), said.append, force=force)
     living = {each.pid for each in servers.servers().values()}
-    for mount in _mounts(socket):
+    for mount in mounts_of(socket):
         if mount.served and mount.pid in living:
             raise ClusterError(
                 f"the filesystem {mount.filesystem} is still in use: {said[-1] if said else mount.mountpoint}. End "
@@ -171,7 +134,7 @@ def unmount(socket: str, *, force: bool) -> list[str]:
 
 def remount(socket: str, mount: Callable[[Share], None]) -> list[str]:
     """Mounts what `unmount` has noted, and what /etc/fstab has for this node."""
-    mounts = _mounts(socket)
+    mounts = _settled(socket)
     wanted = [*_noted(socket), *(Share.of(each) for each in mounts if each.state is MountState.MISSING)]
     served = {each.mountpoint for each in mounts if is_usable(each)}
     missing = {share.mountpoint: share for share in wanted if share.mountpoint not in served}
@@ -181,10 +144,10 @@ def remount(socket: str, mount: Callable[[Share], None]) -> list[str]:
     return [f"{mountpoint} is mounted" for mountpoint in missing]
 
 
-def restart(socket: str, task: Task, mount: Callable[[Share], None]) -> list[str]:
+def restart(socket: str, mount: Callable[[Share], None], *, force: bool, seconds: float) -> list[str]:
     """Restarts corrald, and mounts again what the option `force` has stopped."""
     before = asyncio.run(snapshot_at(socket))
-    done = restarting.restart(socket, before, force=task.force, seconds=task.seconds)
+    done = restarting.restart(socket, before, force=force, seconds=seconds)
     mounts = [each for each in mounts_in(before.here) or () if is_usable(each)]
     again = [Share.of(each) for each in mounts if each.mountpoint in done.begun.stopped]
     for share in again:
@@ -197,11 +160,24 @@ def mount_again(socket: str, share: Share) -> None:
     if await_waiting(socket, device, mountpoint, share.options, lambda _: None):
         return
     if share.in_fstab:
-        Here().run(f"mount {shlex.quote(share.mountpoint)}", seconds=MOUNT_SECONDS)
+        try:
+            Here().run(f"mount {shlex.quote(share.mountpoint)}", seconds=MOUNT_SECONDS)
+        except Failed:
+            # systemd mounts the same line when corrald has started, and may have come first.
+            if not any(each.mountpoint == share.mountpoint and is_usable(each) for each in _settled(socket)):
+                raise
         return
     participants = Path(answer_to(SETTINGS, socket).participants)
     mount_in_background(socket, device, mountpoint, participants, share.options, lambda _: None)
     record(device, mountpoint, parse([share.options]).flags)
+
+
+def _settled(socket: str) -> tuple[MountCondition, ...]:
+    """Returns the mounts of the node when none of them is starting, or after SETTLE_SECONDS."""
+    deadline = time.monotonic() + SETTLE_SECONDS
+    while any(each.state is MountState.STARTING for each in mounts_of(socket)) and time.monotonic() < deadline:
+        time.sleep(0.2)
+    return mounts_of(socket)
 
 
 def note_of(socket: str) -> Path:
@@ -222,7 +198,7 @@ def _note(socket: str, shares: Iterable[Share]) -> None:
     write_file(note_of(socket), msgspec.json.encode(list({each.mountpoint: each for each in shares}.values())), 0o644)
 
 
-async def _leave(socket: str) -> None:
+async def leave(socket: str) -> None:
     if not await is_served(socket):
         return
     try:

@@ -7,11 +7,12 @@ import msgspec
 from msgspec.structs import replace
 
 from corral.base.endpoints import port_of, with_port
-from corral.base.errors import ConfigurationError
+from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.cman.quorum import withholding
 from corral.config import fenceedits
 from corral.config.fence import FenceConfig
+from corral.config.names import NodeNames, find
 from corral.config.schema import ClusterConfig, NodeConfig
 from corral.deploy.choice import with_fencing
 from corral.node.membership.record import record_of
@@ -103,6 +104,19 @@ def without_node(config: ClusterConfig, node: NodeId, disk: str = "") -> Cluster
     return _with_nodes(config, others, fenceedits.without_node(config.fence, node), disk)
 
 
+def with_only(config: ClusterConfig, survivors: Collection[NodeId]) -> ClusterConfig:
+    """Returns the first configuration of a cluster of these nodes. Raises ConfigurationError."""
+    fence = config.fence
+    for node in set(config.node_ids) - set(survivors):
+        fence = fenceedits.without_node(fence, node)
+    nodes = [config.node(node) for node in survivors]
+    if not any(each.votes and not each.witness for each in nodes):
+        nodes = [each if each.witness else replace(each, votes=1) for each in nodes]
+    is_kept = config.cman.tie_breaker in ("lowest", "highest") or config.tie_breakers[:1] in [(n,) for n in survivors]
+    cman = config.cman if is_kept else replace(config.cman, tie_breaker="")
+    return _with_nodes(replace(config, cman=cman, version=0, checksum=""), nodes, fence, "")
+
+
 def leaving(config: ClusterConfig, node: NodeId) -> ClusterConfig:
     """Returns the configuration in which the node may stop at no cost: it has no vote, and gets no new mounts."""
     _require_a_vote(config, node)
@@ -181,3 +195,14 @@ def _with_nodes(config: ClusterConfig, nodes: Iterable[NodeConfig], fence: Fence
     if len(changed.nodes) == 2 and disk and lacks_disk(config):
         fence = fenceedits.with_deciding_disk(fence, disk)
     return with_fencing(changed, fence)
+
+
+def find_node(config: ClusterConfig, text: str) -> NodeId:
+    try:
+        return find(text, ((entry.id, entry.name) for entry in config.nodes))
+    except ClusterError as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def label_of(config: ClusterConfig, node: NodeId) -> str:
+    return NodeNames((entry.id, entry.name) for entry in config.nodes).label(node)

@@ -15,29 +15,26 @@ import msgspec
 from msgspec.structs import replace
 
 from corral.asking import answer_to
-from corral.base.causes import unpacked
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.time import to_seconds
 from corral.base.troubles import Troubles, lines_of
-from corral.config.names import NodeNames, find
 from corral.config.schema import ClusterConfig, NodeConfig
 from corral.config.toml import parse as parse_toml
 from corral.deploy import changing, nodelist
-from corral.deploy.member import Share, Task, Tell, is_usable
-from corral.deploy.nodelist import NewNode
+from corral.deploy.member import Share, Tell, is_usable
+from corral.deploy.nodelist import NewNode, find_node, label_of
+from corral.deploy.ssh.disk import DiskReport
+from corral.deploy.tasks import Task
+from corral.deploy.waiting import WAIT_SECONDS, Wait, wait_configured, wait_joined, wait_until, why_inactive
 from corral.ipc.answers import MEMBERSHIP, MembershipState
 from corral.ipc.condition import MountCondition
 from corral.monitor.snapshot import Snapshot, snapshot_at
-from corral.monitor.status import mounts_in, remedy_for
+from corral.monitor.status import mounts_in
 
-WAIT_SECONDS: Final = 90.0  # This is the default limit of each wait for the cluster.
-LOOK_SECONDS: Final = 0.1
-QUIET_SECONDS: Final = 3.0  # A cause that passes sooner is not reported.
 MEMBERS_LOST_MAX: Final = 3
 
 P = ParamSpec("P")
-Wait = tuple[object, str]  # a value that is equal while the cause is the same, and the words after "waiting for"
 
 
 class NoSuchMachine(ClusterError):
@@ -49,6 +46,12 @@ class Host(Protocol):
 
     def perform(self, task: Task) -> list[str]:
         """Runs the task beside its corrald, and returns the lines of the result."""
+
+    def disk(self, device: str) -> DiskReport:
+        """Examines a device, and changes nothing."""
+
+    def is_running(self) -> bool:
+        """Returns whether its corrald runs."""
 
     def stop(self) -> None:
         """Lets corrald leave cleanly, and keeps it from starting again."""
@@ -75,7 +78,7 @@ class Newcomer(Protocol):
     def start(self, config: ClusterConfig, node: NodeId) -> None:
         """Gives it its certificate and the configuration in effect, but no first state, and starts corrald."""
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
         """Mounts the filesystems on the new member."""
 
 
@@ -90,6 +93,9 @@ class Site(Protocol):
 
     def host(self, config: ClusterConfig, node: NodeId) -> Host:
         """Returns the machine of a node. Raises NoSuchMachine, or another ClusterError if it cannot be reached."""
+
+    def stored(self) -> ClusterConfig:
+        """Returns the configuration as it is known without a running corrald."""
 
     def follow(self, config: ClusterConfig) -> None:
         """Notes the configuration that is in effect."""
@@ -153,7 +159,7 @@ class Nodes:
         """Works like `add`, but only for a node that the configuration has."""
         config = self._begin()
         new = newcomer.node(config, None)
-        return self._continue(newcomer, new, config, config.node(_find(config, new.name)))
+        return self._continue(newcomer, new, config, config.node(find_node(config, new.name)))
 
     @_continued
     def remove(self, text: str, *, force: bool = False) -> str:
@@ -164,21 +170,21 @@ class Nodes:
             config = self._begin()  # The node itself may have answered so far, and may not know of its removal.
         if (past := self._removed(config, text)) is not None:
             return self._remove_again(config, past)
-        node = _find(config, text)
+        node = find_node(config, text)
         disk = self._disk(config)
         self._require_quorum(config, nodelist.without_node(config, node, disk), node)
         host = self._drain(config, node, force=force)
-        rest = self._change(lambda now: nodelist.without_node(now, node, disk), f"remove node {_label(config, node)}")
+        rest = self._change(lambda now: nodelist.without_node(now, node, disk), f"remove node {label_of(config, node)}")
         for sentence in nodelist.consequences(config, rest):
             self._tell(sentence)
         self._set_aside(config, node, host)
-        return f"node {_label(config, node)} is removed, and can never join again with its certificate or its state"
+        return f"node {label_of(config, node)} is removed, and can never join again with its certificate or its state"
 
     @_continued
     def replace(self, text: str, newcomer: Newcomer, *, force: bool = False) -> str:
         config = self._begin()
         past = self._removed(config, text)
-        old = None if past is not None else config.node(_find(config, text))
+        old = None if past is not None else config.node(find_node(config, text))
         new = newcomer.node(config, None if old is None else self._before_leaving(old))
         entry = nodelist.named(config, new.name)
         if entry is not None and (old is None or (entry == old and newcomer.is_node(config, entry.id))):
@@ -195,15 +201,15 @@ class Nodes:
         host = self._drain(config, node, force=force, replaced=True)
         changed = self._enrol(new, node)
         self._set_aside(config, node, host)
-        self._join_or_stay(newcomer, changed, changed.node_ids[-1], f"Node {_label(config, node)} is removed. ")
+        self._join_or_stay(newcomer, changed, changed.node_ids[-1], f"Node {label_of(config, node)} is removed. ")
         result = self._finish(newcomer, changed, changed.node_ids[-1], shares)
-        return f"{result}, in place of node {_label(config, node)}"
+        return f"{result}, in place of node {label_of(config, node)}"
 
     @_continued
     def standby(self, text: str, *, force: bool = False) -> str:
         config = self._begin()
-        node = _find(config, text)
-        label = _label(config, node)
+        node = find_node(config, text)
+        label = label_of(config, node)
         host = self._site.host(config, node) if node in self._status().members else None
         if host is not None and not force:
             _refuse_users(host, label)
@@ -216,8 +222,8 @@ class Nodes:
     @_continued
     def resume(self, text: str) -> str:
         config = self._begin()
-        node = _find(config, text)
-        label = _label(config, node)
+        node = find_node(config, text)
+        label = label_of(config, node)
         entry = self._before_leaving(config.node(node))
         if entry != config.node(node) and node not in self._status().members:
             self._start_again(config, node)
@@ -232,8 +238,8 @@ class Nodes:
     def restart(self, text: str, *, force: bool = False) -> str:
         """Restarts the corrald of a node with the version that is installed there. It needs no active view."""
         config = self._current()
-        node = _find(config, text)
-        label = _label(config, node)
+        node = find_node(config, text)
+        label = label_of(config, node)
         self._perform(self._site.host(config, node), label, Task("restart", force, seconds=self._seconds))
         return f"node {label} has restarted"
 
@@ -241,7 +247,7 @@ class Nodes:
 
     def _continue(self, newcomer: Newcomer, new: NewNode, config: ClusterConfig, entry: NodeConfig) -> str:
         """Completes a node that the configuration has already."""
-        label = _label(config, entry.id)
+        label = label_of(config, entry.id)
         is_other = entry.id in self._status().members and not newcomer.is_node(config, entry.id)
         if is_other or new.address != entry.address:
             raise ConfigurationError(
@@ -297,21 +303,21 @@ class Nodes:
             self._join(newcomer, config, node)
         except ClusterError as error:
             advice = (
-                f"{done}Node {_label(config, node)} stays in the configuration. When the cause is removed, the same "
+                f"{done}Node {label_of(config, node)} stays in the configuration. When the cause is removed, the same "
                 f"command continues; `corral node remove {node}` gives the node up"
             )
             raise Troubles([*lines_of(error), advice]) from None
 
     def _finish(self, newcomer: Newcomer, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> str:
         try:
-            newcomer.finish(node, shares)
+            newcomer.finish(config, node, shares)
         except ClusterError as error:
-            advice = f"Node {_label(config, node)} is a member. When the cause is removed, the same command mounts"
+            advice = f"Node {label_of(config, node)} is a member. When the cause is removed, the same command mounts"
             raise Troubles([*lines_of(error), advice]) from None
         self._current()
         entry = config.node(node)
         role = "a witness" if entry.witness else "a member" if entry.votes else "a member without a vote"
-        return f"node {_label(config, node)} is {role}"
+        return f"node {label_of(config, node)} is {role}"
 
     def _undo(self, config: ClusterConfig, node: NodeId) -> str:
         """Removes a node that has not joined. Returns a sentence with the next step."""
@@ -319,7 +325,7 @@ class Nodes:
             self.remove(str(node))
         except ClusterError as error:
             return (
-                f"Node {_label(config, node)} stays in the configuration ({error}). The same command continues, and "
+                f"Node {label_of(config, node)} stays in the configuration ({error}). The same command continues, and "
                 f"`corral node remove {node}` undoes the addition"
             )
         return "The addition is undone. Remove the cause, and run the same command again"
@@ -338,11 +344,11 @@ class Nodes:
         status = self._status()
         withheld = [each.id for each in status.nodes if each.withheld_votes]
         if reason := nodelist.lost_quorum(coming, [each for each in status.members if each != node], withheld):
-            raise ClusterError(f"the cluster would have no quorum without node {_label(config, node)}: {reason}")
+            raise ClusterError(f"the cluster would have no quorum without node {label_of(config, node)}: {reason}")
 
     def _drain(self, config: ClusterConfig, node: NodeId, *, force: bool, replaced: bool = False) -> Host | None:
         """Takes the vote and the mounts from a node, and stops it. Returns its machine if that can be reached."""
-        label, is_member = _label(config, node), node in self._status().members
+        label, is_member = label_of(config, node), node in self._status().members
         host: Host | None = None
         try:
             host = self._site.host(config, node)
@@ -367,9 +373,9 @@ class Nodes:
 
         def leaves() -> Wait | None:
             status = self._status()
-            return (node, f"node {label} to leave") if node in status.members else _inactive(status)
+            return (node, f"node {label} to leave") if node in status.members else why_inactive(status)
 
-        _wait(leaves, self._tell, self._seconds)
+        wait_until(leaves, self._tell, self._seconds)
         return host
 
     def _start_again(self, config: ClusterConfig, node: NodeId) -> None:
@@ -380,12 +386,12 @@ class Nodes:
             self._tell(*lines_of(error)[:1])
             self._tell("the removal may have disabled its corrald; `systemctl enable --now corrald` there undoes that")
             return
-        self._tell(f"node {_label(config, node)}: start corrald")
+        self._tell(f"node {label_of(config, node)}: start corrald")
         host.start(node)
         wait_joined(self._socket, node, self._tell, self._seconds)
 
     def _set_aside(self, config: ClusterConfig, node: NodeId, host: Host | None) -> None:
-        label = _label(config, node)
+        label = label_of(config, node)
         try:
             place = "" if host is None else host.set_aside()
         except ClusterError as error:
@@ -409,7 +415,7 @@ class Nodes:
     def _remove_again(self, config: ClusterConfig, past: NodeConfig) -> str:
         """Retires the machine of a removed node, if an interruption or its absence has prevented that."""
         earlier = replace(config, nodes=(*config.nodes, past))
-        result = f"node {_label(earlier, past.id)} is removed already"
+        result = f"node {label_of(earlier, past.id)} is removed already"
         if not past.address:  # The history does not go back so far.
             return result
         try:
@@ -420,7 +426,7 @@ class Nodes:
             self._tell(*lines_of(error)[:1])
             self._set_aside(earlier, past.id, None)
             return result
-        self._tell(f"node {_label(earlier, past.id)}: stop corrald")
+        self._tell(f"node {label_of(earlier, past.id)}: stop corrald")
         host.stop()
         self._set_aside(earlier, past.id, host)
         return result
@@ -473,12 +479,12 @@ class Nodes:
 
         def inactive() -> Wait | None:
             status = self._status()
-            wait = _inactive(status)
+            wait = why_inactive(status)
             if wait and not status.quorate and time.monotonic() > began + patience:
                 raise ClusterError(f"the nodes can change only while the cluster has a quorum; it waits for {wait[1]}")
             return wait
 
-        _wait(inactive, self._tell, self._seconds)
+        wait_until(inactive, self._tell, self._seconds)
         return self._current()
 
     def _change(self, edit: changing.Edit, summary: str) -> ClusterConfig:
@@ -488,15 +494,7 @@ class Nodes:
 
     def _wait_known(self, node: NodeId) -> None:
         """Waits until that node uses the configuration that is in effect here."""
-        version = self._status().config_version or 0
-
-        def unaware() -> Wait | None:
-            state = self._snapshot().known.get(node)
-            if state is not None and (state.membership.config_version or 0) >= version:
-                return None
-            return node, f"node {node} to use the new configuration"
-
-        _wait(unaware, self._tell, self._seconds)
+        wait_configured(self._socket, self._status().config_version or 0, node, self._tell, self._seconds)
 
     def _perform(self, host: Host, label: str, task: Task) -> None:
         for line in host.perform(task):
@@ -525,7 +523,7 @@ def enrol(
     what = f"replace node {replaces} by" if replaces else "add"
     config = changing.change(socket, edit, f"{what} {new.name or 'a node'} at {new.address}")
     node = config.node_ids[-1]
-    tell(f"the configuration has node {_label(config, node)} at {new.address} now")
+    tell(f"the configuration has node {label_of(config, node)} at {new.address} now")
     for sentence in nodelist.consequences(bases[-1], config):
         tell(sentence)
     return config, node
@@ -548,48 +546,6 @@ def _usable(snapshot: Snapshot, node: NodeId) -> list[MountCondition]:
     return [each for each in mounts_in(snapshot.nodes[node]) or () if is_usable(each) and each.filesystem]
 
 
-def wait_joined(socket: str, node: NodeId, tell: Tell, seconds: float = WAIT_SECONDS) -> None:
-    """Waits until the corrald at that socket has the node in an active view, with all its votes."""
-
-    def absent() -> Wait | None:
-        status = answer_to(MEMBERSHIP, socket)
-        entry = next((each for each in status.nodes if each.id == node), None)
-        if entry is None:
-            raise ClusterError(f"node {node} is not in the configuration any more")
-        if not entry.member:
-            cause = unpacked(entry.cause, entry.why)
-            return cause.timeless() if cause else node, f"node {node} to join" + f" ({entry.why})" * bool(entry.why)
-        if entry.withheld_votes:
-            return "vote", f"node {node} to get its vote"
-        return _inactive(status)
-
-    _wait(absent, tell, seconds)
-
-
-def _inactive(status: MembershipState) -> Wait | None:
-    if status.active:
-        return None
-    cause, remedy = unpacked(status.cause, status.waits_for), remedy_for(status)
-    return cause.timeless() if cause else None, (status.waits_for or "an active view") + f"; {remedy}" * bool(remedy)
-
-
-def _wait(pending: Callable[[], Wait | None], tell: Tell, seconds: float) -> None:
-    """Returns when `pending` returns None. It reports lasting causes, and raises ClusterError after `seconds`."""
-    began = since = time.monotonic()
-    last: object = began
-    reported = False
-    while (wait := pending()) is not None:
-        cause, words = wait
-        if time.monotonic() > began + seconds:
-            raise ClusterError(f"after {seconds:g} s the cluster still waits for {words}")
-        if cause != last:
-            last, since, reported = cause, time.monotonic(), False
-        if not reported and time.monotonic() > since + QUIET_SECONDS:
-            reported = True
-            tell(f"waiting for {words}")
-        time.sleep(LOOK_SECONDS)
-
-
 def _refuse_users(host: Host, label: str) -> None:
     if users := host.perform(Task("users")):
         advice = "End these programs first. With --force they get errors instead"
@@ -598,17 +554,6 @@ def _refuse_users(host: Host, label: str) -> None:
 
 def _entry(config: ClusterConfig, text: str) -> NodeConfig | None:
     try:
-        return config.node(_find(config, text))
+        return config.node(find_node(config, text))
     except ConfigurationError:
         return None
-
-
-def _find(config: ClusterConfig, text: str) -> NodeId:
-    try:
-        return find(text, ((entry.id, entry.name) for entry in config.nodes))
-    except ClusterError as error:
-        raise ConfigurationError(str(error)) from None
-
-
-def _label(config: ClusterConfig, node: NodeId) -> str:
-    return NodeNames((entry.id, entry.name) for entry in config.nodes).label(node)

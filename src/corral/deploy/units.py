@@ -171,6 +171,16 @@ u corral-web - "Web page of corral"
 m corral-web corral
 """
 
+OTHER_PYTHON: Final = """\
+import sys
+
+sys.exit(
+    f"corral: {prefix} was installed for Python 3.{minor}, and the system has Python 3.{{sys.version_info.minor}} now. "
+    "Nothing is lost. To install corral again, repeat `corral init` or `corral node add --ssh` for this host on the "
+    "machine with the directory of the cluster (docs/operate/upgrade.md)"
+)
+"""
+
 
 def command(prefix: str, node: int | str) -> str:
     """The command line of corrald on a node. `prefix`: the directory in which corral is installed."""
@@ -217,3 +227,11 @@ def scrub(prefix: str = PACKAGE) -> str:
 def web(prefix: str = PACKAGE) -> str:
     description = "Web page of corral"
     return SERVED_TEXT.format(description=description, command="web", port=9760, prefix=prefix, more=WEB_TOKEN)
+
+
+def notes_for_later_pythons(prefix: Path, minor: int) -> dict[Path, str]:
+    """Returns a module `corral` for each later Python, which says how to repair the installation. The environment in
+    `prefix` follows the Python of the system, and has no libraries for a new one. A real package hides such a
+    module."""
+    text = OTHER_PYTHON.format(prefix=prefix, minor=minor)
+    return {prefix / f"lib/python3.{later}/site-packages/corral.py": text for later in range(minor + 1, minor + 7)}

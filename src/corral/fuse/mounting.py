@@ -33,6 +33,7 @@ from corral.fuse.users import named, users_of
 
 T = TypeVar("T")
 
+SELINUX: Final = "/sys/fs/selinux/enforce"
 DEVICE: Final = "/dev/fuse"
 FUSERMOUNT: Final = "fusermount3"
 FUSERMOUNT_TIMEOUT_S: Final = 10.0
@@ -84,6 +85,7 @@ class Options(msgspec.Struct, frozen=True):
     limits: FuseLimits = FuseLimits()
     # If this is not 0, the mount is made only while the dead mount with this connection is at the mountpoint.
     replaces: int = 0
+    context: str = ""  # This is the quoted label of all files. As mount(8) does, a host without SELinux ignores it.
 
 
 DEFAULTS: Final = Options()
@@ -240,6 +242,8 @@ def _mount_as_root(path: str, options: Options) -> int:
     data += f",max_read={options.limits.max_write}"
     if options.allow_other is not False:
         data += ",allow_other"
+    if options.context and os.path.exists(SELINUX):
+        data += f",context={options.context}"
     source = options.source.encode()
     if _libc.mount(source, os.fsencode(path), SUBTYPE.encode(), ctypes.c_ulong(_flags(options)), data.encode()) == 0:
         return fd

@@ -276,10 +276,8 @@ class Session:
             return
         counts.use(node)
         node, pid = body[2] if opcode in p.COPIES else node, head[6]  # A copy has locked its target in the kernel.
-        if opcode == p.WRITE:
-            if body[3] & p.WRITE_CACHE:
-                pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file
-            counts.wrote(node, len(body[-1]))
+        if opcode == p.WRITE and body[3] & p.WRITE_CACHE:
+            pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file
         size = body[2] if opcode in _TRANSFERS else 0
         if opcode == p.WRITE and (device.crowded or (body[5] & O_DIRECT and size <= SMALL)):
             # There is no mapping left in case this request has to wait, or a copy costs less than a new mapping.
@@ -312,6 +310,8 @@ class Session:
             first = coroutine.send(None)
         except StopIteration as end:
             self.counts.inline += 1
+            if size:
+                self.counts.transferred(node, opcode, size, end.value, 0)
             if opcode == p.SYNCFS:  # Nothing was unsynced, and that is true without a lease too.
                 self.send(unique, opcode, node, 0, end.value)
             else:
@@ -362,6 +362,9 @@ class Session:
         del self._waiting[waiting.unique]
         self.counts.wait(waiting.node, -1)
         if waiting.opcode in _TRANSFERS:
+            if not error:
+                took_ns = time.monotonic_ns() - waiting.since
+                self.counts.transferred(waiting.node, waiting.opcode, waiting.size, payload, took_ns)
             self._window.leave(waiting.unique)
             self.intake.adjust()
         if waiting.signalled:
@@ -503,8 +506,6 @@ class Session:
                 self.device.send(replies.reply(unique, payload))
             else:
                 size = replies.HEADER_SIZE + sum(map(len, payload))
-                if opcode == p.READ:
-                    self.counts.read(node, size - replies.HEADER_SIZE)
                 self.device.send_gathered([replies.HEADER.pack(size, 0, unique), *payload])
         except OSError as failure:
             self._not_accepted(failure, opcode, node, error, payload)

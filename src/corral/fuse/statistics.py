@@ -4,10 +4,10 @@ import time
 from typing import Final, NamedTuple, final
 
 from corral.api.gfs import FileUse
-from corral.base.hitters import HeavyHitters
+from corral.base.hitters import HeavyHitters, Hitter, Transfers
 from corral.fuse import protocol as p
 from corral.fuse.direct.loop import DirectLoop
-from corral.fuse.operations import FuseOperations
+from corral.fuse.operations import FuseOperations, Payload
 
 
 class FuseStatistics(NamedTuple):
@@ -49,17 +49,14 @@ class Counts:
         if not hitters.left:
             hitters.take(time.monotonic_ns(), node)
 
-    def read(self, node: int, size: int) -> None:
-        self._read_bytes += size
-        hitter = self.hitters.get(node)
-        if hitter is not None:
-            hitter.read_bytes += size
-
-    def wrote(self, node: int, size: int) -> None:
-        self._write_bytes += size
-        hitter = self.hitters.get(node)
-        if hitter is not None:
-            hitter.write_bytes += size
+    def transferred(self, node: int, opcode: int, size: int, payload: Payload, took_ns: int) -> None:
+        """Counts a read or a write of `size` bytes that has succeeded. A read may have returned fewer."""
+        if opcode == p.WRITE:
+            self._write_bytes += size
+        else:
+            size = len(payload) if isinstance(payload, bytes) else sum(map(len, payload))
+            self._read_bytes += size
+        self.hitters.transferred(node, opcode == p.WRITE, size, took_ns)
 
     def wait(self, node: int, change: int) -> None:
         """Changes the number of the requests that wait for a file."""
@@ -107,15 +104,21 @@ class Counts:
     def file_uses(self, limit: int) -> list[FileUse]:
         """Returns the most used files first, without their paths."""
         now = time.monotonic_ns()
-        return [
-            FileUse(
-                file=hitter.key,
-                count=hitter.count,
-                counted_ns=now - hitter.since,
-                read_bytes=hitter.read_bytes,
-                write_bytes=hitter.write_bytes,
-                waited_ns=hitter.waited_ns,
-                waiting=hitter.waiting,
-            )
-            for hitter in self.hitters.top(now, limit)
-        ]
+        return [_use_of(hitter, now) for hitter in self.hitters.top(now, limit)]
+
+
+def _use_of(hitter: Hitter[int], now: int) -> FileUse:
+    transfers = hitter.transfers or Transfers()
+    return FileUse(
+        file=hitter.key,
+        count=hitter.count,
+        counted_ns=now - hitter.since,
+        read_bytes=transfers.read_bytes,
+        write_bytes=transfers.write_bytes,
+        waited_ns=hitter.waited_ns,
+        waiting=hitter.waiting,
+        reads=transfers.reads,
+        writes=transfers.writes,
+        latencies=transfers.latencies.counts(),
+        latency_ns=transfers.latencies.total_ns,
+    )

@@ -26,6 +26,7 @@ Which part does what:
     references   frees an inode after its last name and its last close
     file_locks   the locks that applications take on files: record locks (`records`) and flock(2) (`flocks`)
     journals     the journals of all slots, and new ones
+    inventories  finds the disk images, and adds up their sizes
     grower       enlarges the filesystem; it and `journals` change the superblock through `superblocks`
     verdict      records in the superblock that this mount has found damage
     discards     discards free blocks on the device
@@ -51,6 +52,7 @@ from corral.base.view import Round
 from corral.gfs.admin.discards import Discards
 from corral.gfs.admin.freezing import Freezing
 from corral.gfs.admin.grow import Grower
+from corral.gfs.admin.inventory import Inventories
 from corral.gfs.admin.jadd import Journals
 from corral.gfs.admin.pausing import Pausing
 from corral.gfs.admin.quotas import QuotaCommands
@@ -123,6 +125,7 @@ class GfsFilesystem:
         self.verdict = Verdict(self.superblocks)
         self.discards = Discards(volume, self.allocation)
         self.scrubs = Scrubs(self.superblocks, self.handles, self.totals, self.allocation.quotas.table)
+        self.inventories = Inventories(self.content.sharing.families, self.glimpses)
         self.recovery = JournalRecovery(volume, self.journals, self.references, self.totals)
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)

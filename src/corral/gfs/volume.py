@@ -652,6 +652,8 @@ class Volume:
                 "write_bytes": self.device.write_bytes,
                 "flushes": self.device.flushes,
                 "discard_bytes": self.device.discard_bytes,
+                "latencies": self.device.latencies.counts(),
+                "latency_ns": self.device.latencies.total_ns,
             },
             **self.counts,
         }

@@ -13,6 +13,7 @@ import msgspec
 
 from corral.api.dlm import Cause, ResourceUse, WaitInfo
 from corral.api.gfs import FileUse, FileWait
+from corral.api.images import Inventory
 from corral.base.causes import ClosedPort
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
@@ -408,6 +409,7 @@ LOCK_USES: Final = Question[list[ResourceUse] | None]("lock.uses", list[Resource
 LOCK_CAUSES: Final = Question[list[Cause]]("lock.explain", list[Cause])
 FILE_WAITS: Final = Question[list[FileWait]]("file.waits", list[FileWait])
 FILE_USES: Final = Question[list[MountUses]]("file.uses", list[MountUses])
+INVENTORY: Final = Question[Inventory | None]("file.inventory", Inventory | None)
 DISKS: Final = Question[list[MountDisk]]("disks", list[MountDisk])
 REACH: Final = Question[Reached]("reach", Reached)
 NODE_STATE: Final = Question[NodeState]("node.state", NodeState)

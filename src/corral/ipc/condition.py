@@ -118,6 +118,26 @@ class ScrubResult(msgspec.Struct, frozen=True):
         return self.damaged + self.rewritten + self.unchecked
 
 
+class LunState(msgspec.Struct, frozen=True):
+    """The requests of a mount to its device in the last minute, with their latency in seconds. `paths` counts the paths
+    that the device should have, and `failed_paths` names those that exist and do not work."""
+
+    requests: int = 0
+    latency: float | None = None  # This is the median.
+    latency_p99: float | None = None
+    paths: int = 0
+    working_paths: int = 0
+    failed_paths: tuple[str, ...] = ()
+
+
+class QuotaUse(msgspec.Struct, frozen=True):
+    """The quota of a filesystem that is nearest to one of its limits. `id` means nothing for a directory."""
+
+    kind: str
+    id: int
+    percent: int
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -156,6 +176,8 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     damaged_journal: str = ""  # The mount waits, because no node can replay a journal for this reason.
     scrub: ScrubResult | None = None  # This is None if it is not known.
     lost_changes: ChangeLoss | None = None
+    lun: LunState | None = None
+    fullest_quota: QuotaUse | None = None
 
     @property
     def shown_state(self) -> str:
@@ -198,6 +220,8 @@ class MountReport(msgspec.Struct, frozen=True):
     damaged_journal: str = ""
     scrub: ScrubResult | None = None
     lost_changes: ChangeLoss | None = None
+    lun: LunState | None = None
+    fullest_quota: QuotaUse | None = None
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:
@@ -252,6 +276,7 @@ class Installation(msgspec.Struct, frozen=True, kw_only=True):
     authority_ends: int = 0
     certificate_problem: str = ""  # why the files, or the trust of the configuration, are not in use
     state_disk: StateSpace | None = None
+    mtus: dict[int, int] | None = None  # This has the MTU towards the other nodes on each link.
 
 
 class FileState(StrEnum):

@@ -6,6 +6,7 @@ Every wait has a bound and reports its cause.
 
 import asyncio
 import contextlib
+import os
 import signal
 import sys
 import time
@@ -20,6 +21,7 @@ from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.words import count
 from corral.base.world import ProcessId
+from corral.config.datastores import DatastoreConfig
 from corral.config.schema import ClusterConfig
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.layout import Layout, NodeFiles
@@ -90,6 +92,27 @@ class LocalCluster:
             self.config.node(node)  # raises an error that lists the nodes
         return self.layout.node(node)
 
+    def mounts_of(self, node: NodeId) -> list[Mounts]:
+        """Returns the mounts of the cluster's own disk, and those of each datastore that the node has had."""
+        return [self.mounts, *map(self.mounts.of_datastore, self._datastores_on(node))]
+
+    def _datastores_on(self, node: NodeId) -> list[DatastoreConfig]:
+        """A removed datastore has no device any more. No mount point is accessed, because it may not answer."""
+        root = self.layout.node(node).root
+        names = [name[4:] for name in sorted(os.listdir(root) if root.is_dir() else ()) if name.startswith("mnt-")]
+        return [self.config.datastore(name) or DatastoreConfig(name, "/nonexistent") for name in names]
+
+    def mount_datastores(self, node: NodeId) -> None:
+        """Mounts the datastores on a node, and removes the mount points of those that are gone."""
+        for datastore in self._datastores_on(node):
+            if datastore not in self.config.datastores:
+                (mounts := self.mounts.of_datastore(datastore)).unmount(node)
+                with contextlib.suppress(OSError):
+                    mounts.place(node).rmdir()
+        entry = self.config.node(node)
+        for datastore in () if entry.witness or entry.standby else self.config.datastores:
+            self.mounts.of_datastore(datastore).mount(node)
+
     def corrald(self, node: NodeId) -> ProcessId | None:
         return processes.read_pid_file(self.files(node).pid)
 
@@ -113,7 +136,8 @@ class LocalCluster:
                     self._underlay.start()
             if self.corrald(node) is not None:
                 return False
-            self.mounts.release_dead(node)
+            for mounts in self.mounts_of(node):
+                mounts.release_dead(node)
             self._spawn(node, files)
         return True
 
@@ -153,7 +177,8 @@ class LocalCluster:
 
     def stop(self, node: NodeId) -> None:
         """Leaves cleanly: unmounts, then sends SIGTERM to corrald."""
-        self.mounts.unmount(node)
+        for mounts in self.mounts_of(node):
+            mounts.unmount(node)
         corrald = self.corrald(node)
         if corrald is not None:
             processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
@@ -165,8 +190,8 @@ class LocalCluster:
         chosen = self._chosen(node, only)
         for process in chosen:
             processes.send(process, signal.SIGKILL)
-        if only is None:
-            self.mounts.kill(node)
+        for mounts in self.mounts_of(node) if only is None else ():
+            mounts.kill(node)
         processes.wait_gone([*chosen, *self._chosen(node, only)], processes.END_SECONDS)
         if only is None:  # After a boot, corrald would not bring the earlier mounts back either.
             with contextlib.suppress(OSError):
@@ -193,16 +218,17 @@ class LocalCluster:
         corrald = self.corrald(node)
         chosen = [corrald] if corrald is not None and only in (None, "corrald") else []
         if only is None:
-            chosen = [*self.mounts.processes(node), *chosen, *self.participants(node)]
+            mounts = [process for each in self.mounts_of(node) for process in each.processes(node)]
+            chosen = [*mounts, *chosen, *self.participants(node)]
         elif only == "mount":
-            mount = self.mounts.server(node)
-            chosen += [mount] if mount is not None else []
+            chosen += filter(None, (each.server(node) for each in self.mounts_of(node)))
         return chosen
 
     def _sweep(self, node: NodeId) -> None:
         """Removes everything that may have outlived its corrald: participants, a dead mount, the socket files."""
         processes.end(self.participants(node), grace=2.0)
-        self.mounts.clear_dead(node)
+        for mounts in self.mounts_of(node):
+            mounts.clear_dead(node)
         files = self.files(node)
         page = files.socket.with_name(f"{files.socket.name}.page")
         for path in (files.socket, files.socket.with_name("lock.sock"), page, files.pid, files.mount_pid):
@@ -315,7 +341,8 @@ class LocalCluster:
             for process in self.participants(node):
                 processes.send(process, signal.SIGCONT)
         for node in self._every_node:
-            self.mounts.unmount(node)
+            for mounts in self.mounts_of(node):
+                mounts.unmount(node)
         # One after the other, so that as many nodes as possible leave in good order while there is a quorum.
         seconds = len(self.config.nodes) * self.config.detect_ns / 1e9
         if seconds > LONG_SECONDS:

@@ -40,5 +40,5 @@ class LocalDestination:
         cluster.start(node)
         return member
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
-        self._newcomer.finish(node, shares)
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
+        self._newcomer.finish(config, node, shares)

@@ -3,6 +3,7 @@
 DIR/cluster.toml   the configuration        DIR/nodeI/corrald.sock  DIR/nodeI/mnt  DIR/nodeI/log  DIR/nodeI/pid
 DIR/pki/           certificates             DIR/nodeI/state/        the state of node I
 DIR/disk.img       the shared disk         DIR/underlay/           another cluster below it (underlay.py)
+DIR/nodeI/mnt-NAME the mount point of a datastore
 DIR/removed/       the directories of removed nodes
 DIR/lockproto      the name of the mounts' lock manager, if one was chosen
 """
@@ -23,6 +24,7 @@ from corral.base.errors import AccessDenied, ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.time import Seconds, from_seconds
+from corral.config.datastores import DatastoreConfig
 from corral.config.fence import FenceConfig, process_fencing
 from corral.config.schema import (
     DETECT_MAX,
@@ -49,9 +51,10 @@ PORTS: Final = range(20000, 30000)
 
 
 class NodeFiles(NamedTuple):
-    """The files of one node of a local cluster."""
+    """The files of one node of a local cluster. Those of the mount of a datastore have a `suffix` with its name."""
 
     root: Path
+    suffix: str = ""
 
     @property
     def socket(self) -> Path:
@@ -84,7 +87,7 @@ class NodeFiles(NamedTuple):
 
     @property
     def mount(self) -> Path:
-        return self.root / "mnt"
+        return self.root / f"mnt{self.suffix}"
 
     @property
     def notes(self) -> Path:
@@ -92,15 +95,18 @@ class NodeFiles(NamedTuple):
 
     @property
     def mount_pid(self) -> Path:
-        return self.root / "mount.pid"
+        return self.root / f"mount{self.suffix}.pid"
 
     @property
     def mount_log(self) -> Path:
-        return self.root / "mount.log"
+        return self.root / f"mount{self.suffix}.log"
 
 
 class Layout(NamedTuple):
+    """The files of a local cluster. With `datastore`, its disk and its mounts are those of that datastore."""
+
     root: Path
+    datastore: DatastoreConfig | None = None
 
     @property
     def config(self) -> Path:
@@ -112,7 +118,7 @@ class Layout(NamedTuple):
 
     @property
     def disk(self) -> Path:
-        return self.root / "disk.img"
+        return self.root / "disk.img" if self.datastore is None else Path(self.datastore.device)
 
     @property
     def underlay(self) -> Path:
@@ -123,7 +129,7 @@ class Layout(NamedTuple):
         return self.root / "lockproto"
 
     def node(self, node: NodeId) -> NodeFiles:
-        return NodeFiles(self.root / f"node{node}")
+        return NodeFiles(self.root / f"node{node}", "" if self.datastore is None else f"-{self.datastore.name}")
 
     @property
     def removed(self) -> Path:

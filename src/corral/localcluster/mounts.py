@@ -12,6 +12,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
+from corral.config.datastores import DatastoreConfig
 from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
 from corral.fuse.mounttable import MountEntry, mounted_at
 from corral.fuse.restart.waiting import waiting_of
@@ -44,6 +45,14 @@ class Mounts:
         self._progress = progress
         self.options = ""  # New mounts get these mount options.
         self.lost: list[str] = []  # a sentence for each ended mount that could not write everything
+
+    def of_datastore(self, datastore: DatastoreConfig) -> "Mounts":
+        mounts = Mounts(self._layout._replace(datastore=datastore), self._enter, self._progress)
+        mounts.options, mounts.lost = datastore.options, self.lost
+        return mounts
+
+    def place(self, node: NodeId) -> Path:
+        return self._layout.node(node).mount
 
     def is_mounted(self, node: NodeId) -> bool:
         return mounted_at(str(self._layout.node(node).mount)) is not None

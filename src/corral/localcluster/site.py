@@ -9,10 +9,13 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.config.schema import ClusterConfig, NodeConfig
-from corral.deploy import member
-from corral.deploy.member import Share, Task
+from corral.deploy import member, tasks
+from corral.deploy.datastores.lun import report_on
+from corral.deploy.member import Share
 from corral.deploy.nodelist import NewNode, Wanted, named
 from corral.deploy.nodes import NoSuchMachine
+from corral.deploy.ssh.disk import DiskReport
+from corral.deploy.tasks import Task
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import free_port
@@ -54,6 +57,9 @@ class LocalSite:
             raise NoSuchMachine(f"node {node} has no directory any more")
         return LocalHost(self.cluster, node)
 
+    def stored(self) -> ClusterConfig:
+        return self.cluster.config
+
     def follow(self, config: ClusterConfig) -> None:
         self.cluster.follow(config)
 
@@ -72,15 +78,25 @@ class LocalHost:
         self._node = node
 
     def perform(self, task: Task) -> list[str]:
-        socket = str(self._cluster.layout.node(self._node).socket)
-        return member.perform(socket, task, self._mount)
+        if task.name == "datastores":  # A local cluster has no lines in /etc/fstab.
+            self._cluster.mount_datastores(self._node)
+            return []
+        done = tasks.perform(str(self._cluster.layout.node(self._node).socket), task, self._mount)
+        if task.name == "remount":
+            self._cluster.mount_datastores(self._node)
+        return done
 
     def _mount(self, share: Share) -> None:
-        files = self._cluster.layout.node(self._node)
-        if share.mountpoint == str(files.mount.resolve()):
-            self._cluster.mounts.mount(self._node)
-        else:
-            member.mount_again(str(files.socket), share)
+        for mounts in self._cluster.mounts_of(self._node):
+            if share.mountpoint == str(mounts.place(self._node).resolve()):
+                return mounts.mount(self._node)
+        return member.mount_again(str(self._cluster.layout.node(self._node).socket), share)
+
+    def disk(self, device: str) -> DiskReport:
+        return report_on(device, may_be_image=True)
+
+    def is_running(self) -> bool:
+        return self._cluster.corrald(self._node) is not None
 
     def stop(self) -> None:
         self._cluster.stop(self._node)
@@ -124,10 +140,12 @@ class LocalNewcomer:
     def start(self, config: ClusterConfig, node: NodeId) -> None:
         self._cluster.start(node)
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
         cluster = self._cluster
         cluster.wait_ready([node])
         if self._mounts and any(cluster.layout.disk.resolve() == Path(share.device).resolve() for share in shares):
             cluster.mounts.mount(node)
             cluster.progress(f"{cluster.files(node).mount} is mounted")
+        if self._mounts:
+            cluster.mount_datastores(node)
         cluster.files(node).new.unlink(missing_ok=True)

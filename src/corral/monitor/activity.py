@@ -15,9 +15,11 @@ from corral.api.gfs import FileUse
 from corral.api.locknames import KINDS, OF_FILES, parse
 from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
+from corral.base.latency import percentile, since
 from corral.ipc.condition import MountCondition
 from corral.ipc.votes import VoteState
 from corral.ipc.waits import process_of
+from corral.monitor.datastores import ShownDatastore, datastores_in
 from corral.monitor.explain.facts import LOCK, RECORD, REQUEST, Wait
 from corral.monitor.sampling import Sample
 from corral.monitor.snapshot import NotKnown, Snapshot
@@ -40,7 +42,8 @@ class BusyLock(msgspec.Struct):
 
 
 class BusyFile(msgspec.Struct):
-    """A file or directory of one mount. `read` and `written` are bytes per second."""
+    """A file or directory of one mount. `read` and `written` are bytes per second, and `reads` and `writes` requests.
+    `latency` is the median of their seconds, or None if there were none. An image has the name of its `guest`."""
 
     space: str
     name: str
@@ -51,6 +54,12 @@ class BusyFile(msgspec.Struct):
     written: float
     waiting: int
     waited: float
+    reads: float = 0.0
+    writes: float = 0.0
+    latency: float | None = None
+    latency_p99: float | None = None
+    is_image: bool = False
+    guest: str = ""
 
 
 class ShownWait(msgspec.Struct):
@@ -87,7 +96,12 @@ class Work(msgspec.Struct, kw_only=True):
     locks: list[BusyLock] = []
     files: list[BusyFile] = []
     waits: list[ShownWait] = []
+    datastores: list[ShownDatastore] = []
     notes: list[str] = []
+
+    @property
+    def images(self) -> list[BusyFile]:
+        return [file for file in self.files if file.is_image]
 
 
 class Activity(Work, kw_only=True):
@@ -213,19 +227,24 @@ def compare(before: Sample | None, after: Sample) -> Work:
         locks=list(locks.values()),
         files=list(_files(before, after, seconds, names)),
         waits=list(_waits(after, locks, names)),
+        datastores=datastores_in(after.snapshot, after.inventories),
         notes=after.notes,
     )
 
 
 def _counters(use: ResourceUse | FileUse) -> tuple[float, ...]:
-    transferred = (use.read_bytes, use.write_bytes) if isinstance(use, FileUse) else ()
+    transferred = (use.read_bytes, use.write_bytes, use.reads, use.writes) if isinstance(use, FileUse) else ()
     return use.count, use.waited_ns / 1e9, *transferred
+
+
+def _continues(before: ResourceUse | FileUse, after: ResourceUse | FileUse) -> bool:
+    return after.counted_ns > before.counted_ns and after.count >= before.count
 
 
 def _rates(before: ResourceUse | FileUse | None, after: ResourceUse | FileUse, seconds: float) -> list[float]:
     """The growth of each counter in a second. An entry without an earlier value is new, or belongs to a participant
     that has restarted or did not answer before, so its count is spread over the time in which it may have grown."""
-    if before is not None and after.counted_ns > before.counted_ns and after.count >= before.count:
+    if before is not None and _continues(before, after):
         span = (after.counted_ns - before.counted_ns) / 1e9
         return [max(0, new - old) / span for new, old in zip(_counters(after), _counters(before), strict=True)]
     span = max(after.counted_ns / 1e9, seconds or 1.0)
@@ -253,9 +272,14 @@ def _locks(before: Sample, after: Sample, seconds: float, names: SampleNames) ->
 def _files(before: Sample, after: Sample, seconds: float, names: SampleNames) -> Iterator[BusyFile]:
     for place, use in after.files.items():
         space, node, _, number = place
-        requests, waited, read, written = _rates(before.files.get(place), use, seconds)
-        name = use.path or names.file(space, number)
-        yield BusyFile(space, name, after.snapshot.name_of(node), number, requests, read, written, use.waiting, waited)
+        earlier = before.files.get(place)
+        requests, waited, read, written, reads, writes = _rates(earlier, use, seconds)
+        latencies = since(earlier.latencies if earlier is not None and _continues(earlier, use) else (), use.latencies)
+        yield BusyFile(
+            space, use.path or names.file(space, number), after.snapshot.name_of(node), number, requests, read, written,
+            use.waiting, waited, reads, writes, percentile(latencies, 50), percentile(latencies, 99), use.is_image,
+            use.guest,
+        )  # fmt: skip
 
 
 def _waits(sample: Sample, locks: dict[tuple[str, bytes], BusyLock], names: SampleNames) -> Iterator[ShownWait]:

@@ -19,6 +19,7 @@ from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipSta
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
+from corral.monitor.hostchecks import Failed, check_hosts
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
 from corral.monitor.scrubs import last_scrubs
@@ -39,10 +40,10 @@ class Thresholds(NamedTuple):
     wait_seconds: int = 5  # from which the log reports a wait for a lock, too
     used_percent: int = 90
     certificate_days: int = 30
+    latency_ms: int = 100
 
 
 DEFAULTS: Final = Thresholds()
-Failed = Iterator[tuple[CheckCode, NodeId, HealthFinding]]
 
 
 def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict:
@@ -61,6 +62,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_restarts_elsewhere(snapshot),
         *_space(snapshot, thresholds),
         *_spare(snapshot),
+        *check_hosts(snapshot, thresholds.used_percent, thresholds.latency_ms),
         *((code, CLUSTER, last) for code, last in scrubs if code is not None),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_program_services(snapshot, thresholds),

@@ -15,12 +15,14 @@ import msgspec
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.api.dlm import ResourceUse
 from corral.api.gfs import FileUse
+from corral.api.images import Inventory
 from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.words import count
 from corral.ipc.answers import FILE_USES, LOCK_USES, OLDER_VERSION, Askable, Question
 from corral.ipc.waits import WAITS
+from corral.monitor.datastores import ask_inventories
 from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.explain.gathering import Gathering
 from corral.monitor.snapshot import NotKnown, Snapshot, ask_nodes
@@ -28,6 +30,7 @@ from corral.monitor.snapshot import NotKnown, Snapshot, ask_nodes
 T = TypeVar("T")
 
 ANSWER_S: Final = 1.25  # for one answer; corrald waits for its participants for up to a second
+INVENTORY_AGE_S: Final = 60
 USES_MAX: Final = 256  # of one participant
 USES_MIN: Final = 16
 USES_TOGETHER: Final = 4096  # of all participants, in one table
@@ -46,6 +49,7 @@ class Sample(msgspec.Struct):
     at: float = msgspec.field(default_factory=time.monotonic)
     locks: dict[tuple[str, bytes, MemberId], ResourceUse] = {}
     files: dict[tuple[str, NodeId, int, int], FileUse] = {}
+    inventories: dict[str, Inventory] = {}  # by filesystem
     missing: dict[tuple[str, str], set[NodeId]] = {}
     omitted: list[str] = []
 
@@ -86,7 +90,7 @@ class Sampler:
         self._older: Final = {node: why for node, why in snapshot.not_known.items() if why.code == OLDER_VERSION}
 
     async def everything(self) -> Sample:
-        await asyncio.gather(self.add_waits(), self.add_files(), self.add_locks())
+        await asyncio.gather(self.add_waits(), self.add_files(), self.add_locks(), self.add_inventories())
         return self.sample
 
     async def add_waits(self) -> None:
@@ -107,7 +111,7 @@ class Sampler:
         mounts = sum(len(self.sample.waits.members_of(group)) for group in self._groups(FILESYSTEM_PREFIX))
         if not mounts:
             return
-        for node, answer in (await self._ask_known(FILE_USES, limit=_share(mounts))).items():
+        for node, answer in (await self._ask_known(FILE_USES, limit=_share(mounts), images=True)).items():
             if isinstance(answer, NotKnown):
                 self.sample.lacks("the files", node, str(answer))
                 continue
@@ -116,6 +120,9 @@ class Sampler:
                     self.sample.lacks("some files", node, SILENT)
                 for use in mount.files or ():
                     self.sample.files[mount.filesystem, node, mount.pid, use.file] = use
+
+    async def add_inventories(self) -> None:
+        self.sample.inventories = await ask_inventories(self._corrald, self._snapshot, INVENTORY_AGE_S)
 
     async def add_locks(self) -> None:
         spaces = self._groups(LOCKSPACE_PREFIX)

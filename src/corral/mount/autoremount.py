@@ -8,7 +8,6 @@ The exit status is 0 if the filesystem is mounted. Otherwise the last line of th
 import asyncio
 import contextlib
 import os
-import pwd
 import sys
 from pathlib import Path
 from typing import Final
@@ -21,6 +20,7 @@ from corral.gfs.disk.superblock import MountRefused, read
 from corral.ipc.answers import SETTINGS
 from corral.mount import control, servers
 from corral.mount.options import MountOptions, parse
+from corral.real.proc.users import leave_group
 from corral.real.world import RealWorld
 
 UTAB: Final = Path("/run/mount/utab")  # the options that mount(8) keeps itself, such as _netdev
@@ -89,14 +89,8 @@ def _noted_options(mountpoint: str) -> list[str]:
     return []
 
 
-def _leave_group() -> None:
-    """Gives up the group of the sockets, which this process has inherited from corrald."""
-    with contextlib.suppress(OSError, KeyError):
-        os.setgid(pwd.getpwuid(os.getuid()).pw_gid)
-
-
 def main(socket: str, device: str, mountpoint: str, options: str, filesystem: str) -> None:
-    _leave_group()
+    leave_group()
     try:
         mount_again(socket, device, mountpoint, parse([options]), filesystem)
     except (ClusterError, OSError) as error:

@@ -6,11 +6,12 @@ from typing import Final, NamedTuple
 
 from corral.api.lockproto import DEFAULT, NAME_MAX
 from corral.base.errors import ClusterError
-from corral.base.hostmounts import NO_RETURN
+from corral.base.hostmounts import NO_RETURN, split_options
 from corral.base.units import read_seconds
 
 GRACE: Final = 120  # These two are seconds.
 GRACE_MAX: Final = 3600
+CONTEXT_MAX: Final = 100
 
 SWITCHES: Final = {
     "ro": ("read_only", True),
@@ -40,13 +41,13 @@ SWITCHES: Final = {
     "lost=error": ("kills", False),
     "lost=kill": ("kills", True),
 }
-WITH_VALUES: Final = ("lockproto", "grace")
+WITH_VALUES: Final = ("lockproto", "grace", "context")
 FLAGS: Final = frozenset({"read_only", "suid", "devices", "executable", "remount"})  # These are for the kernel.
 # Only `relatime` makes reading change access times.
 ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
 WITHOUT_EFFECT: Final = frozenset(
     {"defaults", "auto", "noauto", "nofail", "_netdev"}  # for mount(8) and systemd
-    | {"user", "nouser", "users", "owner", "group", "loud", "silent"}
+    | {"user", "nouser", "users", "owner", "group", "loud", "silent", "seclabel"}
     | {"allow_other", "default_permissions", "acl", "user_xattr"}  # corral always behaves like this
     | {"atime", *ACCESS_TIMES}
     | {f"no{option}" for option in ACCESS_TIMES}
@@ -76,6 +77,7 @@ class MountOptions(NamedTuple):
     dirsync: bool = False  # changes of names and attributes are durable when their calls return
     sync: bool = False  # every change is durable when its call returns
     idle_commit: bool = True  # changes become durable as soon as they pause
+    context: str = ""  # SELinux gives all files this label. It is between double quotes, because it may have commas.
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""
@@ -108,7 +110,7 @@ def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
     """Parses mount options. If options contradict each other, the last one applies, as with mount(8). `sloppy`: unknown
     options are ignored. Raises ClusterError."""
     chosen: dict[str, bool | str | int] = {}
-    for option in (option for text in texts for option in text.split(",") if option):
+    for option in (option for text in texts for option in split_options(text)):
         if option in SWITCHES:
             field, value = SWITCHES[option]
             chosen[field] = value
@@ -118,10 +120,12 @@ def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
             chosen["lockproto"] = _lockproto(option.removeprefix("lockproto="))
         elif option.startswith("grace="):
             chosen["grace"] = _seconds(option.removeprefix("grace="))
+        elif option.startswith("context="):
+            chosen["context"] = _context(option.removeprefix("context="))
         elif option not in WITHOUT_EFFECT and not option.startswith(PREFIXES_WITHOUT_EFFECT) and not sloppy:
             raise ClusterError(
                 f"corral has no mount option {option!r}; use {', '.join(SWITCHES)}, socket=PATH, grace=SECONDS, "
-                "lockproto=NAME, or an option of mount(8) and systemd"
+                "lockproto=NAME, context=LABEL, or an option of mount(8) and systemd"
             )
     return MountOptions(**chosen)  # type: ignore[arg-type]
 
@@ -130,6 +134,15 @@ def _lockproto(text: str) -> str:
     if not re.fullmatch(rf"[\w.-]{{1,{NAME_MAX}}}", text, re.ASCII):
         raise ClusterError(f"the mount option lockproto= takes a name that `corral providers` lists, not {text!r}")
     return text
+
+
+def _context(text: str) -> str:
+    label = text.removeprefix('"').removesuffix('"')
+    if not re.fullmatch(r"\w+:\w+:\w+(:[\w.,:-]+)?", label, re.ASCII) or len(label) > CONTEXT_MAX:
+        raise ClusterError(
+            f"the mount option context= takes a label such as system_u:object_r:virt_image_t:s0, not {text!r}"
+        )
+    return f'"{label}"'
 
 
 def _seconds(text: str) -> int:

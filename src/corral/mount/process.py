@@ -41,6 +41,8 @@ from corral.ipc.restart import RESTART
 from corral.mount import callers, standalone
 from corral.mount.guard import Guard
 from corral.mount.handover import HandOver
+from corral.mount.imagereport import ImageReporter
+from corral.mount.lunreport import LunWatch
 from corral.mount.openers import openers
 from corral.mount.options import MountOptions
 from corral.mount.remounting import show_options
@@ -52,6 +54,7 @@ from corral.participant.filesystem.localmount import LocalMount, ReadingMount
 from corral.participant.filesystem.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real import systemd
+from corral.real.disk.blockdevices import device_number
 from corral.real.disk.device import RealDisk
 from corral.real.disk.hostfiles import mounted_disk
 from corral.real.pki.certificate import load_certificate
@@ -99,6 +102,7 @@ def fuse_options(device: str, options: MountOptions) -> Options:
         devices=options.devices,
         executable=options.executable,
         nonempty=True,  # as mount(8): a forgotten file must not keep a machine from its filesystem at boot
+        context=options.context,
         replaces=int(os.environ.get(callers.REPLACES, 0)),
     )
 
@@ -214,7 +218,7 @@ async def _serve(
             takeover.watch_durability(session, native.filesystem.durability)
             if cluster.succession is not None:
                 cluster.succession.commit(mounted)
-            _report(mounted, mountpoint, world, native, cluster, direct, barriers)
+            _report(mounted, device, mountpoint, world, native, cluster, direct, barriers)
             cluster.participant.answers[MOUNT_SYNC] = partial(_sync, native.filesystem)
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
@@ -323,6 +327,7 @@ def _use_barriers(barriers: Barriers, notifier: KernelNotifier) -> None:
 
 def _report(
     mounted: Mount,
+    device: str,
     mountpoint: str,
     world: RealWorld,
     native: NativeMount,
@@ -332,11 +337,12 @@ def _report(
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     session, answers, participant = mounted.session, native.answers, cluster.participant
-    answers.file_uses, answers.requests = session.counts.file_uses, session.requests.listed
+    assert native.filesystem is not None
+    answers.images = ImageReporter(world, native.filesystem, session, mounted.entry.device)
+    answers.requests = session.requests.listed
     answers.openers = lambda inodes: asyncio.to_thread(openers, mounted.entry.device, inodes)
     answers.kernel_users = lambda paths: asyncio.to_thread(kernel_users, mounted.entry.device, paths)
     participant.figures["fuse"] = lambda: {"mountpoint": encodable(mountpoint), **session.statistics()._asdict()}
-    assert native.filesystem is not None
     participant.answers[MOUNT_REPORT] = reporter = MountReporter(
         world, native.filesystem, session, native.filesystem.volume.damaged, native.filesystem.grower.spare_bytes
     )
@@ -345,6 +351,7 @@ def _report(
     reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
     reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
     reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
+    reporter.lun = LunWatch(world, native.filesystem.volume.device.latencies, device_number(device))
     reporter.last_scrub = native.filesystem.scrubs.last
     reporter.lost_pages = native.filesystem.content.lost_pages
     volume, recovery = native.filesystem.volume, native.filesystem.recovery

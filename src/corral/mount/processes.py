@@ -26,7 +26,7 @@ from corral.real.reserve import spending
 END_SECONDS: Final = 10.0
 TAIL: Final = 1 << 16  # bytes at the end of a log that are searched for its last line
 TIME: Final = re.compile(r"^\d\d:\d\d:\d\d\.\d\d\d ")  # the beginning of a log line
-ALONE_SECONDS: Final = 60.0  # longer than any work done under `alone`
+ALONE_SECONDS: Final = 60.0  # This is longer than the usual work under `alone`.
 
 Enter = Callable[[NodeId], Sequence[str]]
 """The beginning of the command lines of a node's processes, such as `nsenter --net=FILE`. It must replace itself with
@@ -39,12 +39,12 @@ def here(_node: NodeId) -> Sequence[str]:
 
 
 @contextlib.contextmanager
-def alone(path: Path) -> Iterator[None]:
+def alone(path: Path, seconds: float = ALONE_SECONDS) -> Iterator[None]:
     """Lets only one of several commands do the same work; the others wait and then find the result. `path` is a
     directory, or a file, which is created. Raises ClusterError."""
     descriptor = os.open(path, os.O_RDONLY) if path.is_dir() else open_private(path, os.O_RDONLY)
     try:
-        deadline = time.monotonic() + ALONE_SECONDS
+        deadline = time.monotonic() + seconds
         while True:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -52,7 +52,7 @@ def alone(path: Path) -> Iterator[None]:
             except BlockingIOError:
                 if time.monotonic() > deadline:
                     raise ClusterError(
-                        f"another corral command has worked on {path} for {ALONE_SECONDS:g} s; end it, then try again"
+                        f"another corral command has worked on {path} for {seconds:g} s; end it, then try again"
                     ) from None
                 time.sleep(0.02)
         yield

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from corral.base.errors import ClusterError
+from corral.base.hostmounts import split_options
 from corral.fuse.mounttable import SUBTYPE, mounted_at
 from corral.mount import servers
 from corral.mount.options import FLAGS, SWITCHES, WITH_VALUES, MountOptions, parse
@@ -38,7 +39,10 @@ def unchanged(mountpoint: str, texts: Sequence[str], *, sloppy: bool) -> Iterato
     because mount(8) repeats those of /etc/fstab. A change of `discard` raises ClusterError unless `sloppy` is set; for
     the other options, existing scripts rely on exit status 0."""
     words = [
-        word for text in texts for word in text.split(",") if word in SWITCHES or word.partition("=")[0] in WITH_VALUES
+        word
+        for text in texts
+        for word in split_options(text)
+        if word in SWITCHES or word.partition("=")[0] in WITH_VALUES
     ]
     fields = {word: SWITCHES[word][0] if word in SWITCHES else word.partition("=")[0] for word in words}
     named = {fields[word]: word for word in words if fields[word] in FIXED}

@@ -8,6 +8,7 @@ from typing import Any, Final, final
 import msgspec
 
 from corral.api.gfs import Filesystem, FilesystemUsage
+from corral.api.quotas import Limiting
 from corral.api.scrubs import LastScrub
 from corral.base.errors import ClusterError
 from corral.base.text import encodable
@@ -19,10 +20,22 @@ from corral.fuse.restart.losses import last_loss
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.ops.kernel.lostpages import LostPages
-from corral.ipc.condition import BARRED_MAX, ChangeLoss, DeadLoop, MountReport, PageLoss, ScrubResult, SyncKind
+from corral.ipc.condition import (
+    BARRED_MAX,
+    ChangeLoss,
+    DeadLoop,
+    MountReport,
+    PageLoss,
+    QuotaUse,
+    ScrubResult,
+    SyncKind,
+)
 from corral.ipc.freezes import Freeze
+from corral.mount.lunreport import LunWatch
 
 FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
+QUOTA_FRESH_NS: Final = 60 * SECOND  # The exact use of quotas needs locks of all nodes.
+QUOTAS_MAX: Final = 1000
 READ_SECONDS: Final = 0.25  # for which an answer waits for the space
 
 
@@ -31,6 +44,16 @@ def sync_of(session: Session, *, always: bool) -> SyncKind:
     if always:
         return SyncKind.ALWAYS
     return SyncKind.SYNCFS if session.ledger.words[SYNCFS] else SyncKind.FSYNC
+
+
+async def _fullest_quota(filesystem: Limiting) -> QuotaUse | None:
+    quotas = await filesystem.list_quotas(None, QUOTAS_MAX) if await filesystem.quota_state() == "on" else []
+    uses = [
+        QuotaUse(quota.kind, quota.id, 100 * used // limit if limit else 0)
+        for quota in quotas
+        for used, limit in ((quota.used_bytes, quota.limit_bytes), (quota.used_files, quota.limit_files))
+    ]
+    return max(uses, key=lambda use: use.percent, default=None)
 
 
 @final
@@ -61,7 +84,10 @@ class MountReporter:
         self.sync = ""
         self.lost_pages: LostPages | None = None
         self.last_scrub: Callable[[], Awaitable[LastScrub]] | None = None
+        self.lun: LunWatch | None = None
         self._scrub: ScrubResult | None = None
+        self._quota: QuotaUse | None = None
+        self._quota_stale_at: Instant = 0
         self._damaged = damaged
         self._world = world
         self._filesystem = filesystem
@@ -92,6 +118,7 @@ class MountReporter:
             is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
             marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
             lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
+            lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 
@@ -100,12 +127,17 @@ class MountReporter:
         return PageLoss(files, lost.file, lost.reason) if lost is not None and (files := lost.count_files()) else None
 
     async def _read(self) -> None:
+        if self.lun is not None:
+            await self.lun.read_paths()
         with suppress(OSError, ClusterError, BlockDamaged):
             self._usage = await self._filesystem.statfs()
             self._spare_bytes = await self._spare()
             if self.last_scrub is not None:
                 last = await self.last_scrub()
                 self._scrub = ScrubResult(last.finished_ns // SECOND, last.damaged, last.rewritten, last.unchecked)
+            if self._world.now() >= self._quota_stale_at and isinstance(self._filesystem, Limiting):
+                self._quota = await _fullest_quota(self._filesystem)
+                self._quota_stale_at = self._world.now() + (QUOTA_FRESH_NS if self._quota else 0)
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:

@@ -31,6 +31,7 @@ QUESTIONS: Final = frozenset(
         "event.channels",
         "fence.status",
         "figures",
+        "file.inventory",
         "file.uses",
         "file.waits",
         "group.members",

@@ -1,5 +1,8 @@
 """The page of `corral web` in Chromium: it shows a killed node and a dead mount elsewhere, and names as plain text."""
 
+import mmap
+import os
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -110,6 +113,23 @@ def test_names_are_text_and_a_deadlock_is_marked(
     until(lambda: page.run(in_cycle) == 4, "two programs and two locks in the cycle")
     two.kill()
     until(lambda: "DEADLOCK" not in page.text("#state"), "the end of the deadlock")
+
+
+@pytest.mark.fuse
+def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp_path: Path) -> None:
+    with (tmp_path / "lun.img").open("wb") as lun:
+        lun.truncate(128 << 20)
+    command("datastore", "add", lun.name, "--name", "vms", local.dir)
+    image = os.open(local.directory / f"node2/mnt-vms/{MARKUP}.raw", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+    try:
+        os.ftruncate(image, 1 << 30)
+        block = mmap.mmap(-1, 4096)
+        until(lambda: os.pwrite(image, block, 0) and re.search(r"\d ms", page.text("#images")), "its latency")
+        assert f"vms:/{MARKUP}.raw" in page.text("#images")
+        assert page.run("return [document.querySelectorAll('#wall .tile').length, document.images.length]") == [1, 0]
+        assert "vms" in page.text("#datastores")
+    finally:
+        os.close(image)
 
 
 def test_corrald_of_the_page_is_killed(local: Local, page: Browser) -> None:

@@ -324,7 +324,7 @@ def test_a_machine_gives_its_node_a_name(text: str, found: tuple[str, str]) -> N
         ("--node=a --node=b --node=c --provider=corosync --fence-by=watchdog", "corosync gives no lease"),
         ("--node=alpha --dry-run", "--dry-run needs --ssh"),
         ("--ssh=alpha --detect=5 --disk-timeout=30", "at least 10 times --detect, which is 50"),
-        ("--ssh=alpha --device=/dev/sdb", "--device and --mount belong together"),
+        ("--ssh=alpha --mount=/srv/data", "--mount needs --device"),
         ("--ssh=alpha --device=/dev/sdb --mount=shared", "--mount is an absolute path without spaces"),
         ("--ssh=alpha --device=/dev/sdb --mount=/srv/a:b", "without a colon"),
         ("--ssh=alpha --node=beta=192.0.2.1", "--node beta: with --ssh, use one of the names alpha"),

@@ -350,13 +350,14 @@ async def test_the_most_used_files_are_known_with_their_bytes_and_waits() -> Non
         writers = [kernel.send(p.WRITE, write_body(handle, 0, b"y"), node=node) for _ in range(3)]
         assert await kernel.silent()
         uses = {use.file: use for use in kernel.session.counts.file_uses(10)}
-        assert (uses[node].read_bytes, uses[node].write_bytes, uses[node].waiting) == (3000, 3003, 3)
+        assert (uses[node].read_bytes, uses[node].write_bytes, uses[node].waiting) == (3000, 3000, 3)
         assert 1 <= uses[node].count <= 5, "one use of several stands for the others when they come fast"
         filesystem.open_gate("write")
         for _ in writers:
             await kernel.answer()
         after = {use.file: use for use in kernel.session.counts.file_uses(10)}[node]
-        assert after.waiting == 0
+        assert (after.waiting, after.reads, after.writes, after.write_bytes, sum(after.latencies)) == (0, 1, 4, 3003, 5)
+        assert after.latency_ns > 0
         assert 0 < uses[node].waited_ns < after.waited_ns < 3 * after.counted_ns
 
 

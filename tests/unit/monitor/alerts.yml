@@ -216,6 +216,11 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="KERNEL_LACKS_LOCK",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MAPPED_WRITES_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DISCARD_FAILED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="PATH_LOST",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="LUN_SLOW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="QUOTA_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="MTU_DIFFERS",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CLOCK_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DOWN",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_CAN_GROW",severity="warning"}', values: 0x10 1x70}
@@ -519,6 +524,46 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: DISCARD_FAILED}
             exp_annotations:
               summary: A mount of cluster home cannot discard freed blocks
+              description: *health
+      - {eval_time: 11m, alertname: CorralPathLost}
+      - eval_time: 75m
+        alertname: CorralPathLost
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: PATH_LOST}
+            exp_annotations:
+              summary: A host of cluster home has lost a path to a LUN
+              description: *health
+      - {eval_time: 11m, alertname: CorralLunSlow}
+      - eval_time: 75m
+        alertname: CorralLunSlow
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: LUN_SLOW}
+            exp_annotations:
+              summary: A LUN of cluster home is slow
+              description: *health
+      - {eval_time: 11m, alertname: CorralQuotaNearlyFull}
+      - eval_time: 75m
+        alertname: CorralQuotaNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: QUOTA_NEARLY_FULL}
+            exp_annotations:
+              summary: A quota of cluster home is nearly used up
+              description: *health
+      - {eval_time: 11m, alertname: CorralMtuDiffers}
+      - eval_time: 75m
+        alertname: CorralMtuDiffers
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: MTU_DIFFERS}
+            exp_annotations:
+              summary: The hosts of cluster home have different MTUs
+              description: *health
+      - {eval_time: 11m, alertname: CorralClockDiffers}
+      - eval_time: 75m
+        alertname: CorralClockDiffers
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: CLOCK_DIFFERS}
+            exp_annotations:
+              summary: The clocks of cluster home differ
               description: *health
       - {eval_time: 11m, alertname: CorralScrubFoundBadBlocks}
       - eval_time: 75m

@@ -29,9 +29,11 @@ from corral.ipc.condition import (
     DeadLoop,
     FileCondition,
     FileState,
+    LunState,
     MountReturn,
     MountState,
     PageLoss,
+    QuotaUse,
     Removal,
     ReturnWait,
     ScrubResult,
@@ -162,6 +164,21 @@ FAULTS = [
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
+    ("PATH_LOST", mounted(lun=LunState(paths=2, working_paths=1)), 2, "corral gfs check-device /dev/sdb"),
+    ("LUN_SLOW", mounted(lun=LunState(500, 0.1, 0.3)), 2, "corral top images"),
+    ("QUOTA_NEARLY_FULL", mounted(fullest_quota=QuotaUse("user", 7, 90)), None, "corral gfs quota list /srv/data"),
+    ("CLOCK_DIFFERS", snapshot_of({2: state_of(2, condition={"now": NOW - 10})}), 2, "timedatectl"),
+    (
+        "MTU_DIFFERS",
+        snapshot_of(
+            {
+                node: state_of(node, condition={"installation": replace(INSTALLATION, mtus={0: 1500, 1: mtu})})
+                for node, mtu in ((1, 9000), (2, 1500))
+            }
+        ),
+        2,
+        "ip address",
+    ),
     ("FILESYSTEM_FULL", mounted(free_bytes=0), None, "du -xhd 1 /srv/data | sort -h"),
     ("SCRUB_FOUND_BAD_BLOCKS", mounted(scrub=ScrubResult(NOW, rewritten=1)), None, "corral gfs scrub /srv/data"),
     ("SCRUB_OVERDUE", mounted(scrub=ScrubResult(NOW - 36 * 86400)), None, "corral gfs scrub /srv/data"),

@@ -153,10 +153,10 @@ def test_the_usual_screen(activity: Activity) -> None:
     lines = lines_of(activity, Choices(), 80, 24)
     assert lines[0].startswith("home: 3 of 3 nodes, quorate, active  HEALTH_OK ")
     assert lines[1] == "links to beta, gamma"
-    assert lines[2] == " locks  files  waits: 3  mounts: 3   by req/s"
+    assert lines[2] == " locks  files  waits: 3  mounts: 3  images  datastores   by req/s"
     assert lines[3].split() == ["lock", "space", "req/s", "waiting", "wait/s", "held", "by"]
     assert lines[4].split() == ["invoice-42", "orders", "20", "3", "500", "ms", "EX", "alpha", "beta"]
-    assert lines[-2:] == ["a note", "l locks  f files  w waits  m mounts  c checks  s sort  / filter  ? help  q quit"]
+    assert lines[-2:] == ["a note", "l f w m i d: the tables above  c checks  s sort  / filter  ? help  q quit"]
     assert len(lines[5:-2]) == 17
 
 
@@ -167,7 +167,7 @@ def test_a_dead_mount_and_a_silent_node_are_on_every_screen() -> None:
         assert r"MOUNT_DEAD: the mount /srv/\x1b[2J on node 2 (beta) is dead" in screen
         assert "what to do: on node 2 (beta), mount it again: corral gfs mount /dev/sdb" in screen
         assert "the locks, files and waits of gamma are not known: it did not answer in time" in screen
-        assert table is MOUNTS or "as far as is known" in screen
+        assert table.name in ("mounts", "datastores") or "as far as is known" in screen
     rows = [(row.node, row.state, row.free) for row in chosen(MOUNTS, troubled(), "state", "")]
     assert rows == [("beta", "dead", None), ("gamma", "not known", None), ("alpha", "mounted", 500 << 20)]
 

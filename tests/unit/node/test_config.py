@@ -14,6 +14,7 @@ import tomlkit
 from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing, process_fencing
 from corral.base.errors import ConfigurationError
 from corral.base.time import SECOND
+from corral.config.datastores import DatastoreConfig
 from corral.config.schema import ClusterConfig, ClusterTable, CmanTable, CommTable, NodeConfig, load, parse
 from corral.config.text import dumps, write
 from tests.support import manual
@@ -143,7 +144,7 @@ def test_every_option_of_fencing_survives_reading_and_writing() -> None:
     assert parse(dumps(config), "test") == config
 
 
-@pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, CmanTable, CommTable])
+@pytest.mark.parametrize("kind", [ClusterTable, NodeConfig, DatastoreConfig, CmanTable, CommTable])
 def test_the_manual_has_every_option(kind: type[msgspec.Struct]) -> None:
     table = reference(kind)
     assert table in manual.page("configuration.md").read_text(), (

@@ -8,7 +8,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from corral.api.gfs import Growth
 from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
 from corral.cli.output import json_option, print_result, tell
@@ -42,7 +41,7 @@ def grow(path: Path, size: int | None, dry_run: bool, as_json: bool) -> None:
         finally:
             notice.cancel()
             notice.join()
-    print_result(as_json, msgspec.to_builtins(growth), f"{path} {_describe(growth)}")
+    print_result(as_json, msgspec.to_builtins(growth), f"{path} {growing.described(growth)}")
 
 
 def _mountpoint_of(device: Path) -> Path | None:
@@ -55,14 +54,3 @@ def _mountpoint_of(device: Path) -> Path | None:
                 if os.path.samestat(found, wanted) or (wanted.st_rdev and found.st_rdev == wanted.st_rdev):
                     return Path(mounted.path)
     return None
-
-
-def _describe(growth: Growth) -> str:
-    old, new = f"{growth.old_bytes >> 20:,} MiB", f"{growth.new_bytes >> 20:,} MiB"
-    if not growth.added_groups:
-        return (
-            f"stays at {old}: its device has {growth.device_bytes >> 20:,} MiB, and the next larger size is "
-            f"{-(-growth.least_bytes >> 20):,} MiB. If the disk was enlarged, rescan it on every node"
-        )
-    verb = "would grow" if growth.dry_run else "has grown"
-    return f"{verb} from {old} to {new}: {growth.added_bytes >> 20:,} MiB more are free"

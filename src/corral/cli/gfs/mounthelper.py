@@ -1,16 +1,23 @@
-"""The command `corral install-mount-helper` writes the helpers of mount(8) and the resource agent for Pacemaker."""
+"""The command `corral install-mount-helper` writes the files with which other programs use corral: the helpers of
+mount(8), the resource agent for Pacemaker, and the storage plugin for Proxmox VE."""
 
 import os
 import sys
+from importlib.resources import files
 from pathlib import Path
+from typing import Final
 
 import click
 
 from corral.base.errors import ClusterError
 from corral.cli.output import print_lines
+from corral.deploy.ssh import probe
+from corral.deploy.units import PIP, notes_for_later_pythons
 from corral.mount import resourceagent
 from corral.mount.helpers import helpers
 from corral.real.atomic import write_file
+
+PLUGIN: Final = Path(probe.PLUGIN)
 
 
 @click.command()
@@ -37,21 +44,27 @@ def install_mount_helper(directory: Path, agents: Path) -> None:
     texts = {directory / name: text for name, text in helpers(str(corral)).items()}
     if agents.exists():
         texts[agents / resourceagent.PLACE] = resourceagent.SCRIPT
+    if PLUGIN.parent.parent.exists():
+        texts[PLUGIN] = files("corral.deploy").joinpath(PLUGIN.name).read_text()
+    if sys.prefix == PIP:
+        texts |= notes_for_later_pythons(Path(PIP), sys.version_info.minor)
     written = [place for place, text in texts.items() if _replace(place, text)]
     named = [place.name for place in written if place.parent == directory]
     if named:  # no message without a change, because the unit of corrald calls this at each start
         print_lines(f"{', '.join(named)} are in {directory}; try: mount -t corral DEVICE DIRECTORY")
     if agents / resourceagent.PLACE in written:
         print_lines("Pacemaker has the resource agent ocf:corral:mount")
+    if PLUGIN in written:
+        print_lines("Proxmox VE has the storage type corral when its services have restarted")
 
 
 def _replace(place: Path, text: str) -> bool:
-    """Writes a program. Returns False if it is there already."""
+    """Writes a file. Returns False if it is there already."""
     try:
         if place.exists() and place.read_text() == text:
             return False
-        place.parent.mkdir(0o755, exist_ok=True)
-        write_file(place, os.fsencode(text), 0o755)
+        place.parent.mkdir(0o755, parents=True, exist_ok=True)
+        write_file(place, os.fsencode(text), 0o755 if text.startswith("#!") else 0o644)
     except OSError as error:
         raise ClusterError(f"{place} cannot be written: {error.strerror}; run this as root") from None
     return True

@@ -45,7 +45,8 @@ def _threshold(name: str, default: int, most: int, text: str) -> Callable[[Calla
     show_default=True,
     help="Warn of a wait that is this long.",
 )
-@_threshold("--used-percent", DEFAULTS.used_percent, 100, "Warn of a filesystem that is this full.")
+@_threshold("--used-percent", DEFAULTS.used_percent, 100, "Warn of a filesystem or a quota that is this full.")
+@_threshold("--latency-ms", DEFAULTS.latency_ms, 10**6, "Warn of a LUN whose median latency is this long.")
 @_threshold("--certificate-days", DEFAULTS.certificate_days, 10**6, "Warn of a certificate that ends this soon.")
 @pass_target()
 def health(target: Target, as_json: bool, **thresholds: int) -> None:

@@ -18,7 +18,7 @@ from corral.monitor.activity import Activity
 from corral.monitor.observing import Observation
 from corral.monitor.top import screen
 from corral.monitor.top.following import Follower
-from corral.monitor.top.tables import LOCKS, MOUNTS, TABLES, Table, chosen
+from corral.monitor.top.tables import LISTS, LOCKS, TABLES, Table, chosen
 from corral.real.clock import timestamp
 
 ROWS: Final = 20  # of --once and --json
@@ -104,8 +104,8 @@ async def _print(socket: str, view: screen.Choices, interval: float, *, once: bo
 
 
 def _limit(table: Table, activity: Activity, view: screen.Choices) -> int:
-    """The other tables are rankings, but a reader expects every mount."""
-    return view.limit or (len(activity.mounts) if table is MOUNTS else ROWS)
+    """The other tables are rankings, but a reader expects every row of a list."""
+    return view.limit or (len(table.rows(activity)) if table in LISTS else ROWS)
 
 
 def _document(activity: Activity, view: screen.Choices) -> dict[str, Any]:
@@ -153,7 +153,8 @@ def top(
     limit: int | None,
 ) -> None:
     """Show what the cluster does right now. TABLE is locks (the most used ones), files (the most used ones of
-    each mount), waits (requests that wait), or mounts (of all nodes, with their free space).
+    each mount), waits (requests that wait), mounts (of all nodes), images (of running guests, with their latency), or
+    datastores.
 
     The key ? shows the other keys."""
     view = screen.Choices(table=TABLES[table], sorts=_sorts(TABLES[table], sort), filter=wanted, limit=limit)

@@ -20,8 +20,9 @@ from corral.cli.target import (
     Target,
     pass_target,
 )
-from corral.deploy.member import Task, note_of
+from corral.deploy.member import note_of
 from corral.deploy.nodelist import Wanted
+from corral.deploy.tasks import Task
 from corral.localcluster.cluster import LocalCluster
 
 
@@ -94,6 +95,9 @@ def start(node: str, target: Target, mount: bool | None) -> None:
     cluster.wait_ready([number])
     if cluster.mounts.were_there(number) and not cluster.config.node(number).standby if mount is None else mount:
         cluster.mounts.mount(number)
+    if mount is not False:
+        cluster.config = cluster.layout.load()
+        cluster.mount_datastores(number)
 
 
 @node.command()

@@ -1,4 +1,4 @@
-"""The options of `corral node add`, `remove`, `replace`, `standby` and `resume`, and how these find their cluster."""
+"""The options of the commands that work on the machines of a cluster, and how these find their cluster."""
 
 import os
 from collections.abc import Iterator
@@ -21,9 +21,11 @@ from corral.cli.target import (
     Target,
     pass_target,
 )
-from corral.deploy.member import Task, perform
+from corral.config.datastores import is_plain_path
 from corral.deploy.nodelist import Wanted
-from corral.deploy.nodes import WAIT_SECONDS, Newcomer, Nodes, Site
+from corral.deploy.nodes import Newcomer, Nodes, Site
+from corral.deploy.tasks import Task, perform
+from corral.deploy.waiting import WAIT_SECONDS
 from corral.localcluster.layout import Layout
 from corral.localcluster.site import LocalNewcomer, LocalSite
 
@@ -114,12 +116,17 @@ class Reached:
         self._target = target
         self._via = via
         self._ssh_config = ssh_config
-        self._seconds = seconds
+        self.seconds = seconds
         self._site: Site | None = None
         self.local = target.local if target.is_named else None if via else target.local or target.of_socket()
 
     @contextmanager
     def nodes(self, node: str = "", destination: str | None = None) -> Iterator[Nodes]:
+        with self.site(node, destination) as site:
+            yield Nodes(site, tell, self.seconds)
+
+    @contextmanager
+    def site(self, node: str = "", destination: str | None = None) -> Iterator[Site]:
         """Opens the cluster. `destination` is the way to the machine of that node."""
         from corral.cli.setup.init import destination_of  # Only these commands need its large libraries.
         from corral.deploy.ssh.site import InstalledSite, Ways
@@ -137,7 +144,7 @@ class Reached:
                 self._site = site = InstalledSite(ways, ask_secret)
                 stack.callback(site.close)
             try:
-                yield Nodes(self._site, tell, self._seconds)
+                yield self._site
             except KeyboardInterrupt:
                 tell("", "interrupted; the same command continues")
                 raise SystemExit(130) from None
@@ -146,13 +153,13 @@ class Reached:
         """Runs a task beside the corrald of `--socket`, for a command that names no node."""
         if self._target.directory is not None or self._via:
             raise click.UsageError("name the node, such as: corral node restart 2")
-        return perform(self._target.socket, replace(task, seconds=self._seconds))
+        return perform(self._target.socket, replace(task, seconds=self.seconds))
 
     def newcomer(
         self, wanted: Wanted, *, ssh: str | None, name: str, address: str, no_mount: bool, prefix: str
     ) -> Newcomer:
         """Returns the machine of a new node. Call it inside `nodes`."""
-        from corral.cli.setup.init import PATH, destination_of, is_name
+        from corral.cli.setup.init import destination_of, is_name
         from corral.deploy.ssh.site import InstalledSite, SshNewcomer
 
         if name and (not is_name(name) or name.isdecimal() or name.startswith("-")):
@@ -164,7 +171,7 @@ class Reached:
         assert isinstance(self._site, InstalledSite), "the cluster is open"
         if ssh is None:
             raise click.UsageError("name the new machine with --ssh, or let it join by itself: corral node token")
-        if prefix and (not PATH.fullmatch(prefix) or os.path.normpath(prefix) != prefix):
+        if prefix and not is_plain_path(prefix):
             raise ConfigurationError(f"--prefix is an absolute path without spaces, not {prefix!r}")
         usual, destination = destination_of(0, ssh)
         if not name and usual == "node0":

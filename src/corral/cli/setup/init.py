@@ -18,10 +18,11 @@ from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds
 from corral.base.words import count
-from corral.cli.options import Time
+from corral.cli.options import Time, no_guests_option
 from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.setup.over import Installed, set_option, transport_option
 from corral.config import edits
+from corral.config.datastores import is_plain_path
 from corral.config.fence import RESERVATIONS, FenceConfig, manual_fencing
 from corral.config.providers import MEMBERSHIPS
 from corral.config.schema import (
@@ -42,7 +43,7 @@ from corral.deploy.host import Action, UnitReport, act
 from corral.deploy.ssh.survey import Asked
 
 PORT: Final = 7400
-PATH: Final = re.compile(r"/[\w./:@%+,=-]+", re.ASCII)
+MOUNT: Final = "/srv/data"
 
 
 @click.command()
@@ -67,7 +68,10 @@ PATH: Final = re.compile(r"/[\w./:@%+,=-]+", re.ASCII)
     metavar="DEVICE",
     help="The shared disk: with --ssh for a filesystem on it, otherwise for --fence-by reservations.",
 )
-@click.option("--mount", metavar="DIRECTORY", help="With --ssh: where every node mounts that filesystem.")
+@click.option(
+    "--mount", metavar="DIRECTORY", help=f"With --ssh: where every node mounts that filesystem; default: {MOUNT}."
+)
+@no_guests_option
 @click.option(
     "--yes",
     is_flag=True,
@@ -255,6 +259,7 @@ def _roll_out(
     *,
     device: str | None,
     mount: str | None,
+    no_guests: bool,
     yes: bool,
     dry_run: bool,
     ssh_config: Path | None,
@@ -262,10 +267,11 @@ def _roll_out(
     from corral.deploy.ssh.rollout import Console, roll_out
     from corral.gfs.disk.superblock import lock_table
 
-    if (device is None) != (mount is None):
-        raise click.UsageError("--device and --mount belong together")
+    if device is None and mount is not None:
+        raise click.UsageError("--mount needs --device")
+    mount = MOUNT if device is not None and mount is None else mount
     for option, path in (("--device", device), ("--mount", mount), ("--prefix", prefix)):
-        if path is not None and (not PATH.fullmatch(path) or os.path.normpath(path) != path):
+        if path is not None and not is_plain_path(path):
             raise ConfigurationError(f"{option} is an absolute path without spaces, such as /srv/data, not {path!r}")
     if mount is not None:
         try:
@@ -293,6 +299,7 @@ def _roll_out(
         mountpoint=mount or "",
         overwrite=yes,
         fence_by=fence_by,
+        guests=not no_guests,
     )
     roll_out(asked, of_addresses, ssh_config, Console(print_lines, tell, ask_secret), dry_run=dry_run)
 

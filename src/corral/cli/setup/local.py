@@ -123,6 +123,8 @@ def up(
             cluster.up()
             if mount:
                 cluster.mount_all(size)
+            for node in config.node_ids:
+                cluster.mount_datastores(node)
     except KeyboardInterrupt:
         tell(
             "",

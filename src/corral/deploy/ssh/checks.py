@@ -13,6 +13,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.deploy import agents
 from corral.deploy import units as unit
+from corral.deploy.platforms import Platform
 from corral.deploy.ssh.disk import DiskReport
 
 CLOCKS_APART: Final = 60  # seconds
@@ -31,6 +32,7 @@ answer user "$(id -u)"
 sudo -n true 2>/dev/null && answer sudo yes
 answer connection "$SSH_CONNECTION"
 answer time "$(date +%s)"
+command -v pvesm >/dev/null && answer proxmox "$(uname -n) $(sed 's/#.*//' /etc/corosync/corosync.conf | tr '\n' ' ')"
 for python in python3 python3.14 python3.13 python3.12 python3.11; do
     version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || continue
     answer version "$version"
@@ -57,6 +59,8 @@ class Login(msgspec.Struct, frozen=True):
     version: str = ""  # of the newest Python that was found
     python: str = ""  # the path of one that corral can use
     venv: bool = False
+    corosync: str = ""  # On Proxmox VE, this is corosync.conf, in which the machine has the name `host`.
+    host: str = ""
     apt: str = ""  # the version of python3-venv that apt offers, if Python or its module venv is missing
 
     @property
@@ -70,8 +74,11 @@ def parse_login(name: str, output: str) -> Login:
     """Other lines may come from the login shell's own files. Raises ClusterError."""
     fields = dict(line.split(" ", 2)[1:] for line in output.splitlines() if re.match(r"corral \w+ .", line))
     connection = fields.get("connection", "").split()
+    host, _, corosync = fields.get("proxmox", "").partition(" ")
     try:
         return Login(
+            corosync=corosync,
+            host=host.partition(".")[0],
             user=int(fields["user"]),
             connection=(connection[0], connection[2]),
             time=int(fields["time"]),
@@ -143,6 +150,7 @@ class Facts(msgspec.Struct, frozen=True):
     dead: bool = False  # the process of the mount has ended, so programs get errors there
     lacks: list[Short] = []  # the programs of fence agents that are not installed
     nodes: list[NodeId] = []  # those whose keys the machine has
+    platform: Platform = Platform()
 
     def belongs_to(self, cluster: str) -> bool:
         return self.cluster == cluster and self.state
@@ -181,7 +189,7 @@ def machine_problems(name: str, facts: Facts, cluster: str, prefix: str, device:
         yield f"{name}: the package corral is not installed; install it, or omit --prefix {prefix}"
     if not facts.running:  # otherwise corrald reports it
         yield from (f"{name}: {agents.missing(agent)}" for agent in facts.lacks)
-    yield from mount_problems(name, facts, device, mountpoint)
+    yield from (f"{name}: {problem}" for problem in mount_problems(facts, device, mountpoint))
 
 
 def share_problems(name: str, facts: Facts, table: str, device: str, mountpoint: str) -> Iterator[str]:
@@ -191,18 +199,18 @@ def share_problems(name: str, facts: Facts, table: str, device: str, mountpoint:
         yield f"{name}: {device} {facts.disk.error if facts.disk else 'is missing'}; {advice}"
     elif facts.disk.filesystem != table:
         yield f"{name}: {device} does not have the filesystem {table}; {advice}"
-    yield from mount_problems(name, facts, device, mountpoint)
+    yield from (f"{name}: {problem}" for problem in mount_problems(facts, device, mountpoint))
 
 
-def mount_problems(name: str, facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
+def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
     if not facts.fuse and mountpoint:
-        yield f"{name}: there is no /dev/fuse; load the module: modprobe fuse"
+        yield "there is no /dev/fuse; load the module: modprobe fuse"
     if mountpoint and facts.mounted not in ("", "fuse.corral"):
-        yield f"{name}: a filesystem of type {facts.mounted} is mounted on {mountpoint}; name another directory"
+        yield f"a filesystem of type {facts.mounted} is mounted on {mountpoint}; name another directory"
     elif facts.hides:
-        yield f"{name}: {mountpoint} contains {facts.hides!r}, which a mount would hide; name an empty or new directory"
+        yield f"{mountpoint} contains {facts.hides!r}, which a mount would hide; name an empty or new directory"
     elif facts.fstab and facts.disk and not facts.mounted and facts.fstab not in (device, *facts.disk.links):
-        yield f"{name}: /etc/fstab has {facts.fstab} for {mountpoint}; remove that line, or name another directory"
+        yield f"/etc/fstab has {facts.fstab} for {mountpoint}; remove that line, or name another directory"
 
 
 def network_problems(
@@ -210,7 +218,9 @@ def network_problems(
     addresses: Mapping[NodeId, str],
     met: Mapping[NodeId, Met],
     open_ports: Callable[[NodeId], str],
+    firewalld: Mapping[NodeId, str] = {},
 ) -> Iterator[str]:
+    """`firewalld` has the command that opens the ports, for each machine on which firewalld runs."""
     for node, answer in met.items():
         if answer.listen:
             port = port_of(addresses[node])
@@ -227,6 +237,8 @@ def network_problems(
                 f"{names[node]} does not reach {names[target]} at {addresses[target]}: {reason}. Let the firewall of "
                 f"{names[target]} admit {open_ports(target)} from the "
                 "other nodes, or choose other addresses with --node"
+                + f". For its firewalld: {firewalld.get(target)}"
+                * (target in firewalld)
             )
         for other in answer.unheard:
             if other not in answer.unreached:

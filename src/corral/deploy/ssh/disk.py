@@ -8,6 +8,7 @@ filesystem, so after an interruption the same command knows that it may go on wi
 
 import base64
 import binascii
+import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Final
 
@@ -45,8 +46,9 @@ class DiskReport(msgspec.Struct, frozen=True):
     @property
     def filesystem(self) -> str:
         """CLUSTER:NAME of the filesystem of corral that it holds."""
+        if len(block := self.block(SUPERBLOCK_AT)) < BLOCK:
+            return ""
         try:
-            block = self.block(SUPERBLOCK_AT)
             return superblock.parse(block, SUPERBLOCK_AT, self.size // BLOCK, repair=True).table
         except BlockDamaged:
             return ""
@@ -55,7 +57,14 @@ class DiskReport(msgspec.Struct, frozen=True):
 
     def is_claimed_for(self, table: str) -> bool:
         only_label = self.content == "PMBR" and has_label(self.block(0) + self.block(1))
-        return (only_label or not self.content) and self.block(MARK_AT).startswith(_MARK + table.encode() + b" ")
+        return (only_label or not self.content) and self.is_marked_for(table)
+
+    def is_marked_for(self, table: str) -> bool:
+        return self.block(MARK_AT).startswith(_MARK + table.encode() + b" ")
+
+    def fingerprint(self, mark: bytes = b"") -> bytes:
+        """Returns a value that changes with the mark and with the filesystem. `mark` stands for the present one."""
+        return hashlib.sha256((mark or self.block(MARK_AT)) + self.block(SUPERBLOCK_AT)).digest()
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -75,12 +84,13 @@ def problems(
     device: str,
     table: str,
     overwrite: str,
+    argument: str = "--device",
 ) -> Iterator[str]:
     """The reasons against the filesystem `table` on it. `overwrite`: the command that replaces the content, or "" when
     the operator has agreed to that."""
     for node, disk in disks.items():
         if disk.error:
-            yield f"{names[node]}: {device} {disk.error}; connect the shared disk to this machine, or correct --device"
+            yield f"{names[node]}: {device} {disk.error}; connect the disk to this machine, or correct {argument}"
     if any(disk.error for disk in disks.values()):
         return
     first, *others = disks
@@ -95,7 +105,7 @@ def problems(
         return
     for node, disk in disks.items():
         if disk.used:
-            yield f"{names[node]}: {device} is in use there; unmount what is on it, or correct --device"
+            yield f"{names[node]}: {device} is in use there; unmount what is on it, or correct {argument}"
     if not overwrite:
         return
     for node, disk in disks.items():

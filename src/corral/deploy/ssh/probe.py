@@ -39,6 +39,10 @@ CERTIFICATES = "/etc/corral/pki"
 STATE = "/var/lib/corral/cman.store"
 SOCKET = "/run/corral/corrald.sock"
 LINKS = "/dev/disk/by-id"
+QEMU_CONF = "/etc/libvirt/qemu.conf"
+FUSE_BOOLEAN = "/sys/fs/selinux/booleans/virt_use_fusefs"
+STORAGE_CFG = "/etc/pve/storage.cfg"
+PLUGIN = "/usr/share/perl5/PVE/Storage/Custom/CorralPlugin.pm"
 # It runs in a process of its own, because a small file can make tomllib use all memory.
 READ_UUID = """
 import resource, sys, tomllib
@@ -64,18 +68,15 @@ def examine(prefix: str, device: str, mountpoint: str, *programs: str) -> dict[s
         "dead": bool(mountpoint) and _mounted(mountpoint) == "fuse.corral" and _is_dead(mountpoint),
         "fstab": _fstab(mountpoint) if mountpoint else "",
         "hides": _hidden(mountpoint) if mountpoint else "",
-        "disk": _disk(device) if device else None,
+        "disk": examine_disk(device) if device else None,
+        "platform": examine_platform(),
         "lacks": [program for program in programs if shutil.which(program) is None],
     }
 
 
 def _installed(prefix: str) -> str:
     """The version of corral there; empty if it is missing or incomplete."""
-    with contextlib.suppress(OSError, subprocess.SubprocessError):
-        command = [f"{prefix}/bin/corral", "--version"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-        return done.stdout.split(",")[0].removeprefix("corral ").strip()
-    return ""
+    return _output(f"{prefix}/bin/corral", "--version").split(",")[0].removeprefix("corral ").strip()
 
 
 def _cluster() -> str:
@@ -152,12 +153,61 @@ def _fstab(mountpoint: str) -> str:
     return ""
 
 
+# --- Proxmox VE, libvirt, SELinux and firewalld ----------------------------------------------------------------------
+
+
+def examine_platform() -> dict[str, Any]:
+    return {
+        "proxmox": _proxmox() if shutil.which("pvesm") else None,
+        "libvirt": _libvirt() if os.path.exists(QEMU_CONF) else None,
+        "selinux_denies": _text(FUSE_BOOLEAN).startswith("0"),
+        "firewalld": _output("firewall-cmd", "--state") == "running",
+    }
+
+
+def _proxmox() -> dict[str, Any]:
+    storages = {}
+    for kind, name, body in re.findall(r"^(\w+): *(\S+) *\n((?:[ \t].*\n)*)", _text(STORAGE_CFG) + "\n", re.MULTILINE):
+        path = re.search(r"^\s+path\s+(\S+)", body, re.MULTILINE)
+        storages[name] = {"type": kind, "path": path[1] if path else ""}
+    return {"has_plugin": os.path.exists(PLUGIN), "storages": storages}
+
+
+def _libvirt() -> dict[str, Any]:
+    settings = re.sub(r"#.*", "", _text(QEMU_CONF))
+
+    def setting(name: str, value: str) -> str:
+        return ["", *re.findall(rf"^\s*{name}\s*=\s*({value})", settings, re.MULTILINE)][-1]
+
+    version = re.search(r"(\d+)\.(\d+)", _output("virtqemud", "--version") or _output("libvirtd", "--version"))
+    users = [setting("user", '"[^"]*"').strip('"'), "libvirt-qemu", "qemu"]
+    return {
+        "version": [int(part) for part in version.groups()] if version else [0, 0],
+        "changes_owners": setting("dynamic_ownership", r"\d") != "0",
+        "shared": re.findall(r'"([^"]*)"', setting("shared_filesystems", r"\[[^]]*\]")),
+        "user": next((int(uid) for user in users if user and (uid := _output("id", "-u", "--", user))), None),
+    }
+
+
+def _text(path: str) -> str:
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        return file.read()
+    return ""
+
+
+def _output(*command: str) -> str:
+    """Returns "" if the command is missing or fails."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        return subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout.strip()
+    return ""
+
+
 # --- the disk --------------------------------------------------------------------------------------------------------
 
 
-def _disk(device: str) -> dict[str, Any]:
+def examine_disk(device: str, *, may_be_image: bool = False) -> dict[str, Any]:
     try:
-        if not stat.S_ISBLK(os.stat(device).st_mode):
+        if not stat.S_ISBLK(os.stat(device).st_mode) and not (may_be_image and os.path.isfile(device)):
             return {"error": "is not a block device"}
         with _opened(device, os.O_RDONLY | os.O_DIRECT) as file:
             size = os.lseek(file, 0, os.SEEK_END)
@@ -176,7 +226,7 @@ def _disk(device: str) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _opened(device: str, flags: int) -> Any:
-    file = os.open(device, flags)
+    file = os.open(device, flags & ~os.O_DIRECT if os.path.isfile(device) else flags)
     try:
         yield file
     finally:
@@ -202,13 +252,8 @@ def _is_used(device: str) -> bool:
 
 
 def _content(device: str) -> str:
-    """The names of the filesystems and partition tables on it."""
-    try:
-        command = ["wipefs", "--noheadings", "--output", "TYPE", device]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-    except (OSError, subprocess.SubprocessError):
-        return ""  # then only an empty disk counts as unused
-    return ", ".join(dict.fromkeys(done.stdout.split()))
+    """The names of the filesystems and partition tables on it. Without wipefs, only an empty disk counts as unused."""
+    return ", ".join(dict.fromkeys(_output("wipefs", "--noheadings", "--output", "TYPE", device).split()))
 
 
 def _links(device: str) -> list[str]:
@@ -225,16 +270,20 @@ def read(device: str, block: str) -> dict[str, Any]:
 
 
 def write(device: str, block: str) -> dict[str, Any]:
-    content = base64.b64decode(os.environ["CONTENT"])
+    return {} if write_block(device, int(block), base64.b64decode(os.environ["CONTENT"])) else {"reserved": True}
+
+
+def write_block(device: str, block: int, content: bytes) -> bool:
+    """Returns False if a reservation refuses the write."""
     with _opened(device, os.O_WRONLY | os.O_DIRECT | os.O_SYNC) as file, mmap.mmap(-1, BLOCK) as buffer:
         buffer[:] = content
         try:
-            os.pwritev(file, [buffer], int(block) * BLOCK)
+            os.pwritev(file, [buffer], block * BLOCK)
         except OSError as error:
             if error.errno != errno.EBADE:
                 raise
-            return {"reserved": True}
-    return {}
+            return False
+    return True
 
 
 # --- the network -----------------------------------------------------------------------------------------------------

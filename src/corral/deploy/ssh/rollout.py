@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, final
 
 import msgspec
+from msgspec.structs import replace
 
 from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
@@ -19,9 +20,10 @@ from corral.base.troubles import Troubles, lines_of
 from corral.config.fence import RESERVATIONS
 from corral.config.schema import ClusterConfig
 from corral.corrald.certificates import trust_of
-from corral.deploy import archives, certificates
+from corral.deploy import archives, certificates, platforms
 from corral.deploy import units as unit
 from corral.deploy.choice import MANUAL, MEANING, Choice, method_of
+from corral.deploy.datastores.commands import with_datastore
 from corral.deploy.directory import Access, InitDirectory
 from corral.deploy.firewall import firewall_lines
 from corral.deploy.nodelist import Wanted, named
@@ -139,7 +141,7 @@ class Rollout:
         self._archives = {entry.id: archives.archive_of(asked.directory, entry) for entry in config.nodes}
         self._corral = f"{asked.prefix}/bin/corral"
         self._scratch = scratch
-        self._choice = Choice(config, asked.fence_by, asked.device, survey.ask, console.tell)
+        self._choice: Choice
         self._access = Access(asked.prefix, machines.config, dict(asked.destinations.values()))
         self._chooses = asked.is_new and bool(asked.device or asked.fence_by)
 
@@ -151,15 +153,23 @@ class Rollout:
         }
 
     def plan(self) -> Plan:
-        asked, config = self._asked, self._config
+        asked, version = self._asked, metadata.version("corral")
+        device = checks.common_device(asked.device, self._survey.disks) if asked.device else ""
+        # A machine with another version may lack DATASTORES, and would then refuse the configuration.
+        is_current = all(fact.installed in ("", version) for fact in self._survey.facts.values())
+        if asked.is_new and is_current and asked.datastore is not None:
+            self._config = with_datastore(self._config, replace(asked.datastore, device=device))
+        config = self._config
+        self._choice = Choice(config, asked.fence_by, asked.device, self._survey.ask, self._console.tell)
         target = steps.Target(
-            version=metadata.version("corral"),
+            version=version,
             prefix=asked.prefix,
             cluster=config.uuid,
             table=asked.table(config.name),
             journals=len(config.nodes) + 1,  # one is for a program that uses the files without a mount
-            device=checks.common_device(asked.device, self._survey.disks) if asked.device else "",
+            device=device,
             mountpoint=asked.mountpoint,
+            datastore=next((each for each in config.datastores if each.mountpoint == asked.mountpoint), None),
         )
         return steps.plan(target, self._survey.logins, self._survey.facts, self._wheels(), self._archives)
 
@@ -169,7 +179,7 @@ class Rollout:
         for command in dict.fromkeys(step.commands.values()):
             nodes = [node for node, other in step.commands.items() if other == command]
             given = "" if command.given is None else f", with {command.given} as standard input"
-            parts += [f"# {self._named(nodes)}: {step.title}{given}", *command.script.split("\n")]
+            parts += [f"# {self._named(nodes)}: {step.title}{given}", *(command.effect or command.script).split("\n")]
         return parts
 
     async def describe(self, plan: Plan) -> None:
@@ -215,7 +225,8 @@ class Rollout:
         for file in self._archives.values():
             file.unlink(missing_ok=True)  # an archive contains a key, and its machine has it now
         await self._wait_for_members()
-        await self.do(plan.mount)
+        for step in plan.mount:
+            await self.do(step)
         if not plan.steps:
             self._console.tell("everything is there already, so nothing was changed")
         await self._show()
@@ -327,6 +338,9 @@ class Rollout:
         self._console.print_lines(
             f"- Store {directory / 'pki' / 'ca.key'} with your secrets: with it, anyone can make members."
         )
+        if any(each.guests for each in self._config.datastores):
+            hosts = {self._asked.names[node]: fact.platform for node, fact in self._survey.facts.items()}
+            self._console.print_lines(*(f"- {warning}." for warning in platforms.warnings(hosts)))
         without = [node for node, fact in self._survey.facts.items() if not fact.systemd]
         if without:
             self._console.print_lines(

@@ -5,6 +5,7 @@ It reaches every other machine by ssh, and only when it needs that machine.
 """
 
 import asyncio
+import os
 import sys
 import tempfile
 import time
@@ -18,7 +19,7 @@ from corral.asking import answer_to, is_served
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles, lines_of
-from corral.config.schema import ClusterConfig, NodeConfig
+from corral.config.schema import ClusterConfig, NodeConfig, load
 from corral.deploy import certificates
 from corral.deploy import units as unit
 from corral.deploy.directory import Access, InitDirectory
@@ -31,7 +32,7 @@ from corral.deploy.ssh import checks, steps, wheels
 from corral.deploy.ssh.login import LoggedIn
 from corral.deploy.ssh.survey import refuse
 from corral.ipc.answers import MEMBERSHIP
-from corral.real.installation import DEFAULT_SOCKET
+from corral.real.installation import CONFIGURATION, DEFAULT_SOCKET
 
 INSTALL_SECONDS: Final = 900.0
 
@@ -68,9 +69,16 @@ class InstalledSite:
     def _own_node(self) -> NodeId:
         """Returns the node of the cluster that runs on this machine, or 0."""
         if not asyncio.run(is_served(self._ways.socket)):
-            return 0
+            return self._stopped_node()
         status = answer_to(MEMBERSHIP, self._ways.socket)
         return status.node if self._config is None or self._config.name == status.cluster else 0
+
+    def _stopped_node(self) -> NodeId:
+        if self._ways.socket != DEFAULT_SOCKET or not os.access(CONFIGURATION, os.R_OK):
+            return 0
+        facts = Machine(Here(), sys.prefix).examine()
+        is_own = self._config is None or self._config.uuid == facts.cluster
+        return facts.nodes[0] if is_own and len(facts.nodes) == 1 else 0
 
     @property
     def prefix(self) -> str:
@@ -118,13 +126,29 @@ class InstalledSite:
         entry = config.node(node)
         if node == self._here and self._ways.socket != DEFAULT_SOCKET:
             return Unmanaged(self._ways.socket)
+        machine = self.machine(entry)
         if node == self._here:
-            return Machine(Here(entry.name), sys.prefix)
-        machine = Machine(self._shell(entry), self.prefix)
+            return machine
         facts = machine.examine()
         if facts.cluster != config.uuid or not (facts.nodes == [node] or self._answers_as(entry)):
             raise NoSuchMachine(f"{self._destination(entry)} is not the machine of node {node}; name it with --ssh")
         return machine
+
+    def machine(self, entry: NodeConfig) -> Machine:
+        """Returns the machine at which a node is looked for, whatever files it has."""
+        return (
+            Machine(Here(entry.name), sys.prefix)
+            if entry.id == self._here
+            else Machine(self._shell(entry), self.prefix)
+        )
+
+    @property
+    def own_node(self) -> NodeId:
+        """Returns the node of this machine, or 0."""
+        return self._here
+
+    def stored(self) -> ClusterConfig:
+        return self._config or load(Path(CONFIGURATION), for_node=False)
 
     def _answers_as(self, entry: NodeConfig) -> bool:
         """A machine may have the keys of several nodes, so only its corrald shows which node it is."""
@@ -136,6 +160,12 @@ class InstalledSite:
     def follow(self, config: ClusterConfig) -> None:
         if self.directory is not None:
             self.directory.follow(config)
+        self._config = config
+
+    def replace_cluster(self, config: ClusterConfig) -> None:
+        """Notes the cluster that has taken the place of the known one."""
+        if self.directory is not None:
+            self.directory.reset(config)
         self._config = config
 
     def tidy(self, retired: Sequence[NodeId]) -> None:
@@ -260,13 +290,14 @@ class SshNewcomer:
         if not self.is_node(config, node):
             self._tell(f"{self._wanted.name}: unpack the configuration and the certificate of the node")
             self._machine.furnish(config, node, certificates.credentials(self._pki, config, self._trusted(), node))
+            if not self._mounts:
+                self._machine.mount_nothing()
         self._tell(f"{self._wanted.name}: start corrald")
         self._machine.start(node)
 
-    def finish(self, node: NodeId, shares: Sequence[Share]) -> None:
-        for share in shares if self._mounts else ():
-            self._tell(f"{self._wanted.name}: mount {share.mountpoint}, now and at each start of corrald")
-            self._machine.mount(share)
+    def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
+        if self._mounts:
+            self._machine.mount(config, shares, self._tell)
         if not self._machine.examine().systemd:
             self._tell(
                 f"no systemd runs on {self._wanted.name}; start at each boot: {unit.command(self._prefix, node)}"

@@ -11,17 +11,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from corral.base.ids import NodeId
+from corral.config.datastores import DatastoreConfig
+from corral.corrald import fstab
+from corral.deploy import platforms
 from corral.deploy import units as unit
 from corral.deploy.archives import STATE
 from corral.deploy.ssh.checks import Facts, Login
 from corral.deploy.ssh.disk import MARK_AT
 from corral.gfs.disk.format import BLOCK
-
-# With x-systemd.requires, a restart or a crash of corrald would unmount. At a stop, corrald stops the mount unit.
-FSTAB_OPTIONS: Final = (
-    "_netdev,nofail,x-systemd.after=corrald.service,x-systemd.wanted-by=corrald.service,"
-    "x-systemd.device-timeout=infinity,x-systemd.mount-timeout=infinity"
-)
 
 APT: Final = """\
 export DEBIAN_FRONTEND=noninteractive
@@ -99,6 +96,7 @@ NEEDED: Final = 150 << 10  # KiB for Python's environment with corral and its li
 class Command(NamedTuple):
     script: str
     given: Path | None = None  # the file that it reads as standard input
+    effect: str = ""  # A dry run prints these commands, which corral carries out for the script.
 
 
 class Step(NamedTuple):
@@ -119,6 +117,7 @@ class Target(NamedTuple):
     journals: int
     device: str
     mountpoint: str
+    datastore: DatastoreConfig | None = None  # This is set if the configuration has the filesystem.
 
 
 class Plan(NamedTuple):
@@ -128,12 +127,12 @@ class Plan(NamedTuple):
     install: list[Step]  # After these steps, all machines have corral.
     mkfs: Step
     start: list[Step]  # After these steps, corrald runs on all machines.
-    mount: Step  # This step runs when the machines have formed a cluster.
+    mount: list[Step]  # These steps run when the machines have formed a cluster.
 
     @property
     def steps(self) -> list[Step]:
         """Returns the steps that have commands."""
-        return [step for step in (*self.install, self.mkfs, *self.start, self.mount) if step.commands]
+        return [step for step in (*self.install, self.mkfs, *self.start, *self.mount) if step.commands]
 
 
 def filled(script: str, **words: object) -> str:
@@ -174,7 +173,11 @@ def plan(
         apt({node: login for node, login in logins.items() if not facts[node].installed}, only_python=False),
         step(f"install corral {target.version} in {target.prefix}", lambda fact: not fact.installed, install, 600),
     ]
+    datastores = [] if target.datastore is None else [target.datastore]
+    corral = f"{target.prefix}/bin/corral"
+    preparing = {node: platforms.preparation(fact.platform, datastores, corral) for node, fact in facts.items()}
     starting = [
+        _step("prepare Proxmox VE or libvirt for guests on the filesystem", preparing, 300),
         step(
             "unpack the configuration, the certificate and the first state of the node",
             lambda fact: not fact.belongs_to(target.cluster),
@@ -197,10 +200,26 @@ def _mkfs(target: Target, prefix: str, facts: Mapping[NodeId, Facts]) -> Step:
     return Step(f"make the filesystem {target.table} on {target.device}", commands, 600)
 
 
-def _mount(target: Target, facts: Mapping[NodeId, Facts]) -> Step:
-    scripts = {node: mount_script(target.device, target.mountpoint, fact) for node, fact in facts.items()}
-    commands = {node: Command(script) for node, script in scripts.items() if script}
-    return Step(f"mount the filesystem on {target.mountpoint}, now and at each start of corrald", commands, 300)
+def _mount(target: Target, facts: Mapping[NodeId, Facts]) -> list[Step]:
+    title = f"mount the filesystem on {target.mountpoint}, now and at each start of corrald"
+    datastore = target.datastore
+    if datastore is None:
+        return [
+            _step(title, {node: mount_script(target.device, target.mountpoint, facts[node]) for node in facts}, 300)
+        ]
+    follow = shlex.join([f"{target.prefix}/bin/corral", "node-step", '{"name": "datastores"}'])
+    commands = {}
+    for node, fact in facts.items():
+        options = fstab.entry_for(datastore, fact.platform.mount_options).options
+        if effect := _mounting(fstab.Entry(target.device, target.mountpoint, "corral", options), fact):
+            commands[node] = Command(effect if fact.dead else follow, effect=effect)
+    first = min(facts)
+    storage = {first: platforms.adding_storage(facts[first].platform, datastore)}
+    return [Step(title, commands, 900), _step(f"add the storage {datastore.name} to Proxmox VE", storage, 300)]
+
+
+def _step(title: str, scripts: Mapping[NodeId, str], seconds: float) -> Step:
+    return Step(title, {node: Command(script) for node, script in scripts.items() if script}, seconds)
 
 
 def install_script(prefix: str, login: Login) -> str:
@@ -215,10 +234,12 @@ def start_script(prefix: str, node: NodeId, facts: Facts) -> str:
 
 def mount_script(device: str, mountpoint: str, facts: Facts, options: Sequence[str] = ()) -> str:
     """Returns what is missing for a mount now and at each start of corrald, or "" if nothing is."""
-    fields = (device, mountpoint, "corral", ",".join([*options, FSTAB_OPTIONS]), "0", "0")
-    line = " ".join(re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", field) for field in fields)
-    place = shlex.quote(mountpoint)
-    script = "" if facts.fstab else filled(FSTAB, LINE=shlex.quote(line))
+    return _mounting(fstab.Entry(device, mountpoint, "corral", (*options, fstab.AT_BOOT)), facts)
+
+
+def _mounting(entry: fstab.Entry, facts: Facts) -> str:
+    place = shlex.quote(entry.mountpoint)
+    script = "" if facts.fstab else filled(FSTAB, LINE=shlex.quote(str(entry)))
     if not facts.mounted:
         script += f"mkdir -p {place}\nmount {place}\n"
     elif facts.dead:

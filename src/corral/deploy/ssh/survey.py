@@ -11,13 +11,16 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from corral.api.transport import uses_ip
+from corral.base.endpoints import bracketed
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles
-from corral.config.schema import ClusterConfig, load, parse
-from corral.config.text import is_edited
-from corral.deploy import agents
+from corral.config.datastores import NAME, DatastoreConfig
+from corral.config.schema import LINKS_MAX, ClusterConfig, load, parse
+from corral.config.text import checked, is_edited
+from corral.deploy import agents, platforms
 from corral.deploy.choice import Round
+from corral.deploy.firewall import firewalld_command
 from corral.deploy.host import SECONDS, Report
 from corral.deploy.ssh import checks, disk, probe
 from corral.deploy.ssh.checks import Facts, Login, Met
@@ -45,6 +48,14 @@ class Asked(NamedTuple):
     overwrite: bool
     # One of these methods is chosen. There are none if the cluster has its [fence] table.
     fence_by: tuple[str, ...] = ()
+    guests: bool = True  # Proxmox VE and libvirt are set up for the filesystem.
+
+    @property
+    def datastore(self) -> DatastoreConfig | None:
+        """Returns the filesystem as a datastore, if there is one and its name allows that."""
+        name = Path(self.mountpoint).name
+        mount = "" if self.mountpoint == f"/srv/{name}" else self.mountpoint
+        return DatastoreConfig(name, self.device, mount, guests=self.guests) if NAME.fullmatch(name) else None
 
     @property
     def names(self) -> dict[NodeId, str]:
@@ -130,10 +141,13 @@ class Survey:
         if asked.is_new:
             if asked.directory.exists() and any(asked.directory.iterdir()):
                 raise ClusterError(f"{asked.directory} is not empty and has no cluster; name a new directory")
-            return self._configure({**found, **asked.addresses})
+            return self._on_networks_of_proxmox() or self._configure({**found, **asked.addresses})
         config = load(asked.directory / "cluster.toml")
         kept = {entry.id: entry.address for entry in config.nodes if entry.id in found}
         wanted = msgspec.structs.replace(self._configure({**found, **kept, **asked.addresses}), uuid=config.uuid)
+        if proxmox := self._on_networks_of_proxmox():
+            wanted = wanted if config.nodes == wanted.nodes else msgspec.structs.replace(proxmox, uuid=config.uuid)
+        wanted = msgspec.structs.replace(wanted, datastores=config.datastores)
         differing = [name for name in config.__struct_fields__ if getattr(config, name) != getattr(wanted, name)]
         if differing:
             raise ConfigurationError(
@@ -142,6 +156,21 @@ class Survey:
                 "new cluster. `corral node` and `corral config` change a running cluster"
             )
         return config
+
+    def _on_networks_of_proxmox(self) -> ClusterConfig | None:
+        """Returns a new configuration with the links of Proxmox's corosync, so that a fault of the network divides both
+        clusters alike. It returns None on other machines, and if the operator has chosen addresses or a provider."""
+        links = {node: platforms.corosync_links(each.corosync, each.host) for node, each in self.logins.items()}
+        hosts = {node: [bracketed(host) for host in each[:LINKS_MAX]] for node, each in links.items()}
+        if self._asked.addresses or not all(each and each[0] for each in hosts.values()):
+            return None
+        config = self._configure({node: f"{each[0]}:{self._asked.port}" for node, each in hosts.items()})
+        if config.cman.provider != "native" or not uses_ip(config.comm.provider):
+            return None
+        nodes = tuple(msgspec.structs.replace(each, links=each.links or hosts[each.id][1:]) for each in config.nodes)
+        priorities = platforms.corosync_priorities(self.logins[min(links)].corosync)[:LINKS_MAX]
+        chosen = config.link_priorities or (priorities if any(priorities) else None)
+        return checked(msgspec.structs.replace(config, nodes=nodes, link_priorities=chosen))
 
     async def examine(self, config: ClusterConfig) -> None:
         """Everything else that can prevent the cluster. Raises ClusterError."""
@@ -159,6 +188,10 @@ class Survey:
         if asked.device:
             override = "" if asked.overwrite else shlex.join(["corral", *sys.argv[1:], "--yes"])
             troubles += disk.problems(names, self.disks, asked.device, asked.table(config.name), override)
+        if (datastore := asked.datastore) is not None:
+            first = min(self.facts)
+            problems = platforms.problems(self.facts[first].platform, datastore)
+            troubles += [f"{names[first]}: {problem}. The last part of --mount is that name" for problem in problems]
         refuse(troubles)
         await self._let_meet(config)
 
@@ -173,7 +206,10 @@ class Survey:
             list(addresses),
         )
         met = {node: checks.decode(self._asked.names[node], text, Met) for node, text in output.items()}
-        refuse(checks.network_problems(self._asked.names, addresses, met, config.open_ports))
+        firewalld = {
+            node: firewalld_command(config, node) for node, fact in self.facts.items() if fact.platform.firewalld
+        }
+        refuse(checks.network_problems(self._asked.names, addresses, met, config.open_ports, firewalld))
 
     @property
     def disks(self) -> dict[NodeId, DiskReport]:

@@ -17,10 +17,11 @@ from corral.base.troubles import Troubles, lines_of
 from corral.base.words import count
 from corral.deploy import restarting, units
 from corral.deploy.machine import Machine
-from corral.deploy.member import Task, Tell
+from corral.deploy.member import Tell
 from corral.deploy.ssh import steps, wheels
 from corral.deploy.ssh.login import LoggedIn
 from corral.deploy.ssh.site import INSTALL_SECONDS
+from corral.deploy.tasks import Task
 from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.verdict import Health

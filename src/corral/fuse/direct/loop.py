@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, Protocol, TypeAlias, final
 
 from corral.base.hitters import HeavyHitters
-from corral.base.time import MICROSECOND, Nanoseconds
+from corral.base.time import MICROSECOND, Instant, Nanoseconds
 from corral.base.world import World
 from corral.fuse import protocol as p
 from corral.gfs.cache.grants import BlockRange, Grant, Grants
@@ -177,6 +177,7 @@ class _Slot:
         self.covers = 0  # A flush covers so many writes of the loop.
         self.clearance = 0
         self.sent = 0  # This is 0 unless the disk has the transfer.
+        self.arrived = 0  # This is the time of the request's first transfer.
 
 
 @final
@@ -327,7 +328,7 @@ class DirectLoop:
         grant = self._granted.get(handle) if slot.opcode else None
         if grant is None:
             return False
-        slot.converts, slot.moved = False, slot.size
+        slot.converts, slot.moved, slot.arrived = False, slot.size, 0
         if slot.opcode == p.FSYNC:
             if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
                 return False
@@ -384,7 +385,7 @@ class DirectLoop:
                     for_writes = self._clearance(writes=True) if self._device.may_write() else 0
                 slot.clearance = for_writes
             if slot.clearance:
-                slot.sent, slot.waits = now, waits
+                slot.sent, slot.waits, slot.arrived = now, waits, slot.arrived or now
                 indexes.append(slot.index)
             else:
                 uncleared.append(slot)
@@ -406,8 +407,11 @@ class DirectLoop:
         again: list[_Slot] = []
         units: list[_Slot] = []
         others: list[_Slot] = []
+        now, latencies = self._now(), self._device.latencies
         for index, result in results:
             slot = self._slots[index]
+            if result >= 0:
+                latencies.add(now - slot.sent)
             slot.sent = 0
             if result < 0:
                 if -result in _NOT_BEGUN:
@@ -416,7 +420,7 @@ class DirectLoop:
                 others.append(slot)
             elif slot.reads_unit:
                 units.append(self._fill_unit(slot))
-            elif not (self._finish(slot) if slot.copy is None else self._remap(slot, slot.copy)):
+            elif not (self._finish(slot, now) if slot.copy is None else self._remap(slot, slot.copy)):
                 others.append(slot)
         if units:
             self._submit(units, in_thread=self._in_thread)
@@ -425,7 +429,7 @@ class DirectLoop:
         for slot in others:  # These come last, because the session can take long.
             self._pass_on(slot)
 
-    def _finish(self, slot: _Slot) -> bool:
+    def _finish(self, slot: _Slot, now: Instant) -> bool:
         """Counts and answers a transfer that has succeeded. Returns False if it must not be answered."""
         size, device, grant = slot.size, self._device, slot.grant
         assert grant is not None
@@ -434,7 +438,6 @@ class DirectLoop:
             self.read_bytes += size
             device.reads += 1
             device.read_bytes += size
-            self._count_use(slot.file, size, 0)
         elif slot.opcode == p.WRITE:
             if slot.copy is None:
                 self._count_written(size)
@@ -444,13 +447,12 @@ class DirectLoop:
                 return False
             self.writes += 1
             self.write_bytes += size
-            self._count_use(slot.file, 0, size)
         else:
             if not self._disk.can_flush:  # Another flush may have taken the error of this one.
                 return False
             self.flushes += 1
             self.durable = max(self.durable, slot.covers)
-            self._count_use(slot.file, 0, 0)
+        self._count_use(slot, now)
         self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
         self._free(slot)
         return True
@@ -478,7 +480,7 @@ class DirectLoop:
         if slot.copy is not copy:
             return  # The loop was closed meanwhile.
         may_reply = result is True and self._session.may_reply() and slot.clearance == self._clearance(writes=False)
-        if not (may_reply and self._finish(slot)):
+        if not (may_reply and self._finish(slot, self._now())):
             self._pass_on(slot)
 
     def _count_written(self, size: int) -> None:
@@ -486,15 +488,13 @@ class DirectLoop:
         self._device.writes += 1
         self._device.write_bytes += size
 
-    def _count_use(self, file: int, read: int, written: int) -> None:
+    def _count_use(self, slot: _Slot, now: Instant) -> None:
         hitters = self._hitters
         hitters.left -= 1
         if not hitters.left:
-            self._session.sample_use(file)
-        hitter = hitters.get(file)
-        if hitter is not None:
-            hitter.read_bytes += read
-            hitter.write_bytes += written
+            self._session.sample_use(slot.file)
+        if slot.opcode != p.FSYNC:
+            hitters.transferred(slot.file, slot.opcode == p.WRITE, slot.size, now - slot.arrived)
 
     # --- everything but success --------------------------------------------------------------------------------------
 

@@ -46,3 +46,15 @@ def grow(path: Path, size: int | None, *, dry_run: bool) -> Growth:
     if isinstance(answer, str):
         raise ClusterError(f"{path} cannot grow: {answer}")
     return answer
+
+
+def described(growth: Growth) -> str:
+    """Returns the end of a sentence whose subject is the filesystem."""
+    old, new = f"{growth.old_bytes >> 20:,} MiB", f"{growth.new_bytes >> 20:,} MiB"
+    if not growth.added_groups:
+        return (
+            f"stays at {old}: its device has {growth.device_bytes >> 20:,} MiB, and the next larger size is "
+            f"{-(-growth.least_bytes >> 20):,} MiB. Enlarge the disk, and let every node rescan it"
+        )
+    verb = "would grow" if growth.dry_run else "has grown"
+    return f"{verb} from {old} to {new}: {growth.added_bytes >> 20:,} MiB more are free"

@@ -26,7 +26,7 @@ from corral.gfs.volume import Volume
 OPEN_PASSES: Final = 2  # So many passes let renames go on.
 FIRST_COOKIE: Final = 3
 
-Place = tuple[int, int]  # This is the block and the formal number of a directory.
+Place = tuple[int, int]  # This is the block and the formal number of an inode.
 
 
 @final

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from errno import ENODATA
 from typing import Final, TypeVar, final
 
+from corral.base.latency import Latencies
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Buffer, Disk, World, Write, always
 from corral.gfs.disk.format import BLOCK, BlockDamaged, belongs, fsid_of, verified
@@ -51,6 +52,7 @@ class Device:
         self.writes = 0
         self.write_bytes = 0
         self.discard_bytes = 0
+        self.latencies: Final = Latencies()
         self.flushes = 0  # the number of flushes begun
         self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
         self._blocks = 0  # the newest known size, because asking for it is a system call
@@ -76,6 +78,10 @@ class Device:
         self._under_way.append(now)
         return now
 
+    def _end(self, since: Instant) -> None:
+        self._under_way.remove(since)
+        self.latencies.add(self.world.now() - since)
+
     async def read(self, number: int, count: int = 1) -> bytearray:
         if number < 0 or (number + count > self._blocks and number + count > self.blocks):
             raise BlockDamaged(number, "lies beyond the end of the device")  # the pointer to it is wrong
@@ -84,7 +90,7 @@ class Device:
         try:
             content = await self.disk.read(number * BLOCK, count * BLOCK)
         finally:
-            self._under_way.remove(since)
+            self._end(since)
         self.read_bytes += count * BLOCK
         return content
 
@@ -161,7 +167,7 @@ class Device:
         try:
             await self.disk.write(number * BLOCK, buffers, flush=flush)
         finally:
-            self._under_way.remove(since)
+            self._end(since)
             self._written += 1  # also a failed write may have reached the device in part
         self.write_bytes += sum(len(buffer) for buffer in buffers)
         if flush:
@@ -179,7 +185,7 @@ class Device:
             try:
                 done = await self.disk.write_in_order(writes, lambda: self.may_write())
             finally:
-                self._under_way.remove(since)
+                self._end(since)
                 self._written += 1  # they count as one write, which is durable if the last one is
             if flushes and done == len(writes):
                 self._durable(begun, covered + (writes[-1].flush and self._written == covered + 1))
@@ -196,7 +202,7 @@ class Device:
         try:
             await self.disk.flush()
         finally:
-            self._under_way.remove(since)
+            self._end(since)
         self._durable(begun, covered)
 
     async def discard(self, number: int, count: int) -> bool:
@@ -208,7 +214,7 @@ class Device:
         try:
             supported = await self.disk.discard(number * BLOCK, count * BLOCK)
         finally:
-            self._under_way.remove(since)
+            self._end(since)
         if supported:
             self.discard_bytes += count * BLOCK
         return supported

@@ -172,6 +172,10 @@ class Glimpses:
             inode.view.glimpse_sent(attributes.size)
         return attributes
 
+    async def look(self, number: int, formal: int) -> Attributes | None:
+        """Returns the attributes for a report, which the kernel does not get, or None if the glock is needed."""
+        return await self._ask(number, formal) if self._is_worth_asking(number) else None
+
     async def listxattr(self, inode: Inode) -> list[bytes] | None:
         """Returns the names of the extended attributes, or None if the glock is needed."""
         if self.writers is None or not self._is_worth_asking(inode.number):

@@ -18,6 +18,7 @@ from corral.ipc.answers import FencingState, NetworkLink, ParticipantFigures
 from corral.ipc.votes import VoteState
 from corral.monitor.metrics.cluster import add_cluster, labels_of
 from corral.monitor.metrics.health import health_families
+from corral.monitor.metrics.images import add_datastores, add_images
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import Scrape
 from corral.monitor.snapshot import Snapshot
@@ -53,6 +54,8 @@ def families(scrape: Scrape, seconds: float) -> Iterable[Metric]:
         _membership(found, snapshot)
         _fencing(found, snapshot.here.fencing)
         add_cluster(found, snapshot, scrape.files or {})
+        add_datastores(found, snapshot, scrape.inventories)
+    add_images(found, scrape.images or ())
     _statistics(found, scrape.statistics)
     left_out = {"lockspace": 0 if scrape.figures is None else _participants(found, scrape.figures)}
     for path, served in sorted(scrape.mounts)[:LABELS_MAX]:
@@ -229,6 +232,8 @@ def _filesystem(found: Families, name: str, figures: Any, fuse: Any) -> None:
     found.counter("corral_disk_read_bytes", text, at(figures, "device", "read_bytes"), **labels)
     text = "Data that was written to the shared disk."
     found.counter("corral_disk_written_bytes", text, at(figures, "device", "write_bytes"), **labels)
+    text, device = "The time that the shared disk has needed for the requests of this mount.", at(figures, "device")
+    found.histogram("corral_disk_latency_seconds", text, at(device, "latencies"), at(device, "latency_ns"), **labels)
     found.counter("corral_disk_flushes", "Flushes of the shared disk.", at(figures, "device", "flushes"), **labels)
     text = "Data that programs have read, without that in the kernel's cache."
     found.counter("corral_filesystem_read_bytes", text, at(fuse, "read_bytes"), **labels)

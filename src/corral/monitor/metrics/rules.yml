@@ -379,6 +379,46 @@ groups:
           summary: A mount of cluster {{ $labels.cluster }} cannot discard freed blocks
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralPathLost
+        expr: cluster:corral_health_check:max{code="PATH_LOST"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A host of cluster {{ $labels.cluster }} has lost a path to a LUN
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralLunSlow
+        expr: cluster:corral_health_check:max{code="LUN_SLOW"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A LUN of cluster {{ $labels.cluster }} is slow
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralQuotaNearlyFull
+        expr: cluster:corral_health_check:max{code="QUOTA_NEARLY_FULL"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A quota of cluster {{ $labels.cluster }} is nearly used up
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralMtuDiffers
+        expr: cluster:corral_health_check:max{code="MTU_DIFFERS"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: The hosts of cluster {{ $labels.cluster }} have different MTUs
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralClockDiffers
+        expr: cluster:corral_health_check:max{code="CLOCK_DIFFERS"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: The clocks of cluster {{ $labels.cluster }} differ
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralScrubFoundBadBlocks
         expr: cluster:corral_health_check:max{code="SCRUB_FOUND_BAD_BLOCKS"} > 0
         for: 10m

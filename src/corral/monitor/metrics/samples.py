@@ -2,11 +2,21 @@
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, final
+from typing import Any, Final, final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
 
+from corral.base.latency import start_of
 from corral.base.text import printable
+
+BOUNDS: Final = range(24, 88, 8)  # These buckets of `base.latency` begin at 0.13 ms, 0.52 ms and so on, up to 2.1 s.
+LIMITS: Final = [*(str(start_of(bucket) / 1e9) for bucket in BOUNDS), "+Inf"]
 
 
 @final
@@ -31,6 +41,12 @@ class Families:
     def summary(self, name: str, text: str, number: Any, total: Any, **labels: str) -> None:
         self._add(SummaryMetricFamily, name, text, (number, total), labels)
 
+    def histogram(self, name: str, text: str, counts: Any, total_ns: Any, **labels: str) -> None:
+        """Adds the counts of `base.latency`, whose buckets are joined to those of BOUNDS."""
+        if isinstance(counts, list) and all(isinstance(each, int) for each in (*counts, total_ns)):
+            below = [sum(counts[:bucket]) for bucket in BOUNDS]
+            self._add(HistogramMetricFamily, name, text, (*below, sum(counts), total_ns / 1e9), labels)
+
     def _add(
         self,
         kind: type[Metric],
@@ -51,5 +67,10 @@ class Families:
         for name, (kind, text, samples) in self._found.items():
             family: Any = kind(name, text, labels=[label for label, _ in next(iter(samples))])  # type: ignore[call-arg]
             for labels, values in samples.items():
-                family.add_metric([value for _, value in labels], *values)
+                arguments = (
+                    (list(zip(LIMITS, values[:-1], strict=True)), values[-1])
+                    if kind is HistogramMetricFamily
+                    else values
+                )
+                family.add_metric([value for _, value in labels], *arguments)
             yield family

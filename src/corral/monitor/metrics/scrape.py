@@ -4,16 +4,18 @@ All questions are sent at the same time, so a stopped node or mount delays a scr
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
+from corral.api.images import Inventory
 from corral.asking import Corrald
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.ipc import answers
 from corral.ipc.answers import MountUses, ParticipantFigures
 from corral.ipc.condition import MountState
+from corral.monitor.datastores import ask_inventories
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.ownmounts import mounts_of
 from corral.monitor.snapshot import LIMIT_S, NotKnown, Snapshot, ask_nodes, take_snapshot
@@ -22,6 +24,7 @@ from corral.monitor.verdict import Verdict
 T = TypeVar("T")
 
 CONNECT_S: Final = 1.5
+INVENTORY_AGE_S: Final = 300
 FILES_MAX: Final = 3  # of each node
 
 
@@ -35,6 +38,8 @@ class Scrape(NamedTuple):
     statistics: dict[str, Any] | None = None
     figures: list[ParticipantFigures] | None = None
     files: dict[NodeId, list[MountUses] | NotKnown] | None = None
+    images: list[MountUses] | None = None
+    inventories: Mapping[str, Inventory] = {}
 
 
 async def scrape(socket: str) -> Scrape:
@@ -45,12 +50,15 @@ async def scrape(socket: str) -> Scrape:
             _optional(answers.STATISTICS.ask(client)),
             _optional(answers.FIGURES.ask(client)),
             _optional(ask_nodes(client, answers.FILE_USES, limit=FILES_MAX, public=True)),
+            _optional(answers.FILE_USES.ask(client, limit=0, images=True, public=True)),
         )
         try:
             snapshot = await take_snapshot(client)
+            inventories = await ask_inventories(client, snapshot, INVENTORY_AGE_S, public=True)
         finally:
-            statistics, figures, files = await counters
-        return Scrape(verdict_of(snapshot), _mounts(socket, snapshot), snapshot, statistics, figures, files)
+            statistics, figures, files, images = await counters
+        mounts = _mounts(socket, snapshot)
+        return Scrape(verdict_of(snapshot), mounts, snapshot, statistics, figures, files, images, inventories)
     except ClusterError as error:
         return Scrape(unreachable(socket, error), _mounts(socket, None))
     finally:

@@ -16,7 +16,7 @@ from corral.monitor.verdict import Health, HealthCheck, Verdict
 
 NAME_MIN: Final = 18  # cells of the column with the name, before another column is left out
 USUAL: Final = 80
-KEYS: Final = "l locks  f files  w waits  m mounts  c checks  s sort  / filter  ? help  q quit"
+KEYS: Final = "l f w m i d: the tables above  c checks  s sort  / filter  ? help  q quit"
 CONTENDED: Final = {"name": "bold", "waiting": "bold yellow", "waited": "bold yellow"}  # cells of a row with waits
 COLOURS: Final = {Health.OK: "green", Health.WARNING: "yellow", Health.ERROR: "red", Health.UNKNOWN: "red"}
 SENTENCE_LINES: Final = 4  # of a cause or a next step
@@ -26,6 +26,8 @@ NOTHING: Final = {
     "files": "no file is used at present",
     "waits": "no request has waited for 0.1 s",
     "mounts": "no node has mounted a filesystem",
+    "images": "no guest has an image open with cache=none",
+    "datastores": "no node has mounted a filesystem",
 }
 HELP: Final = """\
 
@@ -33,6 +35,8 @@ l   the locks that all nodes request most
 f   the files that the programs of each node use most
 w   the requests that wait
 m   the mounts of all nodes, and their free space
+i   the disks of the running guests, with the latency of their reads and writes
+d   the datastores, their space, and the latency of their LUNs
 c   the failed checks of `corral health`, and what is not known
 s   sort by the next column; S: by the one before
 /   show only rows with a text: type it, then Enter; Esc shows all rows again
@@ -42,6 +46,7 @@ req/s     requests of programs for a lock, or of the kernel for a file
 waiting   requests that wait now
 wait/s    the time that all requests together have waited in each second
 held by   the highest mode, and the nodes that hold the lock
+median    half of the requests have taken longer; p99: one of a hundred has
 
 `corral explain NAME` shows why a program waits for a lock."""
 
@@ -68,7 +73,7 @@ class Choices(msgspec.Struct):
             self.help = False
         elif key == "c":
             self.checks = not self.checks
-        elif key in ("l", "f", "w", "m"):
+        elif key in {name[0] for name in TABLES}:
             self.checks = False
             self.table = next(table for table in TABLES.values() if table.name[0] == key)
         elif key in ("s", "S"):

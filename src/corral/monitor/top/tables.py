@@ -44,6 +44,10 @@ def _bytes(number: int | None) -> str:
     return "" if number is None else size(number)
 
 
+def _seconds(number: float | None) -> str:
+    return "" if number is None else span(number)
+
+
 def _used(mount: ShownMount) -> str:
     return f"{100 * (mount.size - mount.free) // mount.size}%" if mount.size and mount.free is not None else ""
 
@@ -59,6 +63,10 @@ _NODE: Final = Column("on", "node", 8, lambda row: row.node, 8, wide=0.1)
 _REQUESTS: Final = Column("req/s", "requests", 6, lambda row: rate(row.requests), 9, right=True)
 _WAITING: Final = Column("waiting", "waiting", 7, lambda row: str(row.waiting or ""), 6, right=True)
 _WAITED: Final = Column("wait/s", "waited", 7, lambda row: _unless_zero(span(row.waited)), 7, right=True)
+_READ: Final = Column("read/s", "read", 6, lambda row: _unless_zero(size(row.read)), 5, right=True)
+_WRITTEN: Final = Column("write/s", "written", 7, lambda row: _unless_zero(size(row.written)), 4, right=True)
+_LATENCY: Final = Column("median", "latency", 6, lambda row: _seconds(row.latency), 9, right=True)
+_LATENCY_P99: Final = Column("p99", "latency_p99", 6, lambda row: _seconds(row.latency_p99), 7, right=True)
 
 LOCKS: Final = Table(
     "locks",
@@ -81,8 +89,8 @@ FILES: Final = Table(
         _NODE,
         _SPACE,
         _REQUESTS,
-        Column("read/s", "read", 6, lambda row: _unless_zero(size(row.read)), 5, right=True),
-        Column("write/s", "written", 7, lambda row: _unless_zero(size(row.written)), 4, right=True),
+        _READ,
+        _WRITTEN,
         _WAITING,
         _WAITED,
     ),
@@ -116,14 +124,52 @@ MOUNTS: Final = Table(
     ),
     "state",
 )
-TABLES: Final = {table.name: table for table in (LOCKS, FILES, WAITS, MOUNTS)}
-UPWARDS: Final = frozenset({"name", "space", "node", "program", "state", "free"})  # keys that sort upwards
+IMAGES: Final = Table(
+    "images",
+    lambda activity: activity.images,
+    (
+        Column("image", "name", NAME, lambda row: row.name, 10),
+        Column("guest", "guest", 9, lambda row: row.guest, 9, wide=0.15),
+        _NODE,
+        _SPACE,
+        Column("reads", "reads", 6, lambda row: _unless_zero(rate(row.reads)), 8, right=True),
+        Column("writes", "writes", 6, lambda row: _unless_zero(rate(row.writes)), 8, right=True),
+        _READ,
+        _WRITTEN,
+        _LATENCY,
+        _LATENCY_P99,
+    ),
+    "latency_p99",
+)
+DATASTORES: Final = Table(
+    "datastores",
+    lambda activity: activity.datastores,
+    (
+        Column("datastore", "name", NAME, lambda row: row.name, 10),
+        Column("hosts", "", 5, lambda row: str(len(row.hosts)), 3, right=True),
+        Column("size", "size", 6, lambda row: _bytes(row.size), 8, right=True),
+        Column("used", "used", 6, lambda row: _bytes(row.used), 9, right=True),
+        Column("shared", "shared", 6, lambda row: _bytes(row.shared), 5, right=True),
+        Column("provisioned", "provisioned", 11, lambda row: _bytes(row.provisioned), 6, right=True),
+        _LATENCY,
+        _LATENCY_P99,
+        Column("largest image", "", 24, lambda row: "".join(each.path for each in row.largest[:1]), 2, wide=0.5),
+    ),
+    "name",
+)
+TABLES: Final = {table.name: table for table in (LOCKS, FILES, WAITS, MOUNTS, IMAGES, DATASTORES)}
+LISTS: Final = (MOUNTS, IMAGES, DATASTORES)  # The other tables are rankings, and have only rows that are in use.
+UPWARDS: Final = frozenset({"name", "space", "node", "program", "state", "free", "guest"})  # keys that sort upwards
 
 
 def chosen(table: Table, activity: Activity, sort: str, wanted: str) -> list[Any]:
     """The rows that are in use and contain the text `wanted`, in upper or lower case, by the column `sort`."""
     wanted = wanted.casefold()
-    rows = [row for row in table.rows(activity) if _is_used(row) and (not wanted or wanted in _words(row))]
+    rows = [
+        row
+        for row in table.rows(activity)
+        if (table in LISTS or _is_used(row)) and (not wanted or wanted in _words(row))
+    ]
     rows.sort(key=lambda row: (row.space, row.name))  # a fixed order of equal rows
     rows.sort(key=lambda row: _rank(row, sort), reverse=sort not in UPWARDS)
     return rows
@@ -142,10 +188,10 @@ def _rank(row: Any, sort: str) -> Any:
 
 
 def _is_used(row: Any) -> bool:
-    return isinstance(row, ShownMount) or bool(row.waited or getattr(row, "requests", 0) or getattr(row, "waiting", 0))
+    return bool(row.waited or getattr(row, "requests", 0) or getattr(row, "waiting", 0))
 
 
 def _words(row: Any) -> str:
     words = [row.name, row.space, *getattr(row, "holders", ())]
-    words += [getattr(row, key, "") for key in ("node", "program", "state")]
+    words += [getattr(row, key, "") for key in ("node", "program", "state", "guest")]
     return measurable("\n".join(words)).casefold()

@@ -11,6 +11,7 @@ const REFUSED = "the token is no longer valid; open the address that corral web 
 const AGAIN = 5000; // milliseconds until the next attempt, when the server has refused one
 const KEPT = 120; // seconds that the curve of a mount shows
 const CHECKS = 4; // that are shown without a click
+const IMAGES = 12; // rows of the table of images
 const MANY = 8; // more nodes get small cards
 
 const state = {}; // the parts that are shown
@@ -20,6 +21,7 @@ let arrived = 0; // when it arrived, by the clock of this browser, which may be 
 let past = null; // the moment that the slider has chosen; null: the present
 let journeys = 0; // into the past, so far
 const rates = new Map(); // by `placeOf` a mount
+const latencies = new Map(); // by `keyOf` an image
 
 const $ = (id) => document.getElementById(id);
 
@@ -485,7 +487,7 @@ function showFiles() {
 function showCurves() {
   if (past !== null) return;
   for (const place of document.querySelectorAll(".curve"))
-    place.replaceChildren(curve(rates.get(place.dataset.place) ?? []));
+    place.replaceChildren(curve(rates.get(place.dataset.place) ?? [], ["reading", "writing"]));
 }
 
 // A mount whose rates are not known has no curve, because a line at zero would show an idle mount.
@@ -499,19 +501,135 @@ function keepRates() {
   }
 }
 
-function curve(kept) {
-  const top = Math.max(1, ...kept.flatMap(([, ...values]) => values));
-  const line = (which, kind) => {
-    const points = kept.map((entry) => `${KEPT + entry[0] - live.at},${29 - (28 * entry[which]) / top}`);
+// Each entry has a time, and a value for each kind of line.
+function curve(kept, kinds, least = 1) {
+  const top = Math.max(least, ...kept.flatMap(([, ...values]) => values));
+  const line = (kind, which) => {
+    const points = kept.map((entry) => `${KEPT + entry[0] - live.at},${29 - (28 * entry[which + 1]) / top}`);
     return draw("polyline", { class: kind, points: points.join(" ") });
   };
-  return draw(
-    "svg",
-    { viewBox: `0 0 ${KEPT} 30`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    line(1, "reading"),
-    line(2, "writing"),
+  return draw("svg", { viewBox: `0 0 ${KEPT} 30`, preserveAspectRatio: "none", "aria-hidden": "true" }, kinds.map(line));
+}
+
+// --- datastores and images -------------------------------------------------------------------------------------------
+
+const LEVELS = [0.002, 0.02, 0.1]; // The latencies in seconds at which the colour of an image changes.
+const levelOf = (latency) => (latency == null ? 0 : 1 + LEVELS.filter((limit) => latency >= limit).length);
+const delay = (seconds) => (seconds == null ? "–" : seconds < 0.00995 ? `${(seconds * 1000).toFixed(1)} ms` : lasted(seconds));
+const keyOf = (image) => JSON.stringify([image.node, image.space, image.name]);
+const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
+const ORDERS = {
+  latency_p99: (image) => image.latency_p99 ?? -1,
+  requests: (image) => image.reads + image.writes,
+  bytes: (image) => image.read + image.written,
+};
+
+function showDatastores() {
+  const datastores = state.datastores?.datastores ?? [];
+  const opened = [...$("datastores").querySelectorAll("details[open]")].map((each) => each.dataset.name);
+  $("storage").hidden = !datastores.length;
+  patch($("datastores"), datastores.map((datastore) => datastoreCard(datastore, opened.includes(datastore.name))));
+}
+
+function datastoreCard(datastore, isOpen) {
+  const { size: capacity, used, shared, provisioned, largest } = datastore;
+  const bar = (kind, bytes) => {
+    const part = make("i", { class: kind });
+    part.style.width = `${((100 * (bytes ?? 0)) / Math.max(1, capacity, provisioned)).toFixed(1)}%`;
+    return part;
+  };
+  const figure = (value, title) => make("p", {}, make("b", {}, value), make("span", {}, title));
+  const known = (bytes) => (bytes == null ? "?" : size(bytes));
+  const images = datastore.images == null ? "" : `, ${count(datastore.images, "image")}${datastore.is_whole ? "" : " or more"}`;
+  const lun = `LUN: ${delay(datastore.latency)}, 99th percentile ${delay(datastore.latency_p99)}, on `;
+  const sizes = (image) => make("span", { class: "faint" }, `${size(image.allocated)} of ${size(image.size)}`);
+  return make(
+    "li",
+    { class: "card" },
+    make("h3", {}, name(datastore.name), make("span", { class: "faint" }, count(datastore.hosts.length, "host"), images)),
+    make("div", { class: "space", "aria-hidden": "true" }, [
+      bar("capacity", capacity),
+      bar(used >= 0.9 * capacity ? "used warn" : "used", used),
+      bar("provisioned", provisioned),
+    ]),
+    make("div", { class: "figures" }, [
+      figure(known(used), "used"),
+      figure(known(capacity), "size"),
+      figure(known(provisioned), "provisioned"),
+      figure(known(shared), "saved by clones"),
+    ]),
+    datastore.latency == null ? "" : make("p", { class: levelOf(datastore.latency) > 2 ? "warn" : "faint" }, lun, name(datastore.slowest_host)),
+    largest.length
+      ? make("details", { "data-name": datastore.name, ...(isOpen && { open: "" }) }, [
+          make("summary", {}, "the largest images"),
+          largest.map((image) => make("p", {}, name(image.path), sizes(image))),
+        ])
+      : "",
   );
 }
+
+function showImages() {
+  const images = state.datastores?.images ?? [];
+  $("guests").hidden = !images.length;
+  if (!images.length) return;
+  const requests = often(sum(images, ORDERS.requests));
+  const limits = ["idle", ...LEVELS.map((limit) => `below ${lasted(limit)}`), "slower"];
+  $("legend").replaceChildren(
+    `${count(images.length + state.datastores.hidden, "image")}, ${requests}, ${flow(sum(images, ORDERS.bytes))}. Median latency:`,
+    ...limits.flatMap((text, level) => [make("i", { class: `tile l${level}` }), text]),
+  );
+  const hosts = new Map(state.cluster.nodes.map((node) => [node.name, []]));
+  for (const image of images) hosts.get(image.node)?.push(image);
+  patch($("wall"), [...hosts].filter(([, own]) => own.length).map(([host, own]) => hostCard(host, own)));
+  showImageTable(images);
+}
+
+// A tile has no number in its title, so that it stays the same element under the pointer.
+function hostCard(host, images) {
+  const tile = (image) =>
+    make("i", { class: `tile l${levelOf(image.latency)}`, title: `${image.guest} ${image.name}`, "data-image": image.name });
+  const byName = [...images].sort((one, other) => keyOf(one).localeCompare(keyOf(other)));
+  return make("li", { class: "card" }, make("p", {}, name(host), make("span", { class: "faint" }, images.length)), make("div", {}, byName.map(tile)));
+}
+
+function showImageTable(images) {
+  const wanted = $("filter").value.trim().toLowerCase();
+  const rank = ORDERS[$("order").value];
+  const found = images.filter((image) => [image.guest, image.name, image.node, image.space].some((text) => text.toLowerCase().includes(wanted)));
+  const timed = (seconds) => make("span", { class: ["", "", "", "warn", "bad"][levelOf(seconds)] }, delay(seconds));
+  const rows = found
+    .sort((one, other) => rank(other) - rank(one))
+    .slice(0, IMAGES)
+    .map((image) => [
+      [image.guest ? name(image.guest) : "?", make("span", { class: "note faint" }, name(image.space), ":", name(image.name))],
+      name(image.node),
+      often(image.reads),
+      often(image.writes),
+      flow(image.read + image.written),
+      timed(image.latency),
+      timed(image.latency_p99),
+      past === null ? curve(latencies.get(keyOf(image)) ?? [], ["latency"], LEVELS[0]) : "",
+    ]);
+  const titles = ["guest and image", "host", "reads", "writes", "throughput", "median", "99th percentile"];
+  $("shown").textContent = `${rows.length} of ${count(found.length, "image")}`;
+  $("images").replaceChildren(rows.length ? table([...titles, past === null ? "median, two minutes" : ""], rows) : "");
+}
+
+function keepLatencies() {
+  const before = new Map(latencies);
+  latencies.clear();
+  for (const image of live.parts.datastores?.images ?? []) {
+    const kept = (before.get(keyOf(image)) ?? []).filter(([when]) => when > live.at - KEPT);
+    latencies.set(keyOf(image), [...kept, [live.at, image.latency ?? 0]]);
+  }
+}
+
+$("filter").addEventListener("input", showImages);
+$("order").addEventListener("change", showImages);
+$("wall").addEventListener("pointerdown", ({ target }) => {
+  $("filter").value = target.dataset.image ?? "";
+  showImages();
+});
 
 // --- recoveries ------------------------------------------------------------------------------------------------------
 
@@ -573,11 +691,12 @@ function bar(steps) {
 // --- the moment that is shown ----------------------------------------------------------------------------------------
 
 const SHOW = {
-  cluster: [showState, showNodes, showLocks, showMounts, showFiles, showRecoveries],
+  cluster: [showState, showDatastores, showImages, showNodes, showLocks, showMounts, showFiles, showRecoveries],
   lease: [showLease, showCurves],
   locks: [showState, showLocks],
   mounts: [showMounts],
   files: [showFiles],
+  datastores: [showDatastores, showImages],
   recoveries: [showRecoveries],
 };
 
@@ -641,14 +760,14 @@ async function travel(moment, step = "") {
   const found = await answer.json();
   past = found.at;
   showMoment();
-  show(found.at, { lease: null, locks: null, mounts: null, files: null, recoveries: null, ...found.parts });
+  show(found.at, { lease: null, locks: null, mounts: null, files: null, datastores: null, recoveries: null, ...found.parts });
 }
 
 function returnToPresent() {
   journeys++;
   past = null;
   showMoment();
-  show(live.at, { lease: null, locks: null, mounts: null, files: null, ...live.parts });
+  show(live.at, { lease: null, locks: null, mounts: null, files: null, datastores: null, ...live.parts });
 }
 
 async function showDay() {
@@ -698,6 +817,7 @@ function receive(message) {
   if ($("state").className && state.cluster && past === null) showState();
   Object.assign(live.parts, message.parts);
   if ("lease" in message.parts || "mounts" in message.parts) keepRates();
+  if ("datastores" in message.parts) keepLatencies();
   if (past !== null) return;
   if (document.activeElement !== $("moment")) showMoment();
   show(message.at, first ? live.parts : message.parts);

@@ -1,4 +1,5 @@
-"""Makes parts of the page from a snapshot: the cluster with its verdict, the mounts, and the busy files."""
+"""Makes parts of the page from a snapshot: the cluster with its verdict, the datastores, the mounts, and the busy
+files."""
 
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
@@ -16,6 +17,8 @@ from corral.monitor.snapshot import NotKnown, Snapshot
 
 MOUNTS_MAX: Final = 512  # of all nodes
 FILES_MAX: Final = 12
+IMAGES_MAX: Final = 2048
+OF_IMAGE: Final = ("space", "name", "node", "guest", "reads", "writes", "read", "written", "latency", "latency_p99")
 FUSE: Final = "fuse"  # the part of the figures of a mount
 
 Part = dict[str, Any]
@@ -90,12 +93,25 @@ def _fencing(victim: PendingVictim) -> str:
 
 
 def files(work: Work) -> Part:
-    busy = sorted((file for file in work.files if file.requests or file.waiting), key=lambda file: -file.requests)
+    busy = sorted(
+        (file for file in work.files if (file.requests or file.waiting) and not file.is_image),
+        key=lambda file: -file.requests,
+    )
     rows = [
         {key: round(value, 1) if isinstance(value, float) else value for key, value in row.items()}
         for row in msgspec.to_builtins(busy[:FILES_MAX])
     ]
     return {"files": rows, "notes": work.notes}
+
+
+def datastores(work: Work) -> Part:
+    """The busiest images come first, so the limit hides only idle ones."""
+    images = sorted(work.images, key=lambda image: (-image.reads - image.writes, image.space, image.name))
+    rows = [
+        {key: float(f"{value:.3g}") if isinstance(value := getattr(image, key), float) else value for key in OF_IMAGE}
+        for image in images[:IMAGES_MAX]
+    ]
+    return {"datastores": work.datastores, "images": rows, "hidden": len(images[IMAGES_MAX:])}
 
 
 class MountCounters(msgspec.Struct):

@@ -33,7 +33,7 @@ CLOSED_MAX_S: Final = 15.0
 SHARE: Final = 9  # the pause after details is this many times as long as they took, but not longer than CLOSED_S
 DETAILS_S: Final = 5.0  # for all answers about one part
 UNSTORED: Final = ("lease",)
-THINNED: Final = ("mounts", "files")  # parts whose numbers change all the time
+THINNED: Final = ("mounts", "files", "datastores")  # parts whose numbers change all the time
 
 
 class LeaseLeft(msgspec.Struct):
@@ -74,7 +74,7 @@ class Watcher:
                 tasks.create_task(self._repeat(self._ask_cluster, 1))
                 tasks.create_task(self._repeat(self._details(self._ask_own, "lease"), 1))
                 tasks.create_task(self._repeat(self._details(self._ask_traffic), SHARE))
-                tasks.create_task(self._repeat(self._details(self._ask_files, "files"), SHARE))
+                tasks.create_task(self._repeat(self._details(self._ask_files, "files", "datastores"), SHARE))
                 tasks.create_task(self._repeat(self._details(self._ask_locks, "locks"), SHARE))
                 tasks.create_task(self._greet())
         finally:
@@ -129,7 +129,7 @@ class Watcher:
         before, self._snapshot = self._snapshot, seen.snapshot
         found: dict[str, Any] = {"cluster": parts.cluster(seen)}
         if seen.snapshot is None:
-            self._show(found | dict.fromkeys(("lease", "mounts", "files", "locks")))
+            self._show(found | dict.fromkeys(("lease", "mounts", "files", "datastores", "locks")))
             return
         found["mounts"] = self._mounts.part(seen.snapshot)
         self._show(found, cluster=parts.cluster_key(seen), mounts=parts.mounts_key(seen.snapshot))
@@ -160,11 +160,12 @@ class Watcher:
         """The busy files are the largest answer, so they are only asked for while a page is open."""
         before, self._files = self._files, None
         if not self.board.browsers:
-            return {"files": None}
+            return dict.fromkeys(("files", "datastores"))
         sampler = Sampler(self._corrald, snapshot)
-        await sampler.add_files()
+        await asyncio.gather(sampler.add_files(), sampler.add_inventories())
         self._files = sampler.sample
-        return {"files": before and parts.files(compare(before, sampler.sample))}
+        work = before and compare(before, sampler.sample)
+        return {"files": work and parts.files(work), "datastores": work and parts.datastores(work)}
 
     async def _ask_locks(self, snapshot: Snapshot) -> dict[str, Any]:
         sampler = Sampler(self._corrald, snapshot)

@@ -11,13 +11,13 @@ from typing import Any, Final, final
 
 from corral.base.errors import Busy
 from corral.base.shares import Shares
-from corral.ipc.answers import FILE_USES, NODES_ASK
+from corral.ipc.answers import FILE_USES, INVENTORY, NODES_ASK
 from corral.ipc.waits import PUBLIC, WAITS
 
 OPEN_MAX: Final = 1024  # questions of all guests that have no answer yet
 RUNNING_MAX: Final = 24  # of these at one time; a node passes 32 on to another one
 RUNNING_OF_ONE: Final = 16
-WITH_PATHS: Final = (FILE_USES.what, WAITS.what)
+WITH_PATHS: Final = (FILE_USES.what, INVENTORY.what, WAITS.what)
 
 
 @final

@@ -66,6 +66,7 @@ class Answers:
             "lock.explain": partial(self._inquire, "explain"),
             "lock.uses": partial(self._inquire, "uses"),
             "lock.waits": partial(self._inquire, "waits"),
+            "file.inventory": self._inventory,
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
             "node.leaves": self._node_leaves,
@@ -363,6 +364,15 @@ class Answers:
             if local.answers and not local.dying and isinstance(group, str) and group in local.groups:
                 return await self._node.control.inquiries.ask(local, group, what, asked)
         raise ClusterError(f"no process of this node can answer for {quoted(group)}; ask on a node that uses it")
+
+    def _inventory(self, arguments: Arguments) -> Any:
+        """Asks the mount with the given pid, because a program that uses the files without a mount takes none."""
+        serials = [
+            each.member.serial
+            for each in self._node.supervisor.locals.values()
+            if each.process.pid == arguments.get("pid")
+        ]
+        return self._inquire("file inventory", {**arguments, "participant": min(serials, default=None)})
 
     async def _file_uses(self, arguments: Arguments) -> Any:
         """One entry for each mount of this node. `files` is None if it does not answer in time, or is too old."""

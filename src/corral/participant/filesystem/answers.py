@@ -7,11 +7,12 @@ list all its directories when this mount last read them.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, final
+from typing import Annotated, Any, Final, Protocol, final
 
 import msgspec
 
 from corral.api.gfs import FileUse, FileWait, WaitingRequest
+from corral.api.images import Inventory
 from corral.api.locknames import inode_of, name_file, name_glock
 from corral.base.errors import ClusterError
 from corral.base.text import shortened
@@ -32,6 +33,21 @@ class UsesAsked(msgspec.Struct):
     """The arguments of "file uses"."""
 
     limit: int = 100
+    images: bool = False
+
+
+class InventoryAsked(msgspec.Struct):
+    """The arguments of "file inventory"."""
+
+    max_age_ns: int = 0
+
+
+class Images(Protocol):
+    """The part of a mount that knows the requests of the kernel, and the guests (mount/imagereport.py)."""
+
+    async def file_uses(self, limit: int, images: bool) -> list[FileUse]: ...
+
+    async def inventory(self, max_age_ns: int, *, public: bool) -> Inventory | None: ...
 
 
 class DetailsAsked(msgspec.Struct):
@@ -43,11 +59,11 @@ class DetailsAsked(msgspec.Struct):
 
 @final
 class MountAnswers:
-    """The server of the mount sets `file_uses`, `requests`, `openers` and `kernel_users`. A program that uses the
+    """The server of the mount sets `images`, `requests`, `openers` and `kernel_users`. A program that uses the
     files without the kernel has none of them."""
 
     def __init__(self, group: str, filesystem: GfsFilesystem, follower: FreezeFollower | None = None) -> None:
-        self.file_uses: Callable[[int], list[FileUse]] = lambda _limit: []
+        self.images: Images | None = None
         self.requests: Callable[[], list[WaitingRequest]] = list
         self.openers: Callable[[Sequence[int]], Awaitable[dict[int, list[int]]]] | None = None
         self.kernel_users: Callable[[dict[int, bytes]], Awaitable[dict[int, list[str]]]] | None = None
@@ -62,7 +78,10 @@ class MountAnswers:
         public = bool(arguments.get(PUBLIC))
         try:
             if what == "file uses":
-                return plain(self._uses(msgspec.convert(arguments, UsesAsked).limit, public=public))
+                return plain(await self._uses(msgspec.convert(arguments, UsesAsked), public=public))
+            if what == "file inventory" and self.images is not None:
+                max_age_ns = msgspec.convert(arguments, InventoryAsked).max_age_ns
+                return plain(await self.images.inventory(max_age_ns, public=public))
             if what == "file details":
                 return plain(await self._details(msgspec.convert(arguments, DetailsAsked)))
         except msgspec.ValidationError as error:
@@ -137,8 +156,8 @@ class MountAnswers:
         table = self._volume.inodes
         return table.path_of(ino) if not public or table.has_public_path(ino) else b""
 
-    def _uses(self, limit: int, *, public: bool) -> list[FileUse]:
-        uses = self.file_uses(limit)
+    async def _uses(self, asked: UsesAsked, *, public: bool) -> list[FileUse]:
+        uses = [] if self.images is None else await self.images.file_uses(asked.limit, asked.images)
         for use in uses:
             use.path = _text(self._path_of(use.file, public=public))
         return uses

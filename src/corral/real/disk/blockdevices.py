@@ -59,6 +59,19 @@ def disks_below(sysfs: Path, device: Path) -> frozenset[Path]:
     return frozenset(disk for each in below for disk in disks_below(sysfs, each)) or frozenset((device,))
 
 
+def path_states(sysfs: Path, device: Path) -> dict[str, bool]:
+    """Returns the SCSI paths and NVMe controllers below a device, and whether each is connected."""
+    states = {}
+    for disk in disks_below(sysfs, device):
+        for path in disk.glob("slaves/*") if multipath_uuid(disk) else (disk,):
+            # An NVMe namespace with several paths belongs to a subsystem, which has the controllers.
+            for file in (path / "device" / "state", *path.glob("device/nvme*/state")):
+                if state := attribute(file):
+                    name = path.name if file.parent.name == "device" else file.parent.name
+                    states[name] = state in ("running", "live")
+    return states
+
+
 def devices_above(device: Path) -> dict[Path, bool]:
     """Returns a device, its partitions and all devices mapped onto them. The value is True for a topmost device."""
     above = [*(each.parent for each in device.glob("*/partition")), *device.glob("holders/*")]

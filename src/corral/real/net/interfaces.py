@@ -1,4 +1,4 @@
-"""Finds out whether the network interfaces of this machine have a carrier. Nothing is sent."""
+"""Finds out whether the network interfaces of this machine have a carrier, and which MTU they have. Nothing is sent."""
 
 import ctypes
 import os
@@ -13,6 +13,9 @@ from corral.base.endpoints import bare
 
 DEVICES: Final = Path("/sys/class/net")
 IFF_RUNNING: Final = 0x40  # The interface is up, and has a carrier.
+# These are the family, and the level and the number of IP_MTU or IPV6_MTU.
+MTU_OPTIONS: Final = {4: (socket.AF_INET, socket.IPPROTO_IP, 14), 6: (socket.AF_INET6, socket.IPPROTO_IPV6, 24)}
+DISCARD_PORT: Final = 9
 # These are the offset and the size of the address in the `struct sockaddr` of each family.
 ADDRESS_AT: Final = {int(socket.AF_INET): (4, 4), int(socket.AF_INET6): (8, 16)}
 
@@ -86,3 +89,14 @@ def _entries(pointer: int | None) -> Iterator[Interface]:
         # An address with a label has a name such as eth0:1.
         yield Interface(os.fsdecode(entry.name).partition(":")[0], bool(entry.flags & IFF_RUNNING), address)
         pointer = entry.next
+
+
+def mtu_between(own: str, other: str) -> int | None:
+    """Returns the MTU of the route from an own address to another one. Nothing is sent, and no name is resolved."""
+    with suppress(ValueError, OSError):
+        family, level, option = MTU_OPTIONS[ip_address(bare(other)).version]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((str(ip_address(bare(own))), 0))
+            probe.connect((bare(other), DISCARD_PORT))
+            return probe.getsockopt(level, option)
+    return None

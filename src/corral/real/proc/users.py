@@ -1,7 +1,9 @@
 """Names the user of this process, for the records of what an operator has done."""
 
+import contextlib
 import getpass
 import os
+import pwd
 
 
 def user_name() -> str:
@@ -10,3 +12,9 @@ def user_name() -> str:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except (KeyError, OSError):
         return f"user {os.getuid()}"
+
+
+def leave_group() -> None:
+    """Gives up the group of the sockets, which this process has inherited from corrald."""
+    with contextlib.suppress(OSError, KeyError):
+        os.setgid(pwd.getpwuid(os.getuid()).pw_gid)

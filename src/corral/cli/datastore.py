@@ -1,0 +1,82 @@
+"""The command `corral datastore` adds, lists, grows and removes the filesystems that all hosts mount."""
+
+import os
+import shlex
+import sys
+from functools import partial
+
+import click
+
+from corral.base.errors import ConfigurationError
+from corral.base.text import quoted
+from corral.cli.commands import Commands
+from corral.cli.monitor.datastores import list_datastores
+from corral.cli.node.options import Reached, reach_options
+from corral.cli.options import no_guests_option, yes_option
+from corral.cli.output import confirm_unless, json_option, print_result, tell
+from corral.config.datastores import NAME, NAMES, DatastoreConfig, is_plain_path
+from corral.deploy.datastores.commands import Datastores
+from corral.mount.options import parse
+
+
+@click.group(cls=Commands)
+def datastore() -> None:
+    """Add, list, grow and remove the LUNs that all hosts mount."""
+
+
+datastore.add_command(list_datastores)
+
+
+def _print(as_json: bool, result: str) -> None:
+    print_result(as_json, {"result": result}, result)
+
+
+@datastore.command()
+@click.argument("device")
+@click.option("--name", required=True, help="The name of the datastore, and of its storage in Proxmox VE.")
+@click.option("--mount", default="", metavar="PATH", help="The mount point on every host; default: /srv/NAME.")
+@click.option("-o", "--options", default="", help="Further mount options, such as discard.")
+@no_guests_option
+@click.option("--yes", is_flag=True, help="Overwrite DEVICE, unless it has this datastore already.")
+@json_option
+@reach_options
+def add(
+    reached: Reached, device: str, name: str, mount: str, options: str, *, no_guests: bool, yes: bool, as_json: bool
+) -> None:
+    """Make a filesystem on the LUN DEVICE, and mount it on all hosts, now and at each boot.
+
+    A LUN that has this datastore already keeps its files. The same command continues after an error. For a cluster of
+    `corral up`, DEVICE is an image file, which each node mounts on mnt-NAME in its directory."""
+    if not NAME.fullmatch(name):
+        raise ConfigurationError(f"--name: a name has {NAMES}; {quoted(name)} does not")
+    if reached.local is not None and mount:
+        raise click.UsageError("--mount is not for a cluster of `corral up`, whose nodes share this machine")
+    for argument, path in (("DEVICE", "/" if reached.local else device), ("--mount", mount or "/")):
+        if path != "/" and not is_plain_path(path):
+            raise ConfigurationError(f"{argument} is an absolute path without spaces or quotes, not {quoted(path)}")
+    parse([options])
+    wanted = DatastoreConfig(name, os.path.abspath(device), mount, options, not no_guests and reached.local is None)
+    overwrite = "" if yes else shlex.join(["corral", *sys.argv[1:], "--yes"])
+    with reached.site() as site:
+        _print(as_json, Datastores(site, tell, reached.seconds).add(wanted, overwrite))
+
+
+@datastore.command()
+@click.argument("name")
+@json_option
+@reach_options
+def grow(reached: Reached, name: str, as_json: bool) -> None:
+    """Let all hosts read the new size of the LUN, and enlarge the datastore NAME to it. Guests go on working."""
+    with reached.site() as site:
+        _print(as_json, Datastores(site, tell, reached.seconds).grow(name))
+
+
+@datastore.command()
+@click.argument("name")
+@yes_option
+@json_option
+@reach_options
+def remove(reached: Reached, name: str, yes: bool, as_json: bool) -> None:
+    """Unmount the datastore NAME on all hosts, for good. Its files stay on the LUN. It refuses while files are open."""
+    with reached.site() as site:
+        _print(as_json, Datastores(site, tell, reached.seconds).remove(name, partial(confirm_unless, yes)))

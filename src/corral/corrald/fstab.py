@@ -1,0 +1,116 @@
+"""Reads the lines of /etc/fstab, and makes those of the datastores. All but `read` is pure.
+
+The line of a datastore has the option MARK with a checksum of its table in the configuration. So a host knows which
+lines it has written, and an operator's edit of such a line stays until that table changes.
+"""
+
+import os
+import re
+import zlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from corral.base.errors import ClusterError
+from corral.base.hostmounts import split_options
+from corral.base.ids import NodeId
+from corral.config.datastores import DatastoreConfig
+from corral.config.schema import ClusterConfig
+from corral.fuse.mounttable import SUBTYPE, unescape
+
+FSTAB: Final = Path("/etc/fstab")
+NO_MOUNT: Final = Path("/etc/corral/no-mount")  # A host with this file mounts no datastore.
+TYPES: Final = ("corral", SUBTYPE)
+MARK: Final = "x-corral.datastore="
+# With x-systemd.requires, a restart or a crash of corrald would unmount. At a stop, corrald stops the mount unit.
+AT_BOOT: Final = (
+    "_netdev,nofail,x-systemd.after=corrald.service,x-systemd.wanted-by=corrald.service,"
+    "x-systemd.device-timeout=infinity,x-systemd.mount-timeout=infinity"
+)
+
+
+class Entry(NamedTuple):
+    """A line of /etc/fstab. An option keeps its double quotes."""
+
+    device: str
+    mountpoint: str
+    type: str
+    options: tuple[str, ...]
+
+    def __str__(self) -> str:
+        fields = (self.device, self.mountpoint, self.type, ",".join(self.options), "0", "0")
+        return " ".join(re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", field) for field in fields)
+
+    @property
+    def mark(self) -> str:
+        return next((option for option in self.options if option.startswith(MARK)), "")
+
+
+def read(path: Path = FSTAB) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except FileNotFoundError:
+        return ""
+
+
+def entry_of(line: str) -> Entry | None:
+    """Returns None for a comment, and for a line that mount(8) cannot use."""
+    fields = [unescape(field) for field in line.removesuffix("\r").replace("\t", " ").split(" ") if field]
+    if len(fields) < 3 or fields[0].startswith("#") or "\0" in line:
+        return None
+    return Entry(fields[0], fields[1], fields[2], split_options(fields[3]) if fields[3:] else ())
+
+
+def entries(text: str) -> Iterator[Entry]:
+    """Yields the lines of corral."""
+    return (entry for entry in map(entry_of, text.split("\n")) if entry is not None and entry.type in TYPES)
+
+
+def datastores_of(config: ClusterConfig, node: NodeId) -> Sequence[DatastoreConfig]:
+    """Returns the datastores that this machine must have in /etc/fstab."""
+    return () if config.node(node).witness or NO_MOUNT.exists() else config.datastores
+
+
+def mark_of(datastore: DatastoreConfig) -> str:
+    return f"{MARK}{zlib.crc32(msgspec.json.encode(datastore)):08x}"
+
+
+def has_exactly(text: str, datastores: Sequence[DatastoreConfig]) -> bool:
+    return {entry.mark for entry in entries(text)} - {""} == set(map(mark_of, datastores))
+
+
+def entry_for(datastore: DatastoreConfig, of_host: Sequence[str] = (), present: Entry | None = None) -> Entry:
+    """Returns the line of a datastore. `of_host` are options for the guests of this host. The `present` line keeps its
+    device and its options, unless it was made from an earlier table."""
+    mark = mark_of(datastore)
+    own = Entry(datastore.device, datastore.mountpoint, "corral", ())
+    if present is not None and present.mark in ("", mark):
+        own = present
+    wanted = (*(of_host if datastore.guests else ()), *split_options(datastore.options), *AT_BOOT.split(","), mark)
+    # Of two options that contradict each other, the later one applies.
+    return own._replace(options=(*(each for each in wanted if each not in own.options), *own.options))
+
+
+def with_datastores(text: str, datastores: Sequence[DatastoreConfig], of_host: Sequence[str]) -> str:
+    """Returns the text with a line for each of these datastores and for no other. Raises ClusterError."""
+    missing, lines = {each.mountpoint: each for each in datastores}, []
+    for line in text.removesuffix("\n").split("\n") if text else ():
+        entry = entry_of(line)
+        if entry is not None and (datastore := missing.pop(os.path.normpath(entry.mountpoint), None)):
+            if entry.type not in TYPES:
+                raise ClusterError(
+                    f"{FSTAB} has {entry.device} on {entry.mountpoint}, where the datastore {datastore.name} belongs; "
+                    "remove that line"
+                )
+            new = entry_for(datastore, of_host, entry)
+            lines.append(line if new == entry else str(new))
+        elif entry is None or not entry.mark:
+            lines.append(line)
+    return "".join(f"{line}\n" for line in (*lines, *(entry_for(each, of_host) for each in missing.values())))
+
+
+def without(text: str, mountpoint: str) -> str:
+    """Returns the text without the lines of corral for that mount point."""
+    return "\n".join(line for line in text.split("\n") if all(each.mountpoint != mountpoint for each in entries(line)))

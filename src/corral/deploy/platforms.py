@@ -1,0 +1,157 @@
+"""Prepares Proxmox VE and libvirt on a host for guests on a datastore. All of this is pure.
+
+The manual describes the same steps in docs/workloads/proxmox.md and docs/workloads/libvirt.md. Each script has only the
+commands that the facts of the host still lack.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Final
+
+import msgspec
+
+from corral.config.datastores import DatastoreConfig
+from corral.deploy.ssh.probe import QEMU_CONF
+
+Text = Annotated[str, msgspec.Meta(max_length=4096)]
+
+SHARED_FILESYSTEMS: Final = (10, 9)  # libvirt has the setting shared_filesystems from this version on.
+STORAGE_ID: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*[A-Za-z0-9]")
+# These units start and stop the guests, so they start after the mount and stop before it.
+PROXMOX_UNITS: Final = ("pve-guests", "pve-ha-lrm")
+LIBVIRT_UNITS: Final = ("libvirtd", "virtqemud", "libvirt-guests")
+LOADING_PLUGINS: Final = "pvedaemon pveproxy pvestatd pvescheduler pve-ha-lrm"
+
+
+class Storage(msgspec.Struct, frozen=True):
+    type: Text
+    path: Text
+
+
+class Proxmox(msgspec.Struct, frozen=True):
+    """`storages` are the entries of storage.cfg, by their ids."""
+
+    has_plugin: bool
+    storages: dict[str, Storage]
+
+
+class Libvirt(msgspec.Struct, frozen=True):
+    """The settings of qemu.conf. `user` is the uid with which QEMU runs."""
+
+    version: tuple[int, int]
+    changes_owners: bool
+    shared: list[Text]
+    user: int | None
+
+
+class Platform(msgspec.Struct, frozen=True):
+    """The answer of `probe.examine_platform`. `selinux_denies` is set if guests may not use files on FUSE."""
+
+    proxmox: Proxmox | None = None
+    libvirt: Libvirt | None = None
+    selinux_denies: bool = False
+    firewalld: bool = False
+
+    @property
+    def mount_options(self) -> list[str]:
+        """Proxmox's HA manager only checks that QEMU runs, so a guest that has lost its disk must be killed."""
+        units = PROXMOX_UNITS * bool(self.proxmox) + LIBVIRT_UNITS * bool(self.libvirt)
+        return ["lost=kill"] * bool(self.proxmox) + [f"x-systemd.before={unit}.service" for unit in units]
+
+
+def problems(platform: Platform, datastore: DatastoreConfig) -> Iterator[str]:
+    """Yields the reasons why Proxmox cannot get a storage for the datastore."""
+    if platform.proxmox is None or not datastore.guests or _storage_of(platform.proxmox, datastore):
+        return
+    if datastore.name in platform.proxmox.storages:
+        yield f"Proxmox VE has another storage with the name {datastore.name}; choose another name"
+    elif not STORAGE_ID.fullmatch(datastore.name):
+        yield "the name of a storage of Proxmox VE begins with a letter, and ends with another letter or a digit"
+
+
+def warnings(platforms: Mapping[str, Platform]) -> Iterator[str]:
+    """Yields what the operator must know or do. `platforms` has each host by its name."""
+    libvirts = {name: each.libvirt for name, each in platforms.items() if each.libvirt is not None}
+    if changed := [name for name, each in libvirts.items() if each.changes_owners]:
+        yield (
+            f"libvirt on {', '.join(changed)} no longer changes the owners of files. Give every image to the user of "
+            "QEMU, also those on local disks (docs/workloads/libvirt.md)"
+        )
+    if len({each.user for each in libvirts.values()}) > 1:
+        users = ", ".join(f"{each.user} on {name}" for name, each in libvirts.items())
+        yield f"The user of QEMU has different ids ({users}), so guests cannot migrate. Give it one id with usermod"
+
+
+def preparation(platform: Platform, datastores: Sequence[DatastoreConfig], corral: str) -> str:
+    """Returns the script that prepares one host. `corral` is the path of that command there."""
+    places = [each.mountpoint for each in datastores if each.guests]
+    lines = []
+    if places and (proxmox := platform.proxmox) is not None:
+        if not proxmox.has_plugin:
+            lines.append(f"{shlex.quote(corral)} install-mount-helper")
+        if not proxmox.has_plugin or not any(_storage_of(proxmox, each) for each in datastores):
+            lines.append(_restart("try-reload-or-restart", LOADING_PLUGINS))
+    if places and platform.libvirt is not None:
+        lines += ["setsebool -P virt_use_fusefs on"] * platform.selinux_denies
+        lines += _libvirt_lines(platform.libvirt, places)
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _libvirt_lines(libvirt: Libvirt, places: Sequence[str]) -> list[str]:
+    lines = _setting("dynamic_ownership", "[0-9]+", "0") * libvirt.changes_owners
+    if libvirt.version >= SHARED_FILESYSTEMS and (missing := [each for each in places if each not in libvirt.shared]):
+        listed = ", ".join(f'"{each}"' for each in (*libvirt.shared, *missing))
+        lines += _setting("shared_filesystems", r"\[[^]]*\]", f"[ {listed} ]")
+    return [*lines, _restart("try-restart", "libvirtd virtqemud")] if lines else []
+
+
+def _setting(name: str, pattern: str, value: str) -> list[str]:
+    """Returns the commands that replace a setting of qemu.conf, whose value may have several lines."""
+    return [
+        rf"sed -i -z -E 's/(^|\n)[ \t]*{name}\s*=\s*{pattern}//g' {QEMU_CONF}",
+        rf"printf '\n%s\n' {shlex.quote(f'{name} = {value}')} >> {QEMU_CONF}",
+    ]
+
+
+def _restart(action: str, units: str) -> str:
+    """The job does not wait, because a unit may be ordered after a mount that waits for this script."""
+    return f"for unit in {units}; do systemctl --no-block {action} $unit 2>/dev/null || true; done"
+
+
+def _storage_of(proxmox: Proxmox, datastore: DatastoreConfig) -> str:
+    return next((name for name, each in proxmox.storages.items() if each.path == datastore.mountpoint), "")
+
+
+def adding_storage(platform: Platform, datastore: DatastoreConfig) -> str:
+    """Returns the script that adds the datastore to Proxmox. It runs on one host, when that has mounted it."""
+    if platform.proxmox is None or not datastore.guests or _storage_of(platform.proxmox, datastore):
+        return ""
+    content = "images,rootdir,iso,vztmpl,backup"
+    return shlex.join(["pvesm", "add", "corral", datastore.name, "--path", datastore.mountpoint, "--content", content])
+
+
+def removing_storage(platform: Platform, datastore: DatastoreConfig) -> str:
+    """Returns the script that removes the entry of the datastore from Proxmox, which leaves its files."""
+    name = "" if platform.proxmox is None else _storage_of(platform.proxmox, datastore)
+    return name and shlex.join(["pvesm", "remove", name])
+
+
+def corosync_links(text: str, host: str) -> list[str]:
+    """Returns the address of a host on each link of a corosync.conf, or [] if that file lacks the host."""
+    for block in re.findall(r"\bnode\s*\{([^{}]*)\}", text):
+        settings = dict(re.findall(r"(\w+):\s*(\S+)", block))
+        if settings.get("name") == host:
+            return [settings.get(f"ring{link}_addr", "") for link in _used_links(text)]
+    return []
+
+
+def corosync_priorities(text: str) -> list[int]:
+    """Returns the priority of each link of `corosync_links`."""
+    blocks = [dict(re.findall(r"(\w+):\s*(\d+)", each)) for each in re.findall(r"\binterface\s*\{([^{}]*)\}", text)]
+    priorities = {each.get("linknumber"): int(each.get("knet_link_priority", 0)) for each in blocks}
+    return [priorities.get(link, 0) for link in _used_links(text)]
+
+
+def _used_links(text: str) -> list[str]:
+    return sorted(set(re.findall(r"\bring(\d)_addr:", text)))

@@ -1,0 +1,76 @@
+"""The waits of the commands that change a cluster. Each has a time limit, and reports a cause that lasts."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from corral.asking import answer_to
+from corral.base.causes import unpacked
+from corral.base.errors import ClusterError
+from corral.base.ids import NodeId
+from corral.deploy.member import Tell
+from corral.ipc.answers import MEMBERSHIP, MembershipState
+from corral.monitor.snapshot import snapshot_at
+from corral.monitor.status import remedy_for
+
+WAIT_SECONDS: Final = 90.0  # This is the default limit of each wait for the cluster.
+LOOK_SECONDS: Final = 0.1
+QUIET_SECONDS: Final = 3.0  # A cause that passes sooner is not reported.
+Wait = tuple[object, str]  # a value that is equal while the cause is the same, and the words after "waiting for"
+
+
+def wait_joined(socket: str, node: NodeId, tell: Tell, seconds: float = WAIT_SECONDS) -> None:
+    """Waits until the corrald at that socket has the node in an active view, with all its votes."""
+
+    def absent() -> Wait | None:
+        status = answer_to(MEMBERSHIP, socket)
+        entry = next((each for each in status.nodes if each.id == node), None)
+        if entry is None:
+            raise ClusterError(f"node {node} is not in the configuration any more")
+        if not entry.member:
+            cause = unpacked(entry.cause, entry.why)
+            return cause.timeless() if cause else node, f"node {node} to join" + f" ({entry.why})" * bool(entry.why)
+        if entry.withheld_votes:
+            return "vote", f"node {node} to get its vote"
+        return why_inactive(status)
+
+    wait_until(absent, tell, seconds)
+
+
+def why_inactive(status: MembershipState) -> Wait | None:
+    if status.active:
+        return None
+    cause, remedy = unpacked(status.cause, status.waits_for), remedy_for(status)
+    return cause.timeless() if cause else None, (status.waits_for or "an active view") + f"; {remedy}" * bool(remedy)
+
+
+def wait_until(pending: Callable[[], Wait | None], tell: Tell, seconds: float) -> None:
+    """Returns when `pending` returns None. It reports lasting causes, and raises ClusterError after `seconds`."""
+    began = since = time.monotonic()
+    last: object = began
+    reported = False
+    while (wait := pending()) is not None:
+        cause, words = wait
+        if time.monotonic() > began + seconds:
+            raise ClusterError(f"after {seconds:g} s the cluster still waits for {words}")
+        if cause != last:
+            last, since, reported = cause, time.monotonic(), False
+        if not reported and time.monotonic() > since + QUIET_SECONDS:
+            reported = True
+            tell(f"waiting for {words}")
+        time.sleep(LOOK_SECONDS)
+
+
+def wait_configured(socket: str, version: int, node: NodeId | None, tell: Tell, seconds: float) -> None:
+    """Waits until one node, or every member, uses that version of the configuration."""
+
+    def unaware() -> Wait | None:
+        snapshot = asyncio.run(snapshot_at(socket))
+        for each in snapshot.membership.members if node is None else [node]:
+            state = snapshot.known.get(each)
+            if state is None or (state.membership.config_version or 0) < version:
+                return each, f"node {each} to use the new configuration"
+        return None
+
+    wait_until(unaware, tell, seconds)

@@ -1,0 +1,46 @@
+"""Makes the metrics of datastores, and of the images that are open on the scraped node (docs/reference/metrics.md)."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from corral.api.images import Inventory
+from corral.base.text import shortened
+from corral.ipc.answers import MountUses
+from corral.monitor.datastores import datastores_in
+from corral.monitor.metrics.cluster import MOUNTS_MAX, PATH_MAX
+from corral.monitor.metrics.samples import Families
+from corral.monitor.snapshot import Snapshot
+
+IMAGES_MAX: Final = 256  # of a node
+LARGEST_MAX: Final = 5  # of a datastore
+
+
+def add_images(found: Families, mounts: Iterable[MountUses]) -> None:
+    images = [(mount.filesystem, use) for mount in mounts for use in mount.files or () if use.is_image]
+    for filesystem, use in images[:IMAGES_MAX]:
+        labels = {
+            "filesystem": filesystem,
+            "image": shortened(use.path, PATH_MAX) or f"inode {use.file}",
+            "guest": use.guest,
+        }
+        found.counter("corral_image_reads", "Reads of an image that is open with O_DIRECT.", use.reads, **labels)
+        found.counter("corral_image_writes", "Writes to that image.", use.writes, **labels)
+        found.counter("corral_image_read_bytes", "Data that was read from that image.", use.read_bytes, **labels)
+        found.counter("corral_image_written_bytes", "Data that was written to that image.", use.write_bytes, **labels)
+        text = "The time that the mount has needed for the reads and writes of that image."
+        found.histogram("corral_image_latency_seconds", text, use.latencies, use.latency_ns, **labels)
+
+
+def add_datastores(found: Families, snapshot: Snapshot, inventories: Mapping[str, Inventory]) -> None:
+    for each in datastores_in(snapshot, inventories)[:MOUNTS_MAX]:
+        name = each.name
+        found.gauge(
+            "corral_cluster_datastore_used_bytes", "The used space of the filesystem.", each.used, filesystem=name
+        )
+        text = "The space that clones of its images save."
+        found.gauge("corral_cluster_datastore_shared_bytes", text, each.shared, filesystem=name)
+        text = "The sum of the sizes of its images, as their guests see them."
+        found.gauge("corral_cluster_datastore_provisioned_bytes", text, each.provisioned, filesystem=name)
+        for image in (image for image in each.largest[:LARGEST_MAX] if image.path):
+            text, path = f"The space of one of its {LARGEST_MAX} largest images.", shortened(image.path, PATH_MAX)
+            found.gauge("corral_cluster_image_allocated_bytes", text, image.allocated, filesystem=name, image=path)

@@ -1,0 +1,184 @@
+"""`corral datastore` and `corral cluster` on a local cluster (HOST-6), and what the tools show of its images."""
+
+import json
+import mmap
+import os
+import re
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.commands import CORRAL, Local, command, local
+from tests.support import manual
+from tests.support.real.stories import until
+
+__all__ = ["local"]  # a fixture
+
+pytestmark = [pytest.mark.slow, pytest.mark.fuse, pytest.mark.parametrize("local", [["--detect=2"]], indirect=True)]
+
+# This program has the command line of a QEMU, and reads its image as a guest does.
+GUEST = """
+import mmap, os, sys, time
+image, block = os.open(sys.argv[-1], os.O_RDWR | os.O_DIRECT), mmap.mmap(-1, 4096)
+print(flush=True)
+while os.preadv(image, [block], 0):
+    time.sleep(0.01)
+"""
+
+
+def image(path: Path, size: int = 128 << 20) -> str:
+    with path.open("ab") as file:
+        file.truncate(size)
+    return str(path)
+
+
+def refusal(local: Local, *words: str) -> str:
+    done = command(*words, local.dir, check=False)
+    assert done.returncode != 0, done.stdout
+    assert "Traceback" not in done.stderr
+    return done.stderr
+
+
+def listed(local: Local) -> dict[str, dict]:
+    return {
+        each["name"]: each
+        for each in json.loads(command("datastore", "list", "--json", local.dir).stdout)["datastores"]
+    }
+
+
+def place(local: Local, node: int, name: str = "vms") -> Path:
+    return local.directory / f"node{node}/mnt-{name}"
+
+
+def test_a_datastore_is_added_grown_stopped_and_removed_while_hosts_come_and_go(local, tmp_path):
+    lun = image(tmp_path / 'it\'s a \\ "LUN".img')
+    command("node", "kill", "3", local.dir)
+    local.wait(1, [1, 2])
+    assert "node 3 is away" in command("datastore", "add", lun, "--name", "vms", local.dir).stderr
+    (place(local, 1) / "greeting").write_text("hello")
+    assert "make the filesystem" not in command("datastore", "add", lun, "--name", "vms", "--yes", local.dir).stderr
+    command("node", "start", "3", local.dir)
+    command("node", "add", local.dir)
+    assert [(place(local, node) / "greeting").read_text() for node in (2, 3, 4)] == ["hello"] * 3
+
+    assert "stays at" in command("datastore", "grow", "vms", local.dir).stdout
+    image(Path(lun), 256 << 20)
+    assert "has grown from 128 MiB to 256 MiB" in command("datastore", "grow", "vms", local.dir).stdout
+    command("config", "set", "poll=false", local.dir)
+    command("config", "rollback", "0", local.dir)
+    assert len(listed(local)["vms"]["hosts"]) == 4
+
+    with (place(local, 2) / "greeting").open():
+        assert re.search("node2: .* is in use by", refusal(local, "datastore", "remove", "vms", "--yes"))
+        assert "is in use by" in refusal(local, "cluster", "stop", "--yes")
+    assert "add --yes" in refusal(local, "cluster", "stop")
+    assert "node4: stop corrald" in command("cluster", "stop", "--dry-run", local.dir).stdout
+    (place(local, 4) / "last").write_text("unsynced")
+    for _ in range(2):
+        command("cluster", "stop", "--yes", local.dir)
+    assert not any(os.path.ismount(place(local, node)) for node in (1, 2, 3, 4))
+    command("cluster", "start", local.dir)
+    assert (place(local, 1) / "last").read_text() == "unsynced"
+
+    command("node", "kill", "4", local.dir)
+    local.wait(1, [1, 2, 3])
+    command("datastore", "remove", "vms", "--yes", local.dir)
+    command("node", "start", "4", local.dir)
+    assert not list(local.directory.glob("node*/mnt-*"))
+    assert "there is no datastore 'vms'" in refusal(local, "datastore", "grow", "vms")
+    command("gfs", "fsck", lun)
+    command("datastore", "add", lun, "--name", "vms", local.dir)
+    assert (place(local, 4) / "greeting").read_text() == "hello"
+
+
+def test_a_wrong_lun_or_name_changes_nothing(local, tmp_path):
+    first, second = image(tmp_path / "first.img"), image(tmp_path / "second.img")
+    command("datastore", "add", first, "--name", "vms", local.dir)
+    with open(second, "r+b") as file:
+        file.write(b"precious")
+    before = Path(second).read_bytes()
+    assert "holds unknown data. To lose all data on it: corral datastore add" in refusal(
+        local, "datastore", "add", second, "--name", "other"
+    )
+    assert "another LUN has the name vms" in refusal(local, "datastore", "add", second, "--name", "vms", "--yes")
+    assert "datastore vms" in refusal(local, "datastore", "add", first, "--name", "other", "--yes")
+    assert "No such file" in refusal(local, "datastore", "add", str(tmp_path / "none"), "--name", "other")
+    for name in ("a b", "$(id)", "-x", "a'", "\x1b[2J", "../up", "x" * 31):
+        assert "a name has 1 to 30 letters" in refusal(local, "datastore", "add", second, f"--name={name}", "--yes")
+    assert "no mount option" in refusal(local, "datastore", "add", second, "--name", "other", "-o", "fast", "--yes")
+    assert "use `corral datastore`" in refusal(local, "config", "unset", "datastore.vms")
+    assert Path(second).read_bytes() == before
+    assert list(listed(local)) == ["vms"]
+
+
+def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):
+    lun = image(tmp_path / "lun.img")
+    adding = {
+        name: subprocess.Popen([*CORRAL, "datastore", "add", lun, "--name", name, local.dir], stderr=subprocess.DEVNULL)
+        for name in ("one", "two")
+    }
+    (winner,) = (name for name, process in adding.items() if process.wait(120) == 0)
+    assert {name: len(each["hosts"]) for name, each in listed(local).items()} == {winner: 3}
+
+
+def test_an_interrupted_addition_is_continued(local, tmp_path):
+    for number, step in enumerate(("write a mark", "make the filesystem", "node2, node3: mount it")):
+        words = ["datastore", "add", image(tmp_path / f"{number}.img"), "--name", f"d{number}", local.dir]
+        with subprocess.Popen([*CORRAL, *words], stderr=subprocess.PIPE, text=True) as first:
+            assert any(step in line for line in first.stderr)
+            first.kill()
+        assert "is mounted on 3 of 3 hosts" in command(*words).stdout
+
+
+@pytest.mark.root
+def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
+    command("datastore", "add", image(tmp_path / "lun.img"), "--name", "vms", local.dir)
+    home = place(local, 1)
+    (home / "template.raw").write_bytes(os.urandom(8 << 20))
+    (home / "thin.qcow2").write_bytes(struct.pack(">4s20xQ", b"QFI\xfb", 1 << 40).ljust(mmap.PAGESIZE * 2, b"\0"))
+    (home / "notes.txt").write_bytes(bytes(1 << 20))
+    (home / "private").mkdir(0o700)
+    for name in ("web.raw", "private/mail.raw"):
+        command("gfs", "clone", str(home / "template.raw"), str(home / name))
+    os.sync()
+    arguments = ["qemu-system", "-c", GUEST, "-name", "guest=web,,shop,debug-threads=on", place(local, 2) / "web.raw"]
+    with subprocess.Popen(arguments, executable=os.path.realpath(sys.executable), stdout=subprocess.PIPE) as guest:
+        try:
+            guest.stdout.readline()
+            found = listed(local)["vms"]
+            assert (found["images"], found["shared"], found["provisioned"]) == (4, 16 << 20, (24 << 20) + (1 << 40))
+
+            def images():
+                return json.loads(command("top", "--once", "--json", local.dir).stdout)["images"]
+
+            until(lambda: [each["guest"] for each in images()] == ["web,shop"], "the name of the guest")
+            (row,) = images()
+            assert (row["node"], row["name"], row["writes"]) == ("node2", "/web.raw", 0)
+            assert row["reads"] > 0
+            assert 0 < row["latency"] <= row["latency_p99"] < 10
+            command("node", "restart", "1", local.dir)
+            assert listed(local)["vms"]["shared"] == 16 << 20
+            command("--socket", local.socket(2), "metrics", "--textfile", str(tmp_path / "metrics"))
+        finally:
+            guest.kill()
+    metrics = (tmp_path / "metrics").read_text()
+    assert re.search(
+        r'corral_image_latency_seconds_count{filesystem="vms",guest="web,shop",image="/web.raw"} [1-9]', metrics
+    )
+    assert 'corral_cluster_datastore_shared_bytes{filesystem="vms"} 1.6777216e+07' in metrics
+    assert "corral_disk_latency_seconds_bucket" in metrics
+    assert "mail.raw" not in metrics, "ACCESS-6"
+    command("gfs", "quota", "on", str(home))
+    command("gfs", "quota", "set", "--directory", str(home / "private"), "--size", "8500K")
+    until(lambda: "QUOTA_NEARLY_FULL" in command("health", local.dir, check=False).stdout, "the warning", 120)
+
+
+def test_the_page_of_the_manual_works(local, tmp_path):
+    (script,) = re.findall(r"```sh\n(.*?)```", manual.page("datastores.md").read_text(), re.DOTALL)
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    script = script.replace("--dir try", local.dir).replace("try/", f"{local.directory}/")
+    done = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,206 @@
+"""The parts of datastores that need no machine: their tables, /etc/fstab, the platforms, and the writes to a LUN."""
+
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from corral.base.errors import ClusterError, ConfigurationError
+from corral.config import edits
+from corral.config.datastores import DatastoreConfig
+from corral.config.fence import reservation_fencing
+from corral.config.schema import ClusterConfig, CmanTable, NodeConfig, parse
+from corral.config.text import dumps
+from corral.corrald import fstab
+from corral.deploy import nodelist, platforms, units
+from corral.deploy.datastores import lun
+from corral.deploy.datastores.commands import with_datastore
+from corral.deploy.platforms import Libvirt, Platform, Proxmox, Storage
+from corral.deploy.ssh import checks, disk, probe
+from corral.mount.imagereport import guest_in
+from corral.mount.options import parse as parse_options
+from tests.support import proxmox
+
+NODES = tuple(NodeConfig(node, f"192.0.2.{node}:7400", f"n{node}") for node in (1, 2, 3, 4, 5))
+UUID = "7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27"
+CONFIG = ClusterConfig("home", UUID, 2 * 10**9, 10**10, NODES, reservation_fencing(range(1, 6), "naa.1"))
+VMS = DatastoreConfig("vms", "/dev/disk/by-id/wwn-1", guests=True)
+ISO = DatastoreConfig("iso", "/dev/disk/by-id/a b", "/var/lib/iso", "discard")
+OTHERS = "# a comment\nUUID=1 / ext4 defaults 0 1\n/dev/sdz /old corral nofail 0 0\n"
+
+
+def test_the_tables_are_read_back_and_cost_other_clusters_no_key():
+    config = with_datastore(with_datastore(CONFIG, VMS), ISO)
+    assert parse(dumps(config), "file").datastores == (ISO, VMS)
+    assert with_datastore(config, VMS) == config
+    assert "datastore" not in dumps(CONFIG)
+    assert (
+        edits.assigned(config, [("datastore.vms.options", "discard,grace=50")]).datastores[1].options
+        == "discard,grace=50"
+    )
+
+
+@pytest.mark.parametrize(
+    ("other", "key"),
+    [
+        (replace(ISO, name="vms"), "name"),
+        (replace(ISO, device=VMS.device), "device"),
+        (replace(ISO, mount="/srv/vms/iso"), "mount"),
+        (replace(ISO, mount="/srv"), "mount"),
+        (replace(ISO, mount="/a b"), "mount"),
+        (replace(ISO, options="a\nb"), "options"),
+        (replace(ISO, device="/dev/a\nb"), "device"),
+    ],
+)
+def test_a_table_that_conflicts_or_would_break_fstab_is_refused(other, key):
+    with pytest.raises(ConfigurationError, match=f"datastore.{key}"):
+        with_datastore(with_datastore(CONFIG, VMS), other)
+
+
+def test_fstab_gains_and_loses_only_the_lines_of_datastores():
+    text = fstab.with_datastores(OTHERS.rstrip(), [VMS, ISO], ["lost=kill"])
+    old, vms, iso = fstab.entries(text)
+    assert (old.mark, vms.mountpoint, iso.device) == ("", "/srv/vms", ISO.device)
+    assert parse_options(vms.options).kills
+    assert (parse_options(iso.options).kills, parse_options(iso.options).discard) == (False, True)
+    assert fstab.has_exactly(text, [VMS, ISO])
+    assert not fstab.has_exactly(text, [VMS])
+    assert fstab.with_datastores(text, [VMS, ISO], ["lost=kill"]) == text
+    assert fstab.with_datastores(text, [], []) == OTHERS
+
+
+def test_an_edit_of_a_line_stays_until_its_table_changes():
+    adopted = fstab.with_datastores("/dev/mapper/mine /srv/vms/ corral lost=error 0 0\n", [VMS], ["lost=kill"])
+    (entry,) = fstab.entries(adopted)
+    assert (entry.device, parse_options(entry.options).kills) == ("/dev/mapper/mine", False)
+    assert fstab.with_datastores(adopted, [VMS], ["lost=kill"]) == adopted
+    (entry,) = fstab.entries(fstab.with_datastores(adopted, [replace(VMS, options="discard")], ["lost=kill"]))
+    assert (entry.device, parse_options(entry.options).kills) == (VMS.device, True)
+    with pytest.raises(ClusterError, match="has /dev/sdc on /srv/vms"):
+        fstab.with_datastores("/dev/sdc /srv/vms xfs defaults\n", [VMS], [])
+
+
+def test_a_label_of_selinux_keeps_its_commas():
+    options = parse_options(['nofail,context="system_u:object_r:virt_image_t:s0:c1,c2",discard'])
+    assert (options.context, options.discard) == ('"system_u:object_r:virt_image_t:s0:c1,c2"', True)
+    assert parse_options([str(options)]) == options
+    with pytest.raises(ClusterError, match="takes a label"):
+        parse_options(['context=a:b:c",allow_other,"'])
+
+
+# --- platforms -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "before",
+    ["", "#dynamic_ownership = 1", 'user = "root"\n dynamic_ownership=1\nshared_filesystems = [\n "/nfs" # a\n]\n'],
+)
+def test_libvirt_is_prepared_once_and_keeps_its_other_settings(tmp_path, monkeypatch, before):
+    file = tmp_path / "qemu.conf"
+    file.write_text(before)
+    for module in (probe, platforms):
+        monkeypatch.setattr(module, "QEMU_CONF", str(file))
+    monkeypatch.setattr(probe, "_output", lambda *command: "virtqemud (libvirt) 11.3.0" * (command[0] == "virtqemud"))
+
+    def script():
+        return platforms.preparation(msgspec.convert(probe.examine_platform(), Platform), [VMS, ISO], "corral")
+
+    assert "virtqemud" in script()
+    subprocess.run(["sh", "-ec", f"systemctl() {{ :; }}\n{script()}"], check=True)
+    assert script() == ""
+    assert probe.examine_platform()["libvirt"]["shared"] == ["/nfs"] * ("nfs" in before) + ["/srv/vms"]
+    assert ('user = "root"\n' in file.read_text()) == ("user" in before)
+
+
+def test_selinux_and_an_older_libvirt():
+    host = Platform(libvirt=Libvirt((9, 0), False, [], 107), selinux_denies=True)
+    assert platforms.preparation(host, [VMS], "corral") == "setsebool -P virt_use_fusefs on\n"
+    assert platforms.preparation(host, [ISO], "corral") == ""
+    other = replace(host, libvirt=replace(host.libvirt, user=64055))
+    assert "107 on a, 64055 on b" in next(platforms.warnings({"a": host, "b": other}))
+
+
+def test_firewalld_is_named_with_its_command():
+    met = {1: checks.Met("", {"2": "no answer"}, [])}
+    (problem,) = checks.network_problems({1: "a", 2: "b"}, {2: "b:7400"}, met, CONFIG.open_ports, {2: "firewall-cmd"})
+    assert problem.endswith("For its firewalld: firewall-cmd")
+
+
+def test_proxmox_keeps_a_storage_that_exists():
+    directory = Platform(Proxmox(True, {"mine": Storage("dir", "/srv/vms")}))
+    assert (platforms.adding_storage(directory, VMS), [*platforms.problems(directory, VMS)]) == ("", [])
+    assert platforms.removing_storage(directory, VMS) == "pvesm remove mine"
+    taken = Platform(Proxmox(True, {"vms": Storage("lvmthin", "")}))
+    assert "another storage with the name vms" in next(platforms.problems(taken, VMS))
+    assert platforms.removing_storage(taken, VMS) == ""
+
+
+def test_the_links_of_corosync_are_read():
+    text = proxmox.corosync_conf({"a": ["10.0.0.1", "fd00::1"], "ab": ["10.0.0.2"]}).replace("\n", " ")
+    text += "totem { interface { linknumber: 0 } interface { knet_link_priority: 20 linknumber: 1 } }"
+    assert [platforms.corosync_links(text, host) for host in ("a", "ab", "b")] == [
+        ["10.0.0.1", "fd00::1"],
+        ["10.0.0.2", ""],
+        [],
+    ]
+    assert platforms.corosync_priorities(text) == [0, 20]
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        ("/usr/bin/kvm -id 100 -name web,debug-threads=on", "web (100)"),
+        ("/usr/libexec/qemu-kvm -name guest=a,,b,debug-threads=on", "a,b"),
+        ("qemu-system-x86_64 -m 1", ""),
+        ("find -name guest", ""),
+        ("", ""),
+    ],
+)
+def test_the_name_of_a_guest(command, name):
+    assert guest_in(command.encode().split()) == name
+
+
+def test_another_python_says_how_to_repair_the_installation(tmp_path):
+    notes = units.notes_for_later_pythons(tmp_path, sys.version_info.minor - 1)
+    path, text = min(notes.items())
+    path.parent.mkdir(parents=True)
+    path.write_text(text)
+    done = subprocess.run(
+        [sys.executable, "-S", "-c", "import corral.cli"], cwd=path.parent, capture_output=True, text=True
+    )
+    assert f"the system has Python 3.{sys.version_info.minor} now" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+# --- takeover --------------------------------------------------------------------------------------------------------
+
+
+def test_survivors_make_a_first_configuration_with_their_datastores():
+    old = replace(with_datastore(CONFIG, VMS), version=7, cman=CmanTable(tie_breaker="n1"))
+    two, one = nodelist.with_only(old, [2, 5]), nodelist.with_only(old, [4])
+    assert (two.node_ids, two.version, two.deciding_disk, two.datastores) == ((2, 5), 0, "naa.1", (VMS,))
+    assert (one.node_ids, list(one.fence.nodes), one.cman.two_node) == ((4,), [4], False)
+
+
+# --- two operators ---------------------------------------------------------------------------------------------------
+
+
+def test_a_lun_is_formatted_only_for_the_command_that_has_marked_it(tmp_path, monkeypatch):
+    """HOST-6. Both commands have seen an empty LUN."""
+    device, socket = str(tmp_path / "lun"), str(tmp_path / "socket")
+    with open(device, "wb") as file:
+        file.truncate(64 << 20)
+    monkeypatch.setattr(lun.changing, "current", lambda _: SimpleNamespace(name="home"))
+    seen = lun.report_on(device, may_be_image=True).fingerprint()
+    lun.write_mark(socket, device, seen, disk.mark("home:vms", b"1"))
+    for second in (
+        lambda: lun.write_mark(socket, device, seen, disk.mark("home:iso", b"2")),
+        lambda: lun.make_filesystem(socket, replace(ISO, device=device), 2),
+    ):
+        with pytest.raises(ClusterError, match="changed by another command"):
+            second()
+        lun.make_filesystem(socket, replace(VMS, device=device), 2)
+    assert lun.report_on(device, may_be_image=True).filesystem == "home:vms"
