@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb site system clean
+.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb rpm site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -27,7 +27,7 @@ $(STAMP): pyproject.toml
 
 install: $(STAMP)  ## create .venv and install corral with its tools
 
-LINTED := src tests bench debian docs/site.py corral_build.py setup.py examples
+LINTED := src tests bench debian rpm docs/site.py corral_build.py setup.py examples
 lint: $(STAMP)  ## ruff: rules and format
 	$(BIN)/ruff check $(LINTED)
 	$(BIN)/ruff format --check $(LINTED)
@@ -108,7 +108,7 @@ test-wheel: test-wheel-nodes test-wheel-engines  ## the part of `test-compiled` 
 test-wheel-nodes test-wheel-engines: $(STAMP)
 	$(BIN)/python -m tests.compiled $(@:test-wheel%=--short%)
 
-test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source archive and the Debian package, each in an empty environment; runs the demo there
+test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source archive, the Debian package and the RPM, each in an empty environment; runs the demo there
 	$(PYTEST) -n 2 --dist loadgroup tests/installed
 
 test-deb: $(STAMP)  ## the Debian package, installed in an empty Debian, upgraded and removed (root; needs a mirror of Debian)
@@ -209,6 +209,9 @@ system:  ## install the Debian packages that tests and demo need
 
 deb:  ## a Debian package of the working tree in dist, for the release of Debian here
 	$(PYTHON) debian/build.py dist
+
+rpm:  ## an RPM of the working tree in dist, for the system here: [PYTHON=python3.11]
+	$(PYTHON) rpm/build.py dist
 
 $(VENV)/.docs: $(STAMP)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'

@@ -1,0 +1,57 @@
+"""The RPM, built and installed with its scripts. Its system is an empty Debian, so its dependencies are only listed."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import builds
+from tests.support.emptydebian import SECONDS, Machine, empty, run
+
+__all__ = ["empty"]  # a fixture
+
+TOOLS = ("rpmbuild", "mmdebstrap")
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.root,
+    pytest.mark.xdist_group("rpm"),
+    pytest.mark.timeout(SECONDS),
+    pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason=f"needs {', '.join(TOOLS)}"),
+]
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("rpm")
+    run(sys.executable, builds.ROOT / "rpm/build.py", directory, builds.wheel())
+    return next(directory.glob("corral-*.rpm"))
+
+
+def rpm(machine: Machine, *arguments: object) -> str:
+    return run("rpm", "--root", machine.root, "--dbpath", "/var/lib/rpm", *arguments)
+
+
+def test_it_needs_only_its_python_and_the_base_system(empty: Machine, package: Path) -> None:
+    required = {line.split("(")[0].split()[0] for line in rpm(empty, "-qp", "--requires", package).splitlines()}
+    others = {name for name in required if not name.startswith(("lib", "ld-linux", "rpmlib", "rtld"))}
+    assert others == {"/bin/sh", f"/usr/bin/python3.{sys.version_info.minor}", "util-linux"}
+    assert ".so" not in rpm(empty, "-qp", "--provides", package)
+
+
+def test_it_is_installed_used_upgraded_and_removed(empty: Machine, package: Path) -> None:
+    rpm(empty, "--install", "--nodeps", package)
+    empty.run("rm /usr/bin/python3")  # The default Python of the system does not matter.
+    assert "every check passed" in empty.run("corral demo --quick --no-fuse")
+    assert empty.run("systemctl is-enabled corrald corral-scrub.timer || true") == "disabled\nenabled\n"
+    empty.run("corral init home --node alpha=192.0.2.1; tar -C / -xzkf home/alpha.tar.gz")
+    assert empty.run("systemd-analyze verify corrald.service corral-web.service corral-metrics.service 2>&1") == ""
+    assert "corral" in empty.run("id -Gn corral-web").split()
+    assert "corral gfs mount [OPTIONS] DEVICE MOUNTPOINT" in empty.run("man mount.corral")
+    empty.run("systemctl enable corrald")
+    rpm(empty, "--reinstall", "--nodeps", package)
+    assert empty.run("systemctl is-enabled corrald") == "enabled\n"
+    rpm(empty, "--erase", "--nodeps", "corral")
+    assert not (empty.root / "usr/lib/corral").exists()
+    assert (empty.root / "var/lib/corral/cman.store").exists()
