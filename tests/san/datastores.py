@@ -51,7 +51,8 @@ def weekly_jobs(stage: Stage) -> None:
     assert rig.run_on_nodes("pgrep -x corrald || grep fuse.corral /proc/mounts || true") == [""] * len(stage.nodes)
     corral.operate("cluster", "start")
     assert [len(each["hosts"]) for each in listed(stage).values()] == [3, 3]
-    assert json.loads(rig.run(1, "corral fence status --json"))["history"] == []
+    history = json.loads(rig.run(1, "corral fence status --json"))["history"]
+    assert {each["how"] for each in history} <= {"member"}, "no node was fenced"
     stage.writers.resume()
 
 

@@ -55,7 +55,8 @@ def add(
         if path != "/" and not is_plain_path(path):
             raise ConfigurationError(f"{argument} is an absolute path without spaces or quotes, not {quoted(path)}")
     parse([options])
-    wanted = DatastoreConfig(name, os.path.abspath(device), mount, options, not no_guests and reached.local is None)
+    device = os.path.realpath(device) if reached.local else device
+    wanted = DatastoreConfig(name, device, mount, options, not no_guests and reached.local is None)
     overwrite = "" if yes else shlex.join(["corral", *sys.argv[1:], "--yes"])
     with reached.site() as site:
         _print(as_json, Datastores(site, tell, reached.seconds).add(wanted, overwrite))

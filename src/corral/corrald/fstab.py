@@ -70,7 +70,8 @@ def entries(text: str) -> Iterator[Entry]:
 
 def datastores_of(config: ClusterConfig, node: NodeId) -> Sequence[DatastoreConfig]:
     """Returns the datastores that this machine must have in /etc/fstab."""
-    return () if config.node(node).witness or NO_MOUNT.exists() else config.datastores
+    mounts = any(each.id == node and not each.witness for each in config.nodes)
+    return config.datastores if config.datastores and mounts and not NO_MOUNT.exists() else ()
 
 
 def mark_of(datastore: DatastoreConfig) -> str:

@@ -6,7 +6,7 @@ with the default socket. The process of a mount is recognized by its name, so no
 
 import asyncio
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
@@ -15,6 +15,7 @@ from corral.api.lockproto import gives_of
 from corral.base.errors import ProviderError
 from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
+from corral.config.datastores import DatastoreConfig
 from corral.corrald import fstab
 from corral.fuse.mounttable import SUBTYPE, absolute, mounts
 from corral.fuse.restart.waiting import waiting_of, waits_at
@@ -32,8 +33,15 @@ ON_DEMAND: Final = frozenset({"noauto", "x-systemd.automount"})
 class RealHostMounts:
     """Implements `HostMounts`. Tables and notes have a thread each, because each may meet a disk that hangs."""
 
-    def __init__(self, socket: str, notes: Path, fstab: Path = fstab.FSTAB) -> None:
+    def __init__(
+        self,
+        socket: str,
+        notes: Path,
+        fstab: Path = fstab.FSTAB,
+        datastores: Callable[[], Sequence[DatastoreConfig]] = tuple,
+    ) -> None:
         loop = asyncio.get_running_loop()
+        self._datastores = datastores
         self._socket = socket
         self._notes = notes
         self._fstab = fstab
@@ -102,13 +110,20 @@ class RealHostMounts:
         return MountTables(tuple(shown), expected, namespaces, frozenset(own_servers.values()))
 
     def _expected(self, mounted: Collection[str]) -> Iterator[Expected]:
-        for entry in fstab.entries(fstab.read(self._fstab)):
+        lines = list(fstab.entries(fstab.read(self._fstab)))
+        for entry in lines:
             options = [option.replace('"', "") for option in entry.options]
             if self._uses_this_corrald(options):
                 path = _canonical(entry.mountpoint, mounted)
                 yield Expected(encodable(path), encodable(entry.device), True, not ON_DEMAND.intersection(options))
         if local := local_node_of(self._socket):
             yield Expected(encodable(absolute(str(local.mountpoint))))
+        for each in self._datastores():
+            if local:
+                path = absolute(f"{local.mountpoint}-{each.name}")
+                yield Expected(encodable(path), each.device, required=True)
+            elif self._socket == DEFAULT_SOCKET and fstab.mark_of(each) not in [line.mark for line in lines]:
+                yield Expected(each.mountpoint, each.device, required=True)  # Its line could not be written.
 
     def _uses_this_corrald(self, options: list[str]) -> bool:
         values = dict(option.partition("=")[::2] for option in options)  # the last one applies

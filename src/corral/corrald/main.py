@@ -38,6 +38,7 @@ from corral.corrald import restarting
 from corral.corrald.certificates import CertificateKeeper
 from corral.corrald.configfile import RealConfigFile
 from corral.corrald.freespace import FreeSpaceWatch
+from corral.corrald.fstab import datastores_of
 from corral.corrald.guardians import unmount_waiting
 from corral.corrald.hostmounts import RealHostMounts
 from corral.corrald.joining import Invitations
@@ -210,7 +211,8 @@ async def serve(
     files = RealHostFiles()
     units = RealUnits()
     machine = RealMachine(Path(f"{paths.socket}.watchdog"))
-    mounts = RealHostMounts(paths.socket, Path(paths.participants).with_name("notes.json"))
+    notes = Path(paths.participants).with_name("notes.json")
+    mounts = RealHostMounts(paths.socket, notes, datastores=lambda: datastores_of(node.config, node_id))
     records = RecordReader(paths.socket, Path(paths.participants).parent)
     remounting = Remounting(paths.socket)
     keeper = CertificateKeeper(world, certificate)

@@ -78,6 +78,6 @@ class Hosts:
 
     def refuse_users(self, task: Task, advice: str) -> None:
         """Raises ClusterError if programs use the mounts that the task `users` asks for."""
-        found = self.run("look for open files", lambda _, host: host.perform(task), quiet=True)
+        found = self.run("look for open files", lambda _, host: host.perform(task))
         if users := [f"{self.names[node]}: {line}" for node, lines in found.items() for line in lines]:
             raise Troubles([*users, advice])

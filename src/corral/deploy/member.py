@@ -135,7 +135,10 @@ def unmount(socket: str, *, force: bool) -> list[str]:
 def remount(socket: str, mount: Callable[[Share], None]) -> list[str]:
     """Mounts what `unmount` has noted, and what /etc/fstab has for this node."""
     mounts = _settled(socket)
-    wanted = [*_noted(socket), *(Share.of(each) for each in mounts if each.state is MountState.MISSING)]
+    wanted = [
+        *_noted(socket),
+        *(Share.of(each) for each in mounts if each.state is MountState.MISSING and each.in_fstab),
+    ]
     served = {each.mountpoint for each in mounts if is_usable(each)}
     missing = {share.mountpoint: share for share in wanted if share.mountpoint not in served}
     for share in missing.values():

@@ -52,7 +52,7 @@ def perform(socket: str, task: Task, mount: Callable[[Share], None] | None = Non
         "units": lambda: member.units(socket),
         "users": lambda: member.users(socket, datastore.name),
         "unmount": lambda: member.unmount(socket, force=task.force),
-        "remount": lambda: member.remount(socket, mount),
+        "remount": lambda: [*member.remount(socket, mount), *mounts.catch_up(socket)],
         "leave": lambda: asyncio.run(member.leave(socket)),
         "restart": lambda: member.restart(socket, mount, force=task.force, seconds=task.seconds),
         "rescan": lambda: lun.rescan(mounts.device_of(socket, datastore)),

@@ -28,7 +28,7 @@ class MountState(StrEnum):
     NOT_ANSWERING = "not answering"  # its process exists, and is stalled
     DEAD = "dead"  # its process has ended, and programs get errors at the mountpoint
     WITHDRAWN = "withdrawn"  # like DEAD, but the mount itself has given up
-    MISSING = "missing"  # /etc/fstab has it, and it is not mounted
+    MISSING = "missing"  # /etc/fstab or the configuration has it, and it is not mounted
 
 
 class Removal(StrEnum):

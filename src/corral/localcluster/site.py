@@ -83,6 +83,8 @@ class LocalHost:
             return []
         done = tasks.perform(str(self._cluster.layout.node(self._node).socket), task, self._mount)
         if task.name == "remount":
+            if self._cluster.mounts.were_there(self._node):
+                self._cluster.mounts.mount(self._node)
             self._cluster.mount_datastores(self._node)
         return done
 

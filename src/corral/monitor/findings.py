@@ -385,7 +385,8 @@ class MountFault(HealthFinding, frozen=True):
     def cause(self, site: Site, node: NodeId) -> str:
         mount = self.mount
         if mount.state is MountState.MISSING:
-            return f"{mount.mountpoint} is in /etc/fstab of {site.node(node)} and is not mounted"
+            known = "in /etc/fstab" if mount.in_fstab else "a datastore"
+            return f"{mount.mountpoint} is {known} of {site.node(node)} and is not mounted"
         named = f"the mount {mount.mountpoint} on {site.node(node)}"
         if mount.state is MountState.NOT_ANSWERING:
             return f"{named} does not answer: process {mount.pid} is stopped, stalled or overloaded"
@@ -617,7 +618,7 @@ class SpareSpace(HealthFinding, frozen=True):
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        text = "rescan the device on every node, and then grow the filesystem"
+        text = f"run `corral datastore grow {shell_word(self.filesystem)}`, or rescan on every node and grow it by hand"
         return site.step(self.seen_by, text, f"corral gfs grow {shell_word(self.mountpoint)}")
 
 

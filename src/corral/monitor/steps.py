@@ -7,7 +7,7 @@ from typing import NamedTuple
 from corral.base.ids import NodeId
 from corral.base.text import shell_word, shell_words
 from corral.config.names import NodeNames
-from corral.ipc.condition import Installation, MountCondition
+from corral.ipc.condition import Installation, MountCondition, MountState
 from corral.real.installation import DEFAULT_SOCKET, LocalNode
 
 
@@ -96,6 +96,8 @@ class Site(NamedTuple):
         """The new mount replaces a dead one, so no `umount` comes first."""
         if mount.in_fstab:
             return f"mount {shell_word(mount.mountpoint)}"
+        if mount.state is MountState.MISSING:  # This is a datastore without a line in /etc/fstab.
+            return "corral cluster start" + f" --dir {shell_word(self.local)}" * bool(self.local)
         if self._is_own_directory(node, mount) and not mount.namespace_pid:
             return f"{self.start(node)} --mount"
         options = ["-o", mount.options] if mount.options else []

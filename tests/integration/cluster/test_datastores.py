@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from corral.deploy.ssh.disk import MARK_AT, mark
 from tests.integration.commands import CORRAL, Local, command, local
 from tests.support import manual
 from tests.support.real.stories import until
@@ -112,6 +113,36 @@ def test_a_wrong_lun_or_name_changes_nothing(local, tmp_path):
     assert "use `corral datastore`" in refusal(local, "config", "unset", "datastore.vms")
     assert Path(second).read_bytes() == before
     assert list(listed(local)) == ["vms"]
+
+
+def test_a_refused_overwrite_gives_no_right_to_a_later_one(local, tmp_path):
+    lun, small = str(tmp_path / "lun.img"), image(tmp_path / "small.img", 1 << 20)
+    command("gfs", "mkfs", lun, "--table", "local:old", "--size", "128M")
+    (mounted := tmp_path / "old").mkdir()
+    command("--socket", local.socket(1), "gfs", "mount", lun, str(mounted))
+    try:
+        assert "has the mounted filesystem old" in refusal(local, "datastore", "add", lun, "--name", "new", "--yes")
+    finally:
+        command("gfs", "umount", str(mounted))
+    with open(lun, "r+b") as file:  # A command with --yes was interrupted after this step.
+        os.pwrite(file.fileno(), mark("local:new", b""), MARK_AT * 4096)
+    assert "you get back with --name old" in refusal(local, "datastore", "add", lun, "--name", "new")
+    assert "make the filesystem" in refusal(local, "datastore", "add", small, "--name", "new")
+    assert not any(Path(small).read_bytes())
+
+
+def test_a_datastore_that_cannot_be_mounted_or_is_frozen_is_named(local, tmp_path):
+    lun = image(tmp_path / "lun.img")
+    command("datastore", "add", lun, "--name", "vms", local.dir)
+    command("gfs", "freeze", str(place(local, 1)))
+    until(lambda: "FILESYSTEM_FROZEN" in command("health", local.dir, check=False).stdout, "the freeze")
+    assert "repeat the command after the thaw" in refusal(local, "datastore", "grow", "vms")
+    command("gfs", "thaw", str(place(local, 1)))
+    command("gfs", "umount", str(place(local, 2)))
+    health = command("health", local.dir, check=False).stdout
+    assert re.search(r"MOUNT_MISSING: .*node2/mnt-vms.*\n.*: corral cluster start --dir", health), health
+    command("cluster", "start", local.dir)
+    command("health", local.dir)
 
 
 def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):

@@ -132,6 +132,11 @@ class Datastores:
         for other in self._config.datastores:
             if other.device in names or first.filesystem == f"{self._config.name}:{other.name}":
                 raise ConfigurationError(f"{wanted.device} has the datastore {other.name}; name another LUN")
+        cluster, _, name = first.filesystem.partition(":")
+        if cluster == self._config.name and name != wanted.name:
+            if self._mounts(name):
+                raise ConfigurationError(f"{wanted.device} has the mounted filesystem {name}; name another LUN")
+            self._tell(f"{wanted.device} has the former datastore {name}, whose files you get back with --name {name}")
         return replace(wanted, device=checks.common_device(wanted.device, disks))
 
     def _format(self, hosts: Hosts, mkfs: Task, before: DiskReport, table: str) -> None:
@@ -147,12 +152,12 @@ class Datastores:
             refuse(disk.not_shared(hosts.names, found, mark, datastore.device))
             if with_trial:
                 self._prove_fencing(hosts, datastore)
+            hosts.first.perform(f"make the filesystem {table}", mkfs)
         except ClusterError:
             undoing = replace(marking, seen=before.fingerprint(mark), mark=before.block(MARK_AT))
-            with suppress(ClusterError):  # The mark does no harm.
+            with suppress(ClusterError):  # This is refused if mkfs has begun to write.
                 hosts.first.perform("remove the mark", undoing, quiet=True)
             raise
-        hosts.first.perform(f"make the filesystem {table}", mkfs)
 
     def _prove_fencing(self, hosts: Hosts, datastore: DatastoreConfig) -> None:
         self._tell(f"{', '.join(hosts.names.values())}: prove that {datastore.device} refuses a node without its key")
@@ -173,6 +178,7 @@ class Datastores:
         writers = [node for node, mount in self._mounts(name) if is_usable(mount) and not mount.read_only]
         if not writers:
             raise ClusterError(f"no host has mounted the datastore {name} for writing; `corral health` shows why")
+        self._refuse_frozen(name)
         hosts, datastore = self._members(), self._config.datastore(name) or DatastoreConfig(name, "")
         hosts.perform("read the size of the LUN", Task("rescan", datastore=datastore))
         task = Task("grow", datastore=datastore)
@@ -182,6 +188,7 @@ class Datastores:
         self._require_known(name)
         known, mounts = self._config.datastore(name), [mount for _, mount in self._mounts(name)]
         datastore = known or DatastoreConfig(name, mounts[0].device, mounts[0].mountpoint)
+        self._refuse_frozen(name)
         hosts = self._members()
         hosts.refuse_users(Task("users", datastore=datastore), "End these programs and guests first")
         confirm(f"Unmount the datastore {name} on all hosts? Its files stay on {datastore.device}")
@@ -204,6 +211,11 @@ class Datastores:
         if name not in known - {""}:
             listed = ", ".join(sorted(known - {""})) or "none"
             raise ConfigurationError(f"there is no datastore {quoted(name)}; the cluster has {listed}")
+
+    def _refuse_frozen(self, name: str) -> None:
+        for _, mount in self._mounts(name):
+            if mount.freeze is not None:
+                raise ClusterError(f"the datastore {name} is {mount.freeze}; repeat the command after the thaw")
 
     # -- the cluster
 
@@ -237,3 +249,5 @@ class Datastores:
         for entry in self._config.nodes:
             if entry.id not in self._snapshot.membership.members and not entry.witness:
                 self._tell(f"node {label_of(self._config, entry.id)} is away, and {later} when it is back")
+            elif entry.standby and later == "mounts it":
+                self._tell(f"node {label_of(self._config, entry.id)} is on standby, and mounts it when it resumes")

@@ -95,6 +95,12 @@ def follow(socket: str) -> list[str]:
     return list(platforms.warnings({"this host": platform})) if any(each.guests for each in wanted) else []
 
 
+def catch_up(socket: str) -> list[str]:
+    """Repeats `follow` if a datastore lacks its line, so that the caller gets the error."""
+    lacking = any(each.state is MountState.MISSING and not each.in_fstab for each in member.mounts_of(socket))
+    return follow(socket) if lacking and socket == DEFAULT_SOCKET else []
+
+
 def _write_fstab(text: str) -> None:
     if text != fstab.read():
         path = fstab.FSTAB.resolve()
@@ -106,7 +112,7 @@ def _mount(place: str) -> str:
     """Mounts a line of /etc/fstab, unless it has `noauto` or a mount has begun. Returns an error, or ""."""
     try:
         for mount in member.mounts_of(DEFAULT_SOCKET):
-            if mount.mountpoint == place and mount.state is MountState.MISSING:
+            if mount.mountpoint == place and mount.state is MountState.MISSING and mount.in_fstab:
                 if not os.path.exists(mount.device):
                     lun.rescan(mount.device)
                 member.mount_again(DEFAULT_SOCKET, Share.of(mount))

@@ -56,8 +56,9 @@ class DiskReport(msgspec.Struct, frozen=True):
             return "of another version"
 
     def is_claimed_for(self, table: str) -> bool:
+        """A mark outlasts a command that has failed, so it gives no right to overwrite what can be recognized."""
         only_label = self.content == "PMBR" and has_label(self.block(0) + self.block(1))
-        return (only_label or not self.content) and self.is_marked_for(table)
+        return (only_label or not self.content) and not self.filesystem and self.is_marked_for(table)
 
     def is_marked_for(self, table: str) -> bool:
         return self.block(MARK_AT).startswith(_MARK + table.encode() + b" ")

@@ -27,8 +27,8 @@ class KernelMount(NamedTuple):
 
 
 class Expected(NamedTuple):
-    """A mountpoint that belongs to this node: a line of /etc/fstab, or the directory of a node in a local cluster.
-    `required`: it is mounted at boot."""
+    """A mountpoint that belongs to this node: a line of /etc/fstab, a datastore, or the directory of a node in a local
+    cluster. `required`: it is mounted at boot."""
 
     path: str
     device: str = ""

@@ -339,7 +339,7 @@ class MountWatch:
                 found[place] = replace(found[place], in_fstab=found[place].in_fstab or each.in_fstab)
             elif each.required and place not in in_table:
                 found[place] = MountCondition(
-                    state=MountState.MISSING, mountpoint=each.path, device=each.device, in_fstab=True
+                    state=MountState.MISSING, mountpoint=each.path, device=each.device, in_fstab=each.in_fstab
                 )
         return [*found.values(), *detached]
 
