@@ -158,6 +158,10 @@ class CommEngine:
         """The state of the sessions with that node's corrald, whether one is alive or not."""
         return self._nodes.get(node)
 
+    def is_of_other_cluster(self, node: NodeId) -> bool:
+        """Returns whether a corrald with the certificate of that node has last answered for another cluster."""
+        return node in self._nodes and self._nodes[node].is_of_other_cluster
+
     def reports_removal(self, node: NodeId) -> bool:
         """Returns whether that node refuses this one, because it was removed from the cluster."""
         return node in self._nodes and self._nodes[node].reports_removal

@@ -143,6 +143,11 @@ class SessionEngine:
         counters.bytes_received += self._bytes_received
 
     @property
+    def is_of_other_cluster(self) -> bool:
+        """Returns whether the last answer of the peer was that it belongs to another cluster."""
+        return not self.connection and self._refusal == wire.REFUSE_CLUSTER
+
+    @property
     def reports_removal(self) -> bool:
         """Returns whether the peer refuses this node, because it was removed from the cluster."""
         return not self.connection and self._refusal == wire.REFUSE_REMOVED

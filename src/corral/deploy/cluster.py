@@ -3,7 +3,7 @@
 Each command first makes its plan, and changes nothing before `approve` has returned. Each may be repeated.
 
   HOST-7  After a takeover, a node of the earlier cluster cannot mount a LUN of the new one. With reservations it cannot
-          write to that LUN either, nor remove a key from it.
+          write to that LUN either, nor remove a key from it. It switches off no survivor that has answered it.
 """
 
 import uuid
@@ -35,8 +35,8 @@ Approve = Callable[[Sequence[str], str], None]
 
 IN_USE: Final = "Shut these guests down, and end these programs. With --force they get errors instead"
 POWER_FENCING: Final = (
-    "The lost hosts still have the passwords of the fence devices. If several of them run again, they switch the "
-    "survivors off. Change these passwords, or remove /etc/corral there before they get a network"
+    "The lost hosts still have the passwords of the fence devices. If several of them run again, they switch off "
+    "each survivor that they cannot reach. Change these passwords, or remove /etc/corral there before they start"
 )
 
 

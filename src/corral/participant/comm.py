@@ -275,6 +275,9 @@ class NativeComm:
         session = self._up.get(peer)
         return 0 if session is None else session.features
 
+    def is_of_other_cluster(self, node: NodeId) -> bool:
+        return self._engine.is_of_other_cluster(node)
+
     def reports_removal(self, node: NodeId) -> bool:
         return self._engine.reports_removal(node)
 

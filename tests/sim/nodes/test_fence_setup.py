@@ -1,10 +1,13 @@
-"""Whole nodes compare their [fence] tables (FENCE-13)."""
+"""Whole nodes compare their [fence] tables (FENCE-13), and leave a host of another cluster alone (HOST-7)."""
 
 import msgspec
+import pytest
 
 from corral.base.time import SECOND
+from corral.node.fencing.host import FencingHost
 from tests.simulator import harness
 from tests.support.nodes.nodes import Cluster
+from tests.support.plants.beside import caught_by
 
 
 class Edited(Cluster):
@@ -41,3 +44,34 @@ async def a_table_is_edited_on_one_node(sim):
 
 def test_every_member_reports_a_different_table_until_it_is_corrected():
     harness.run(1, a_table_is_edited_on_one_node)
+
+
+class TakenOver(Cluster):
+    """Node 3 has become a cluster with another uuid, and the other two have started again."""
+
+    def config_of(self, number):
+        uuid = "00000000-0000-4000-8000-000000000000" if number == 3 else self.config.uuid
+        return msgspec.structs.replace(self.config, uuid=uuid)
+
+    async def power_switch(self, world, argv, stdin):
+        assert b"action=off" not in stdin, "HOST-7"
+        return await super().power_switch(world, argv, stdin)
+
+
+async def the_old_majority_starts(sim):
+    cluster = TakenOver(sim, 3, idle)
+    await cluster.keep_running(60 * SECOND)
+    nodes = cluster.oracle.living()
+    assert nodes[1].view.quorate
+    assert not nodes[1].active
+    assert nodes[1].parts.fencing.failures + nodes[2].parts.fencing.failures > 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_old_majority_does_not_switch_a_survivor_off(seed):
+    harness.run(seed, the_old_majority_starts)
+
+
+@caught_by("HOST-7", lambda: harness.run(1, the_old_majority_starts))
+def test_plant_every_absent_host_is_switched_off(patch):
+    patch.setattr(FencingHost, "is_of_other_cluster", lambda _host, _node: False)

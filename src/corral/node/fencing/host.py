@@ -41,6 +41,9 @@ class FencingHost:
     def unclean(self) -> Collection[NodeIncarnation]:
         return self._node.unclean
 
+    def is_of_other_cluster(self, node: NodeId) -> bool:
+        return self._node.comm.is_of_other_cluster(node)
+
     def storage_in_use(self) -> bool:
         return self.supervisor.storage_in_use
 

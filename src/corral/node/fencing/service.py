@@ -23,7 +23,7 @@ from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import Instant, Nanoseconds
 from corral.base.view import View
 from corral.base.world import ProcessId, World
-from corral.config.fence import FenceConfig, Method
+from corral.config.fence import RESERVATIONS, WATCHDOG, FenceConfig, Method
 from corral.config.names import NodeNames
 from corral.driver import Driver, each
 from corral.fence.engine import FenceEngine
@@ -52,6 +52,8 @@ from corral.node.fencing.agents.watchdog import WatchdogAgent
 from corral.node.fencing.keys.service import KeyService
 from corral.node.fencing.readiness import FenceWatch, digest_of
 from corral.wire.frame import PORT_FENCE
+
+HARMLESS_TO_OTHERS: Final = frozenset({RESERVATIONS, WATCHDOG, "manual"})  # These agents cannot stop a foreign host.
 
 
 @final
@@ -88,6 +90,7 @@ class Host(Protocol):
     def view(self) -> View | None: ...
     def transmit(self, peer: MemberId, port: int, payload: bytes) -> None: ...
     def processes_of(self, victim: NodeIncarnation) -> list[ProcessId] | None: ...
+    def is_of_other_cluster(self, node: NodeId) -> bool: ...
     def storage_in_use(self) -> bool: ...
     def storage_users(self) -> Collection[NodeId]:
         """Returns the other members that have a filesystem."""
@@ -223,6 +226,12 @@ class Fencing:
         return None if self._config.reservations is None else self._key_service
 
     def _why_unprepared(self, victim: NodeIncarnation, method: Method) -> str:
+        agents = {self._config.device(use.device).agent for use in method.uses}
+        if self._host.is_of_other_cluster(victim.node) and not agents <= HARMLESS_TO_OTHERS:  # HOST-7
+            return (
+                "its host now belongs to another cluster, as after `corral cluster takeover`, and is not switched off. "
+                "If that cluster has taken over, stop this one; otherwise correct the cluster.toml of that host"
+            )
         fenced = Fenced(self._config, victim.node, self._names.get(victim.node, ""))
         return why_unprepared(fenced, method, self._host.prepared(victim))
 
