@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from corral.base.time import SECOND
+from corral.config.datastores import DatastoreConfig
 from corral.config.schema import CmanTable
 from corral.deploy.changing import change_in
 from corral.deploy.nodelist import with_standby
@@ -358,6 +359,7 @@ async def test_a_change_of_the_configuration_changes_the_digest_of_its_part_only
         "[[node]] links": {"nodes": tuple(replace(node, links=["b"]) for node in config.nodes)},
         "[certificates]": {"certificates": replace(config.certificates, revoked_before={1: 1})},
         "[[node]]": {"nodes": config.nodes[1:]},
+        "[[datastore]]": {"datastores": (DatastoreConfig("vms", "/dev/sdb"),)},
         "[cman]": {"cman": CmanTable(two_node=True)},
         "[cman.settings]": {"cman": CmanTable(settings={"port": 1})},
         "[comm]": {"comm": replace(config.comm, provider="other")},
@@ -367,7 +369,7 @@ async def test_a_change_of_the_configuration_changes_the_digest_of_its_part_only
             part
         ]
     covered = {"name", "uuid", "fence", "detect_ns", "recover_ns", "disk_timeout_ns", "poll", "nodes", "cman"}
-    covered |= {"comm", "lockproto"}
+    covered |= {"comm", "lockproto", "datastores"}
     covered |= {"ports", "link_priorities", "certificates", "version", "checksum"}  # Health compares versions itself.
     assert set(config.__struct_fields__) == covered, "a new option needs a digest"
 

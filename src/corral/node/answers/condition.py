@@ -46,6 +46,7 @@ def config_digests(config: ClusterConfig) -> dict[str, str]:
         "[[node]] links": [(node.id, node.links) for node in config.nodes if node.links],
         "[certificates]": config.certificates,
         "[[node]]": [(node.id, node.address, node.name) for node in config.nodes],
+        "[[datastore]]": config.datastores,
         "[cman]": (config.cman.provider, config.cman.program, config.cman.two_node),
         "[cman.settings]": msgspec.to_builtins(public.cman.settings, order="sorted"),
         "[comm]": msgspec.to_builtins(public.comm, order="sorted"),
