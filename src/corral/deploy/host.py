@@ -98,7 +98,7 @@ async def reported(work: Awaitable[Report]) -> Report:
 
 async def _look(device: str) -> Report:
     report = await look_at_units(await RealUnits().below(device_number(device)))
-    return msgspec.structs.replace(report, is_open=await _is_open(device))
+    return msgspec.structs.replace(report, is_open=await is_open(device))
 
 
 async def look_at_units(units: Sequence[RealUnit]) -> Report:
@@ -123,7 +123,8 @@ async def look_at_units(units: Sequence[RealUnit]) -> Report:
     return Report(no_reservations=reason, units=reports)
 
 
-async def _is_open(path: str) -> bool:
+async def is_open(path: str) -> bool:
+    """Returns whether the device has a filesystem that was not unmounted."""
     async with _reading(path) as device:
         try:
             superblock, _ = await read_superblock(device, repair=True)

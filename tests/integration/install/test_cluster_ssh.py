@@ -144,7 +144,7 @@ def test_a_survivor_takes_over_and_the_old_majority_cannot_mount(site):
     for name in NAMES[1:]:
         site.run(name, "systemctl start corrald")
     until(lambda: json.loads(site.run("beta", "corral cman status --json; true"))["quorate"], "the old majority")
-    site.run("beta", "until corral fence ack alpha; do sleep 1; done")
+    site.run("beta", "timeout 60 sh -c 'until corral fence ack alpha; do sleep 1; done'")
     assert "another cluster" in site.run("beta", "! mount /srv/vms 2>&1")
     site.run("alpha", "echo more > /srv/vms/last; sync /srv/vms")
     for name in NAMES[1:]:

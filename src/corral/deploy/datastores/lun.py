@@ -149,7 +149,7 @@ def seize_all() -> list[str]:
     own = Key(tag, config.node_ids[0], 0, confirmed=False).number  # corrald takes it for that of an earlier start.
     done = _on_units(config, lambda unit: _seize(unit, tag, own), "has only keys of the new cluster")
     for device in _devices(config):
-        if host.act(device, [Action("look")]).is_open or not device_number(device):
+        if not device_number(device) or asyncio.run(host.is_open(device)):
             replayed = images.tune(Path(device), new_identity=False, table=None, tell=control.silent)[1]
             done.append(f"{device} is taken over, and {len(replayed)} of its journals were replayed")
     return done
