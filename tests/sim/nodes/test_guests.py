@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -345,7 +346,11 @@ def test_a_guest_sees_only_the_paths_that_every_user_can_list() -> None:
 
         directories = ((b"open", 0o755), (b"closed", 0o700), (b"unlisted", 0o711))
         files = [await cluster.on(1, make(name, mode)) for name, mode in directories]
-        answers.file_uses = lambda _limit: [FileUse(file, 1, 1, 0, 0, 0, 0) for file in files]
+
+        async def file_uses(_limit: int, _images: bool) -> list[FileUse]:
+            return [FileUse(file, 1, 1, 0, 0, 0, 0) for file in files]
+
+        answers.images = SimpleNamespace(file_uses=file_uses)
         for node in (1, 2):
             assert await paths(WEB, node) == ["/open/below/file", "", ""], "ACCESS-6"
             assert await paths(ROOT_USER, node) == [f"/{name.decode()}/below/file" for name, _ in directories]
