@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-diff deb rpm site system clean
+.PHONY: help install check lint types layers unit test test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff deb rpm site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -92,7 +92,7 @@ test-san-kernel: $(STAMP)  ## the tests of coherence between mounts on the Linux
 test-tools:  ## install every package that a test or the site needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt
 	$(MAKE) --no-print-directory install $(VENV)/.docs
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow libvirt-python
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
 	$(BIN)/pytest tests/integration/cluster/test_stories.py tests/integration/cluster/test_partitions.py
@@ -197,6 +197,9 @@ bench-growth: $(STAMP)  ## what each item costs when there are 10 and 100 times 
 
 bench-restarts: $(STAMP)  ## the pause of 200 restarts under SQLite and fio, which check their data (root; half an hour; OPTIONS)
 	$(BIN)/python -m bench.wheel restarts $(OPTIONS)
+
+bench-ha: $(STAMP)  ## the restart of protected guests, and the cost of 500 on an idle host (root; twenty minutes; OPTIONS)
+	$(BIN)/python -m bench.wheel ha $(OPTIONS)
 
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks
 	$(BIN)/python -m bench.dlm

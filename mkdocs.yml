@@ -75,6 +75,7 @@ nav:
       - docs/install/uninstall.md
   - Workloads:
       - docs/workloads/libvirt.md
+      - docs/workloads/high-availability.md
       - docs/workloads/proxmox.md
       - docs/workloads/file-servers.md
       - docs/workloads/containers.md
@@ -159,6 +160,7 @@ nav:
           - The filesystem over the kernel's locks: docs/internals/design/libdlm.md
           - Process groups: docs/internals/design/groups.md
           - Ports and services: docs/internals/design/ports.md
+          - The restart of guests: docs/internals/design/guests.md
           - Replicated recipes: docs/internals/design/replicas.md
           - The filesystem: docs/internals/design/gfs.md
           - Record locks: docs/internals/design/record-locks.md

@@ -41,6 +41,7 @@ def furnish(root: Path, *, is_rpm: bool) -> None:
     for name, text in UNITS.items():
         # debhelper knows the directories of these, which depend on the release of Debian.
         write(root / "usr/lib/systemd/system" / name if is_rpm else DEBIAN / f"corral.{name}", text)
+    write(root / "usr/lib/systemd/system/corral-guests@.service", unit.guests())
     write(root / "usr/lib/sysusers.d/corral.conf" if is_rpm else DEBIAN / "corral.sysusers", unit.GROUP_TEXT)
     if not is_rpm:
         write(root / PLUGIN.relative_to("/"), files("corral.deploy").joinpath(PLUGIN.name).read_text())

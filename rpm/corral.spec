@@ -21,6 +21,7 @@ Requires: %{python}
 Requires: util-linux
 Recommends: fuse3
 Suggests: fence-agents-all
+Suggests: python3-libvirt
 
 %description
 corral makes a few machines that share a disk work as one system. It decides
@@ -57,6 +58,7 @@ if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     [ "$1" != 1 ] || systemctl start corral-scrub.timer || :
     systemctl try-restart corral-metrics corral-web || :
+    systemctl --no-block try-restart 'corral-guests@*' || :
     # The operator chooses the moment, because programs of the lock service lose their locks at a restart.
     if systemctl --quiet is-active corrald; then
         echo "This node uses the earlier version until you run: systemctl reload corrald"
@@ -66,7 +68,8 @@ fi
 %preun
 if [ "$1" = 0 ]; then
     units="corral-scrub.timer corral-metrics corral-web corrald"
-    [ ! -d /run/systemd/system ] || systemctl stop $units || :
+    [ ! -d /run/systemd/system ] || systemctl stop 'corral-guests@*' $units || :
+    rm -f /etc/libvirt/hooks/qemu.d/corral
     systemctl --quiet disable $units || :
 fi
 

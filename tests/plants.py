@@ -47,6 +47,7 @@ from tests.support.plants import (
     fence_plants,
     gfs_plants,
     group_plants,
+    guest_plants,
     key_plants,
     node_plants,
     presence_plants,
@@ -141,6 +142,12 @@ def of_keys() -> Iterator[Planted]:
         yield Planted(f"keys: {entry.plant.__name__}", (entry.caught_by,), entry.plant, verdict, first(entry.seed))
 
 
+def of_guests() -> Iterator[Planted]:
+    for entry in guest_plants.PLANTS:
+        verdict = partial(words_of, entry.play)
+        yield Planted(f"guests: {entry.bug}", (entry.caught_by,), entry.plant, verdict)
+
+
 def of_comm() -> Iterator[Planted]:
     for entry in comm_plants.PLANTS:
 
@@ -210,6 +217,7 @@ SOURCES: Final = (
     of_recovery,
     of_fence,
     of_keys,
+    of_guests,
     of_comm,
     of_group,
     of_dlm,

@@ -31,12 +31,15 @@ if TYPE_CHECKING:
     from corral import recipes, sync
     from corral.api.event import Event, Lost
     from corral.api.group import GroupChange, GroupMember, GroupMessage
+    from corral.api.host import Fenced, HostState, Mount, ProgramStatus
     from corral.api.members import Members, NodeInfo
     from corral.api.port import Peer, PeerJoined, PeerLeft, Port, PortMessage
     from corral.api.service import RoundMessage, Service, ServiceRound
+    from corral.base.machine import Watchdog
     from corral.cluster import Cluster, connect, local
     from corral.files import File, Files, open_filesystem
     from corral.node.node import Node
+    from corral.real.watchdog import open_watchdog
 
 __version__ = VERSION
 
@@ -58,16 +61,19 @@ __all__ = [
     "Disconnected",
     "Event",
     "FenceError",
+    "Fenced",
     "File",
     "Files",
     "GroupChange",
     "GroupMember",
     "GroupMessage",
+    "HostState",
     "Lock",
     "LockLost",
     "Lockspace",
     "Lost",
     "Members",
+    "Mount",
     "NoQuorum",
     "Node",
     "NodeInfo",
@@ -79,17 +85,20 @@ __all__ = [
     "PeerLeft",
     "Port",
     "PortMessage",
+    "ProgramStatus",
     "ProviderError",
     "RoundEnded",
     "RoundMessage",
     "Service",
     "ServiceRound",
     "TimedOut",
+    "Watchdog",
     "WouldBlock",
     "compiled",
     "connect",
     "local",
     "open_filesystem",
+    "open_watchdog",
     "recipes",
     "sync",
 ]
@@ -99,12 +108,15 @@ __all__ = [
 _LOADED_LATER: Final = {
     "api.event": ("Event", "Lost"),
     "api.group": ("GroupChange", "GroupMember", "GroupMessage"),
+    "api.host": ("Fenced", "HostState", "Mount", "ProgramStatus"),
     "api.members": ("Members", "NodeInfo"),
     "api.port": ("Peer", "PeerJoined", "PeerLeft", "Port", "PortMessage"),
     "api.service": ("RoundMessage", "Service", "ServiceRound"),
+    "base.machine": ("Watchdog",),
     "cluster": ("Cluster", "connect", "local"),
     "files": ("File", "Files", "open_filesystem"),
     "node.node": ("Node",),
+    "real.watchdog": ("open_watchdog",),
     "recipes": (),
     "sync": (),
 }

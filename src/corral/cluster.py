@@ -20,6 +20,7 @@ from weakref import WeakSet
 
 from corral.api.cman import ViewChanged
 from corral.api.dlm import VALUE_SIZE
+from corral.api.host import Fenced, HostState, Mount, ProgramStatus
 from corral.api.members import Members
 from corral.api.service import SLOTS_MAX, Handler
 from corral.base.arguments import check_name, to_integer
@@ -29,6 +30,7 @@ from corral.base.ids import NAME_MAX, NodeId
 from corral.base.time import FOREVER, Instant, Seconds
 from corral.base.view import View
 from corral.base.world import Connection, ConnectionHandler, World
+from corral.client import host as own_host
 from corral.client import members as membership
 from corral.client.events import Channel, Channels
 from corral.client.groups.group import Group, Groups
@@ -170,6 +172,27 @@ class Cluster(_Messaging):
         """Has the node with this id or name fenced, and returns when it can do no harm any more. Raises ClusterError if
         that is refused. After TimedOut the cluster goes on trying. Only root and the user of corrald may call this."""
         await membership.fence(self._link, node, reason, timeout)
+
+    async def fences(self) -> tuple[Fenced, ...]:
+        """Returns the last 64 completed fences, oldest first."""
+        return await own_host.fences(self._link)
+
+    async def host(self) -> HostState:
+        """Returns how long this node has been without contact to the cluster, and what a fence of it would prove."""
+        return await own_host.state(self._link)
+
+    async def mounts(self) -> tuple[Mount, ...]:
+        """Returns the mounts of this node. It does not wait for a mount that stalls."""
+        return await own_host.mounts(self._link)
+
+    async def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
+        """Leaves a status with this node's corrald, or removes it with None. `corral health` warns unless it is set
+        again within `valid`. Only root and the user of corrald may call this."""
+        await own_host.set_status(self._link, name, data, valid)
+
+    async def statuses(self, name: str) -> dict[NodeId, ProgramStatus]:
+        """Returns the status of this name from each node that has one and answers. It needs no quorum."""
+        return await own_host.statuses(self._link, name)
 
     async def ask(self, what: str, **arguments: Any) -> Any:
         """Sends a question as the command line does and returns plain data: `await cluster.ask("cman.status")`."""

@@ -72,6 +72,7 @@ def test_metrics_and_page_wait_until_they_are_enabled(machine: Machine) -> None:
 def test_the_timer_of_the_scrub_is_enabled(machine: Machine) -> None:
     assert machine.run("systemctl is-enabled corral-scrub.timer") == "enabled\n"
     assert machine.run("systemd-analyze verify corral-scrub.timer corral-scrub.service 2>&1") == ""
+    assert machine.run("systemd-analyze verify corral-guests@data.service 2>&1") == ""
 
 
 def test_proxmox_would_find_the_plugin(machine: Machine) -> None:

@@ -46,7 +46,8 @@ def test_it_is_installed_used_upgraded_and_removed(empty: Machine, package: Path
     assert "every check passed" in empty.run("corral demo --quick --no-fuse")
     assert empty.run("systemctl is-enabled corrald corral-scrub.timer || true") == "disabled\nenabled\n"
     empty.run("corral init home --node alpha=192.0.2.1; tar -C / -xzkf home/alpha.tar.gz")
-    assert empty.run("systemd-analyze verify corrald.service corral-web.service corral-metrics.service 2>&1") == ""
+    units = "corrald.service corral-web.service corral-metrics.service corral-guests@data.service"
+    assert empty.run(f"systemd-analyze verify {units} 2>&1") == ""
     assert "corral" in empty.run("id -Gn corral-web").split()
     assert "corral gfs mount [OPTIONS] DEVICE MOUNTPOINT" in empty.run("man mount.corral")
     empty.run("systemctl enable corrald")

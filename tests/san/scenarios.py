@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from tests.san import datastores, direct, faults, stories, vm
+from tests.san import datastores, direct, faults, guests, stories, vm
 from tests.san.faults import MOMENTS, Fault
 from tests.san.stage import Scenario
 from tests.san.systems import Setup
@@ -31,6 +31,7 @@ RELEASED: Final = Setup("released", Shape(3, "single", ("plain",)), agent="manua
 # The numbers of its nodes change, so it serves no other scenario.
 CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
 PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
+GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
 
 FAULTS: Final[dict[str, Fault]] = {
@@ -80,6 +81,13 @@ STORIES: Final = {
     "catch-up": datastores.host_catches_up,
     "health": datastores.health_names_the_san,
     "majority-lost": datastores.majority_lost,
+    "host-lost": guests.power_lost,
+    "host-isolated": guests.isolated,
+    "keeper-hangs": guests.keeper_hangs,
+    "host-without-paths": guests.paths_lost,
+    "outages": guests.outages,
+    "restarts": guests.restarts,
+    "host-reboots": guests.reboot,
 }
 
 # For each setup: its stories, the faults that come alone, and the faults that come at every moment.
@@ -106,6 +114,7 @@ PLAN: Final = {
     RELEASED: ("grow-and-freeze", "", ""),
     CHANGING: ("node-added", "", ""),
     PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
+    GUESTS: ("host-isolated restarts keeper-hangs outages host-without-paths host-lost host-reboots", "", ""),
     BY_PIP: ("power-lost", "", ""),
 }
 

@@ -18,6 +18,17 @@ from tests.support.san.writers import mountpoint
 CORRAL: Final = Path(sys.executable).with_name("corral")
 INIT_SECONDS: Final = 1200
 INIT_CALLS: Final = 3  # guests on a busy machine can exceed the time limits of `corral init`
+# The machine has only libvirt's programs, without its units and its user.
+LIBVIRT: Final = """
+useradd --system --user-group libvirt-qemu
+printf '%s\\n' 'user = "root"' 'group = "root"' 'stdio_handler = "file"' 'security_driver = "none"' \\
+    'cgroup_controllers = []' 'namespaces = []' 'max_core = 0' > /etc/libvirt/qemu.conf
+echo 'auth_unix_rw = "none"' > /etc/libvirt/libvirtd.conf
+printf '[Service]\\nType=notify\\nExecStart=libvirtd\\nExecReload=kill -HUP $MAINPID\\nKillMode=process\\n' \\
+    > /etc/systemd/system/libvirtd.service
+systemctl add-wants multi-user.target libvirtd
+systemctl start libvirtd
+"""
 
 
 class Timers(NamedTuple):
@@ -40,6 +51,7 @@ class Setup(NamedTuple):
     options: tuple[str, ...] = ()  # of `corral init`
     installed: bool = True  # otherwise `corral init` installs corral
     proxmox: bool = False  # The nodes look like hosts of Proxmox VE, and run its corosync on two networks.
+    libvirt: bool = False  # The nodes run libvirtd.
 
 
 class Corral:
@@ -84,6 +96,8 @@ class Corral:
             options += ["--fence", self.rig.directory / "fence.toml"]
         if self.setup.proxmox:
             self._start_proxmox()
+        if self.setup.libvirt:
+            self.rig.run_on_nodes(LIBVIRT)
         if self.setup.installed:
             self.rig.install(source=self.source)
         for _ in range(INIT_CALLS):

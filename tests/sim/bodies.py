@@ -40,7 +40,7 @@ class Body(NamedTuple):
 
     @property
     def whole(self) -> bool:
-        return not self.target.startswith("engines.")
+        return self.module not in ENGINES
 
     @property
     def module(self) -> str:
@@ -90,6 +90,10 @@ def _group(model: Any, seed: int, story: Story | None) -> Run:
     return Run(done.now, done.faults, done.deliveries)
 
 
+def _guests(model: Any, seed: int, story: Story | None) -> Run:
+    return Run(*model.run(seed, story))
+
+
 def _recovery(model: Any, seed: int, story: Story | None) -> Run:
     cluster = model.Cluster(seed)
     cluster.story = story
@@ -134,6 +138,7 @@ ENGINES: Final = {
     "engines.keys_pair": _keys,
     "engines.comm_sessions": _comm,
     "engines.group_cluster": _group,
+    "guests.faults": _guests,
     "engines.gfs.attributes": _gfs,
     "engines.gfs.busy": _gfs,
     "engines.gfs.clones": _gfs,
@@ -163,6 +168,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "keys": Body("engines.keys_pair:run", 20_000, 200),
     "comm": Body("engines.comm_sessions:run", 3500, 50),
     "group": Body("engines.group_cluster:run", 20_000, 100),
+    "guests": Body("guests.faults:run", 5000, 10),
     "gfs.crash": Body("engines.gfs.crash:run", 500, 10),
     "gfs.power": Body("engines.gfs.power:run", 300, 10),
     "gfs.busy": Body("engines.gfs.busy:run", 300, 10),

@@ -50,12 +50,14 @@ def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
     exporting = ("families", "health", "samples", "serving")
     extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in exporting}
+    extras["libvirt"] = {SOURCE / "guests" / "hypervisor.py"}
     extras["otel"] = {SOURCE / "locks" / "tracing.py"}
     extras["web"] = {SOURCE / "monitor" / "web" / f"{name}.py" for name in ("access", "serving")}
     assert named(PROJECT["dependencies"]) == imported(set(SOURCE.rglob("*.py")).difference(*extras.values()))
     for extra, paths in extras.items():
-        # The package opentelemetry-api has the module opentelemetry.
-        assert imported(paths) == {name.removesuffix("_api") for name in named(PROJECT["optional-dependencies"][extra])}
+        # The packages opentelemetry-api and libvirt-python have the modules opentelemetry and libvirt.
+        packages = named(PROJECT["optional-dependencies"][extra])
+        assert imported(paths) == {name.removesuffix("_api").removesuffix("_python") for name in packages}
 
 
 def test_the_import_rule_for_click_covers_every_package_but_cli() -> None:

@@ -18,7 +18,7 @@ SOURCES = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted(path for path in (ROOT / "tests").rglob("*") if path.suffix in (".py", ".txt"))
 PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "tests/README.md"))
 
-INVARIANT = re.compile(r"\b(?:CMAN|RECOVERY|COMM|GROUP|EVENT|FENCE|DLM|GFS|DISK|HOST|FUSE|WORLD|SIM)-[1-9]\d*\b")
+INVARIANT = re.compile(r"\b(?:CMAN|RECOVERY|COMM|GROUP|GUEST|EVENT|FENCE|DLM|GFS|DISK|HOST|FUSE|WORLD|SIM)-[1-9]\d*\b")
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 NAMED_FILE = re.compile(r"`((?:[\w.-]+/)+[\w.-]+\.(?:py|md|txt|toml))`")
 

@@ -43,6 +43,7 @@ TASKS: Final = {
     },
     "Find a cause": {"explain": "monitor.explain", "report": "monitor.report"},
     "Filesystems and LUNs": {"datastore": "datastore", "gfs": "gfs.commands"},
+    "Virtual machines": {"guest": "guest"},
     "Change the cluster": {
         "node": "node.commands",
         "cluster": "cluster",

@@ -108,6 +108,14 @@ def users(socket: str, filesystem: str = "") -> list[str]:
     return found
 
 
+async def drain(socket: str) -> list[str]:
+    """Migrates one protected guest to another host. It returns no line if none is left."""
+    from corral.guests import operations  # Only a host with guests needs it.
+
+    async with operations.connected(socket, lambda _: None) as guests:
+        return await guests.drain()
+
+
 def unmount(socket: str, *, force: bool) -> list[str]:
     """Unmounts all filesystems of the node, and notes them for `remount`. It returns when their data is on the disk.
     With `force`, programs that still use one get errors."""

@@ -29,6 +29,7 @@ from corral.deploy.tasks import Task
 from corral.deploy.waiting import WAIT_SECONDS, Wait, wait_configured, wait_joined, wait_until, why_inactive
 from corral.ipc.answers import MEMBERSHIP, MembershipState
 from corral.ipc.condition import MountCondition
+from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.status import mounts_in
 
@@ -211,6 +212,8 @@ class Nodes:
         node = find_node(config, text)
         label = label_of(config, node)
         host = self._site.host(config, node) if node in self._status().members else None
+        if host is not None:
+            self._migrate_guests(host, node, label, force=force)
         if host is not None and not force:
             _refuse_users(host, label)
         self._change(lambda now: nodelist.with_standby(now, node, standby=True), f"put node {label} on standby")
@@ -495,6 +498,16 @@ class Nodes:
     def _wait_known(self, node: NodeId) -> None:
         """Waits until that node uses the configuration that is in effect here."""
         wait_configured(self._socket, self._status().config_version or 0, node, self._tell, self._seconds)
+
+    def _migrate_guests(self, host: Host, node: NodeId, label: str, *, force: bool) -> None:
+        """Migrates the protected guests away. With `force`, those that cannot migrate are restarted elsewhere."""
+        try:
+            while node in guests_in(self._snapshot()).hosts and (lines := host.perform(Task("drain"))):
+                self._tell(f"node {label}: {lines[0]}")
+        except ClusterError as error:
+            if not force:
+                raise
+            self._tell(f"node {label}: {error}")
 
     def _perform(self, host: Host, label: str, task: Task) -> None:
         for line in host.perform(task):

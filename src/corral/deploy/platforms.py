@@ -55,9 +55,12 @@ class Platform(msgspec.Struct, frozen=True):
 
     @property
     def mount_options(self) -> list[str]:
-        """Proxmox's HA manager only checks that QEMU runs, so a guest that has lost its disk must be killed."""
+        """Proxmox's HA manager only checks that QEMU runs, so a guest that has lost its disk must be killed. The
+        protected guests of libvirt need that too, and a planned restart that ends before their host counts as
+        isolated."""
         units = PROXMOX_UNITS * bool(self.proxmox) + LIBVIRT_UNITS * bool(self.libvirt)
-        return ["lost=kill"] * bool(self.proxmox) + [f"x-systemd.before={unit}.service" for unit in units]
+        options = ["lost=kill"] * bool(units) + ["grace=50"] * bool(self.libvirt)
+        return options + [f"x-systemd.before={unit}.service" for unit in units]
 
 
 def problems(platform: Platform, datastore: DatastoreConfig) -> Iterator[str]:

@@ -23,7 +23,7 @@ class Task(msgspec.Struct, frozen=True, omit_defaults=True):
     """The work for one member. `nodes` is the number of nodes that need a journal, and `newcomer` is one of them."""
 
     name: Literal[
-        "journals", "units", "users", "unmount", "remount", "leave", "restart",  # for a node
+        "journals", "units", "users", "drain", "unmount", "remount", "leave", "restart",  # for a node
         "rescan", "check", "mark", "trial", "mkfs", "grow", "drop", "publish", "withdraw",  # for one datastore
         "datastores", "seize", "release",  # for all of them
     ]  # fmt: skip
@@ -51,6 +51,7 @@ def perform(socket: str, task: Task, mount: Callable[[Share], None] | None = Non
         "journals": lambda: member.provide_journals(socket, task.nodes, task.newcomer),
         "units": lambda: member.units(socket),
         "users": lambda: member.users(socket, datastore.name),
+        "drain": lambda: asyncio.run(member.drain(socket)),
         "unmount": lambda: member.unmount(socket, force=task.force),
         "remount": lambda: [*member.remount(socket, mount), *mounts.catch_up(socket)],
         "leave": lambda: asyncio.run(member.leave(socket)),

@@ -14,6 +14,7 @@ PIP: Final = "/opt/corral"  # the directory for corral without that package
 UNIT: Final = "etc/systemd/system/corrald.service"
 METRICS: Final = "etc/systemd/system/corral-metrics.service"
 WEB: Final = "etc/systemd/system/corral-web.service"
+GUESTS: Final = "etc/systemd/system/corral-guests@.service"
 SCRUB: Final = "etc/systemd/system/corral-scrub.service"
 SCRUB_TIMER: Final = "etc/systemd/system/corral-scrub.timer"
 DROP_IN: Final = "etc/systemd/system/corrald.service.d/node.conf"
@@ -135,6 +136,36 @@ WEB_TOKEN: Final = """ --token-file ${STATE_DIRECTORY}/token
 StateDirectory=corral-web
 StateDirectoryMode=0700"""
 
+GUESTS_TEXT: Final = """\
+[Unit]
+Description=Restart of protected guests, with their records on the datastore %i
+# When the host shuts down, this unit stops before these, and shuts its guests down so that they start elsewhere.
+After=corrald.service remote-fs.target libvirtd.service virtqemud.service libvirt-guests.service
+# Each QEMU stops after this target, but only if the target is active.
+Wants=virt-guest-shutdown.target
+After=virt-guest-shutdown.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+# To add options of `corral guest serve`: systemctl edit corral-guests@
+Environment=OPTIONS=
+ExecStart={prefix}/bin/corral guest serve %i $OPTIONS
+# After a crash the watchdog goes on, so the next start must come within its timeout.
+Restart=on-failure
+RestartSec=1
+RestartPreventExitStatus=2 3
+KillMode=mixed
+# A stop waits until the records of running guests are written. If it is cut short, the watchdog resets the host.
+TimeoutStopSec=15min
+OOMScoreAdjust=-900
+CPUWeight=1000
+MemorySwapMax=0
+
+[Install]
+WantedBy=multi-user.target
+"""
+
 SCRUB_TEXT: Final = """\
 [Unit]
 Description=Scrub of the corral filesystems that are due
@@ -202,6 +233,7 @@ def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[st
         + part_of,
         METRICS: metrics(prefix),
         WEB: web(prefix),
+        GUESTS: guests(prefix),
         SCRUB: scrub(prefix),
         SCRUB_TIMER: SCRUB_TIMER_TEXT,
         GROUP: GROUP_TEXT,
@@ -218,6 +250,10 @@ def packaged() -> str:
 def metrics(prefix: str = PACKAGE) -> str:
     description = "Prometheus metrics of corral"
     return SERVED_TEXT.format(description=description, command="metrics", port=9750, prefix=prefix, more="")
+
+
+def guests(prefix: str = PACKAGE) -> str:
+    return GUESTS_TEXT.format(prefix=prefix)
 
 
 def scrub(prefix: str = PACKAGE) -> str:

@@ -128,6 +128,7 @@ class Keeper:
         self.confirmed: Final = Key.of(tag, me, confirmed=True).number
         self.secured: tuple[ViewId, Instant] | None = None
         self.ready = False
+        self.seen_at: Instant = 0  # The newest read that has shown the confirmed key began at this time.
         # This is the time of the newest registration, until a later lease confirms it.
         self.registered_at: Instant | None = None
         self.barred: list[NodeIncarnation] = []
@@ -180,7 +181,10 @@ class Keeper:
 
     async def read(self) -> KeyList:
         """Reads the keys, and reports the loss of this node's key."""
+        began = self.site.now()
         keys = await self.disk.read()
+        if self.confirmed in keys.keys:
+            self.seen_at = began
         self.foreign = tuple(sorted({key for key in keys.keys if Key.decode(key).tag != self.tag}))
         if self.confirmed in keys.keys or self.provisional in keys.keys:
             self._had_key, self._lost = True, False

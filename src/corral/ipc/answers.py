@@ -18,7 +18,7 @@ from corral.base.causes import ClosedPort
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.words import count
-from corral.ipc.condition import NodeCondition
+from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition
 from corral.ipc.disks import MountDisk
 from corral.ipc.votes import VoteState, VotingRules
 
@@ -202,6 +202,15 @@ class FencingState(msgspec.Struct, frozen=True, kw_only=True):
     fence_setup: FenceSetup | None = None
     victims: list[PendingVictim]
     history: list[FenceRecord]
+
+
+class HostStanding(msgspec.Struct, frozen=True):
+    """The facts of `api.host.HostState`."""
+
+    lease: bool
+    isolated: float
+    proofs: list[str]
+    standby: bool
 
 
 class CheckedMethod(msgspec.Struct, frozen=True):
@@ -395,6 +404,10 @@ MEMBERSHIP: Final = Question[MembershipState]("cman.status", MembershipState)
 VOTING_RULES: Final = Question[VotingRules]("cman.rules", VotingRules)
 FENCING: Final = Question[FencingState]("fence.status", FencingState)
 FENCE_CHECK: Final = Question[list[CheckedMethod]]("fence.check", list[CheckedMethod])
+HOST: Final = Question[HostStanding]("host", HostStanding)
+MOUNTS: Final = Question[list[MountCondition]]("mounts", list[MountCondition])
+SET_STATUS: Final = Question[None]("status.set", None)
+STATUSES: Final = Question[list[KeptStatus]]("status.get", list[KeptStatus])
 UNIT: Final = Question[DiskOfNode]("unit", DiskOfNode)
 SERVICE_GROUPS: Final = Question[list[ServiceGroupState]]("groups", list[ServiceGroupState])
 PARTICIPANTS: Final = Question[list[ParticipantState]]("participants", list[ParticipantState])

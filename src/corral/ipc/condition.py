@@ -308,6 +308,14 @@ class FileCondition(msgspec.Struct, frozen=True):
         return f"cannot be kept up to date: {self.error}"
 
 
+class KeptStatus(msgspec.Struct, frozen=True):
+    """The status of a program. `data` is empty if the program has set none since corrald started."""
+
+    name: str
+    data: bytes
+    is_fresh: bool
+
+
 class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     now: int = 0
     installation: Installation = Installation()
@@ -320,3 +328,4 @@ class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     fence_problems: tuple[str, ...] = ()  # those of the fence agents on this node
     stopped_seconds: float = 0  # for how long a service of this node has been stopped for a recovery
     config_file: FileCondition | None = None
+    statuses: tuple[KeptStatus, ...] = ()

@@ -172,7 +172,7 @@ class StateNotKnown(HealthFinding, frozen=True):
 
 
 class Unchecked(HealthFinding, frozen=True):
-    what: Literal["version", "mounts", "space", "waits", "fencing", "file"]
+    what: Literal["version", "mounts", "space", "waits", "fencing", "file", "status"]
     detail: str = ""
 
     def cause(self, site: Site, node: NodeId) -> str:
@@ -185,12 +185,15 @@ class Unchecked(HealthFinding, frozen=True):
             "waits": f"the waits of {self.detail} on {site.node(node)} are not known: it is stalled, or too old",
             "fencing": f"the first check of the fence agents on {site.node(node)} has not ended",
             "file": f"{site.node(node)} has not read {self.detail} in time, so an edit of it would not show",
+            "status": f"the program with the status {self.detail} on {site.node(node)} has not renewed it",
         }[self.what]
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.what == "version":
             text = "install this version, unmount its filesystems, and restart corrald"
             return site.with_restart(node, site.step(node, text, ""))
+        if self.what == "status":
+            return site.step(node, "start that program again", "")
         if self.what == "space":
             return NextStep(f"ask again; if the mounts have {Capability.RELAY.lacking}, unmount one and mount it again")
         return site.step(node, "ask again; if this lasts, read the log", site.log(node))

@@ -15,10 +15,12 @@ from corral.base.ids import NO_VIEW, NodeId
 from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.config.names import NodeNames
+from corral.guests.records import NAME as GUESTS
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import Absence, FileState, Installation, MountCondition, MountState, NodeCondition
 from corral.monitor import findings
 from corral.monitor.findings import HealthFinding
+from corral.monitor.guests import check_guests
 from corral.monitor.hostchecks import Failed, check_hosts
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
@@ -63,6 +65,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_space(snapshot, thresholds),
         *_spare(snapshot),
         *check_hosts(snapshot, thresholds.used_percent, thresholds.latency_ms),
+        *check_guests(snapshot),
         *((code, CLUSTER, last) for code, last in scrubs if code is not None),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_program_services(snapshot, thresholds),
@@ -535,6 +538,9 @@ def _not_checked(node: NodeId, state: NodeState) -> Failed:
         return
     if condition.mounts_error:
         yield CheckCode.NOT_CHECKED, node, findings.Unchecked("mounts", condition.mounts_error)
+    for status in condition.statuses:
+        if not status.is_fresh and status.name != GUESTS:  # The guests have a check of their own.
+            yield CheckCode.NOT_CHECKED, node, findings.Unchecked("status", status.name)
     if setup is not None and not setup.checked:
         yield CheckCode.NOT_CHECKED, node, findings.Unchecked("fencing")
     reported = {mount.pid for mount in condition.mounts if mount.state in findings.MOUNT_CODES}

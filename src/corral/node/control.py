@@ -57,7 +57,9 @@ UNREAD_MAX: Final = 16 << 20  # bytes a caller may leave unread
 NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
 # All other questions read, so a bug in their answers is no reason to end a process.
-CHANGING: Final = frozenset({"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart"})
+CHANGING: Final = frozenset(
+    {"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart", "status.set"}
+)
 TOPICS: Final = frozenset({"lock", "deadlock"})  # of notices
 
 Note = Callable[[str, str], None]  # topic and text

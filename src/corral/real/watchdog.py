@@ -11,13 +11,14 @@ import fcntl
 import os
 import struct
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, final
 
 import msgspec
 
-from corral.base.machine import WATCHDOG_DEVICE, WatchdogNote, WriterNote
+from corral.base.errors import ClusterError
+from corral.base.machine import WATCHDOG_DEVICE, Watchdog, WatchdogNote, WriterNote
 from corral.base.text import printable
 from corral.real.atomic import write_file
 from corral.real.disk.layers import beyond_reset
@@ -148,6 +149,23 @@ class RealWatchdog:
     def _ask(self, number: int, value: int = 0) -> int:
         answer: int = INT.unpack(fcntl.ioctl(self._descriptor, number, INT.pack(value)))[0]
         return answer
+
+
+def open_watchdog(device: str, seconds: int) -> Watchdog:
+    """Starts a watchdog of this machine, which resets it unless `feed` is called every `seconds`. The timer goes on
+    when the program dies. Raises ClusterError with the cause and the next step."""
+    if reason := why_unusable(device):
+        raise ClusterError(reason)
+    try:
+        with ExitStack() as failed:
+            watchdog = RealWatchdog(device)
+            failed.callback(watchdog.disarm)
+            if (chosen := watchdog.set_timeout(seconds)) > seconds:
+                raise OSError(errno.ERANGE, f"its shortest timeout is {chosen} s, not {seconds} s")
+            failed.pop_all()
+    except OSError as error:
+        raise ClusterError(f"the watchdog {device} cannot be used: {error.strerror}; name another device") from None
+    return watchdog
 
 
 @final

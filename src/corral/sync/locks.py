@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary
 
 from corral import cluster as clusters
 from corral.api.dlm import EX, NODLCKBLK, VALUE_SIZE, SpaceEvent, SpaceState
+from corral.api.host import Fenced, HostState, Mount, ProgramStatus
 from corral.api.members import Members
 from corral.base.arguments import check_seconds
 from corral.base.closing import Closing
@@ -291,6 +292,26 @@ class Cluster(Closing):
     def fence(self, node: int | str, reason: str = "", *, timeout: Seconds = FENCE_SECONDS) -> None:
         """Has a node fenced as `corral.Cluster.fence` does."""
         self._loop.call(self._connected().fence(node, reason, timeout=timeout))
+
+    def fences(self) -> tuple[Fenced, ...]:
+        """Returns the completed fences as `corral.Cluster.fences` does."""
+        return self._loop.call(self._connected().fences())
+
+    def host(self) -> HostState:
+        """Returns the standing of this node as `corral.Cluster.host` does."""
+        return self._loop.call(self._connected().host())
+
+    def mounts(self) -> tuple[Mount, ...]:
+        """Returns the mounts of this node as `corral.Cluster.mounts` does."""
+        return self._loop.call(self._connected().mounts())
+
+    def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
+        """Sets or removes a status as `corral.Cluster.set_status` does."""
+        self._loop.call(self._connected().set_status(name, data, valid=valid))
+
+    def statuses(self, name: str) -> dict[int, ProgramStatus]:
+        """Returns the status of each node as `corral.Cluster.statuses` does."""
+        return self._loop.call(self._connected().statuses(name))
 
     def _connected(self) -> clusters.Cluster:
         if not isinstance(self._cluster, clusters.Cluster):

@@ -64,6 +64,26 @@ def test_a_lock_that_threads_keep_goes_to_another_node_and_ends_in_good_order(lo
         assert keeper.value_valid
 
 
+def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(local: Local) -> None:
+    with sync.connect(local.socket(1)) as one, sync.connect(local.socket(2)) as two:
+        assert one.host() == corral.HostState(has_lease=True, isolated=0, proofs=("killed",), standby=False)
+        assert {each.state for each in one.mounts()} <= {"working"}
+        two.set_status("backup", b"\xff done", valid=600)
+        assert one.statuses("backup") == {2: corral.ProgramStatus(b"\xff done", is_fresh=True)}
+        with pytest.raises(corral.OutOfRange):
+            two.set_status("backup", bytes(60_001))
+        with pytest.raises(corral.ClusterError, match="cannot be set"):
+            two.set_status("backup", b"", valid=0)
+        command("report", local.dir, "--output", str(local.layout.root / "report.tar.gz"))
+        command("node", "restart", "2", local.dir)
+        assert one.statuses("backup") == {2: corral.ProgramStatus(b"", is_fresh=False)}
+        assert "the status backup on node 2" in command("health", local.dir, check=False).stdout
+        two.set_status("backup", None)
+        assert one.statuses("backup") == {}
+        one.fence(3)
+        assert [(each.node, each.proof) for each in one.fences()][-1:] == [(3, "killed")]
+
+
 def test_a_lockspace_has_one_length_of_value_blocks_on_all_nodes(local: Local) -> None:
     async def story() -> None:
         async with corral.connect(local.socket(1)) as one, corral.connect(local.socket(2)) as two:

@@ -6,8 +6,9 @@ import pytest
 
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
+from tests.simulator.disk import Outage
 from tests.simulator.units import SimUnit
-from tests.support.nodes.keyed import started
+from tests.support.nodes.keyed import KeyedLocks, started
 from tests.support.nodes.keyed_stories import STORIES, queue_writes, run_for
 from tests.support.plants.key_plants import NODE_PLANTS
 
@@ -22,6 +23,29 @@ def test_under_faults(body):
 
 @pytest.mark.parametrize("story", STORIES)
 def test_story(story):
+    harness.run(1, story)
+
+
+def test_a_node_is_isolated_only_without_its_lease_and_its_key():
+    """GUEST-6 relies on this."""
+
+    async def story(sim):
+        cluster = await started(sim, 3, KeyedLocks)
+
+        async def isolated_after(seconds):
+            await run_for(cluster, seconds)
+            return (await cluster.node(3).answers("host", {}))["isolated"]
+
+        assert await isolated_after(3) == 0
+        sim.network.partition(("n1",), ("n2", "n3"))
+        sim.network.partition(("n2",), ("n3",))
+        assert await isolated_after(20) < 2
+        cluster.lun.device.begin_outage(outage := Outage("n3"))
+        assert 19 < await isolated_after(20) < 22
+        sim.network.heal()
+        assert await isolated_after(10) == 0
+        cluster.lun.device.end_outage(outage)
+
     harness.run(1, story)
 
 

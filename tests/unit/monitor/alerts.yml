@@ -219,6 +219,10 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="PATH_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LUN_SLOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="QUOTA_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_DOWN",severity="error"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_HOST_UNFIT",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_NOT_PROTECTED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_MEMORY_LOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MTU_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CLOCK_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
@@ -548,6 +552,38 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: QUOTA_NEARLY_FULL}
             exp_annotations:
               summary: A quota of cluster home is nearly used up
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestDown}
+      - eval_time: 75m
+        alertname: CorralGuestDown
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: GUEST_DOWN}
+            exp_annotations:
+              summary: A protected guest of cluster home does not run
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestHostUnfit}
+      - eval_time: 75m
+        alertname: CorralGuestHostUnfit
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_HOST_UNFIT}
+            exp_annotations:
+              summary: A host of cluster home cannot run protected guests
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestNotProtected}
+      - eval_time: 75m
+        alertname: CorralGuestNotProtected
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_NOT_PROTECTED}
+            exp_annotations:
+              summary: A guest of cluster home would not be restarted
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestMemoryLow}
+      - eval_time: 75m
+        alertname: CorralGuestMemoryLow
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_MEMORY_LOW}
+            exp_annotations:
+              summary: The guests of a host of cluster home would not fit on the others
               description: *health
       - {eval_time: 11m, alertname: CorralMtuDiffers}
       - eval_time: 75m

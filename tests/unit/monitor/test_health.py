@@ -21,6 +21,8 @@ from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.corrald.hostmounts import RealHostMounts
+from corral.guests.records import NAME, Host
+from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import (
@@ -29,6 +31,7 @@ from corral.ipc.condition import (
     DeadLoop,
     FileCondition,
     FileState,
+    KeptStatus,
     LunState,
     MountReturn,
     MountState,
@@ -84,6 +87,17 @@ def with_file(state, **fields):
 
 def mounted(mount=MOUNT, **fields):
     return on_2(condition={"mounts": (replace(mount, **fields),)})
+
+
+def with_guest(state="running", problem="", is_fresh=True, **fields):
+    """Nodes 1 and 2 have 4 GiB for guests, and node 2 has one."""
+
+    def condition(node, *guests):
+        host = Host(node, "boot", 1, 4 << 30, problem=problem * (node == 2), has_records=True)
+        return {"statuses": (KeptStatus(NAME, pack(HostStatus(host, 7, guests)), is_fresh or node == 1),)}
+
+    guest = GuestStatus("it's <b>", state, 2, **fields)
+    return snapshot_of({1: state_of(1, condition=condition(1)), 2: state_of(2, condition=condition(2, guest))})
 
 
 def without_3(*absences, **fields):
@@ -165,6 +179,13 @@ FAULTS = [
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("PATH_LOST", mounted(lun=LunState(paths=2, working_paths=1)), 2, "corral gfs check-device /dev/sdb"),
+    ("GUEST_DOWN", with_guest("failed", why="it has crashed"), None, "corral guest start -- " + shell_word("it's <b>")),
+    ("GUEST_DOWN", with_guest("waiting", why="it may still run"), None, "corral guest list"),
+    ("GUEST_NOT_PROTECTED", with_guest(risk="a block job runs"), 2, "corral guest list"),
+    ("GUEST_HOST_UNFIT", with_guest(problem="it has no watchdog"), 2, "journalctl -e -u 'corral-guests@*'"),
+    ("GUEST_HOST_UNFIT", with_guest(is_fresh=False), 2, "journalctl -e -u 'corral-guests@*'"),
+    ("GUEST_MEMORY_LOW", with_guest(memory=5 << 30), 2, "corral guest list"),
+    ("NOT_CHECKED", on_2(condition={"statuses": (KeptStatus("backup", b"", False),)}), 2, ""),
     ("LUN_SLOW", mounted(lun=LunState(500, 0.1, 0.3)), 2, "corral top images"),
     ("QUOTA_NEARLY_FULL", mounted(fullest_quota=QuotaUse("user", 7, 90)), None, "corral gfs quota list /srv/data"),
     ("CLOCK_DIFFERS", snapshot_of({2: state_of(2, condition={"now": NOW - 10})}), 2, "timedatectl"),
@@ -322,6 +343,7 @@ def test_the_text_names_the_node_on_which_the_command_runs():
 def test_facts_below_their_thresholds_are_ok():
     assert failed(on_2(lock_waits=[lock_wait(4)], view=RECOVERY, condition={"stopped_seconds": 4})) == []
     assert failed(mounted(free_bytes=101 << 20)) == []
+    assert failed(with_guest(memory=4 << 30)) == failed(with_guest("stopped", memory=5 << 30)) == []
     assert failed(mounted(free_bytes=101 << 20), used_percent=80) == [("FILESYSTEM_NEARLY_FULL", None)]
     assert failed(snapshot_of(), certificate_days=364) == []
     assert len(failed(snapshot_of(), certificate_days=365)) == 6

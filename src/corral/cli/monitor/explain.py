@@ -13,11 +13,15 @@ from corral.cli.target import (
     Target,
     pass_target,
 )
+from corral.client.host import statuses
+from corral.guests.records import NAME
+from corral.guests.status import overview
 from corral.monitor.explain.choice import Target as Subject
 from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.mounts import own_entries
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
+from corral.monitor.guests import explain_guests
 
 
 async def _report(socket: str, text: str | None, *, is_local: bool = False) -> tuple[Subject, Report]:
@@ -25,6 +29,9 @@ async def _report(socket: str, text: str | None, *, is_local: bool = False) -> t
         facts = await ask_cluster(client)
         target = find_target(text, facts)._replace(local=is_local)
         report = Report(facts, target, await Gathering(client, facts).explain(target))
+        for step in explain_guests(overview(await statuses(client, NAME)), text):
+            report.steps.append(step)
+            report.lines.append(step["text"])
     if not report.steps:
         check_found(target)
     return target, report
@@ -44,7 +51,7 @@ def own_waits(socket: str) -> list[str]:
 @pass_target()
 def explain(target: Target, subject: str | None, as_json: bool) -> None:
     """Show why a program waits, down to the cause on any node. TARGET is a pid, a path on a mount, the name of a lock,
-    or the name or number of a node. Without it, the waits on all nodes are explained. A process is shown with its own
+    a protected guest, or a node. Without it, the waits on all nodes are explained. A process is shown with its own
     waits and with those that it blocks.
 
     One sentence for each step: the request, the lock that blocks it, and the program that holds it. The last one names

@@ -159,7 +159,9 @@ def replace(reached: Reached, as_json: bool, node: str, wanted: Wanted, force: b
 @json_option
 @reach_options
 def standby(reached: Reached, as_json: bool, node: str, force: bool, ssh: str | None) -> None:
-    """Begin the maintenance of a node. It unmounts, keeps its vote, and mounts nothing until `corral node resume`."""
+    """Begin the maintenance of a node. It unmounts, keeps its vote, and mounts nothing until `corral node resume`.
+
+    Its protected guests migrate live to the other hosts first."""
     with reached.nodes(node, ssh) as cluster:
         _print(as_json, cluster.standby(node, force=force))
 

@@ -7,6 +7,7 @@ import click
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
 from corral.config.schema import TCP
+from corral.localcluster.demo.supervisor import INTERRUPTED, Outcome, run
 
 
 @click.command()
@@ -16,6 +17,7 @@ from corral.config.schema import TCP
 @click.option("--change", is_flag=True, help="Change nodes and settings while programs work.")
 @click.option("--damage", is_flag=True, help="Destroy blocks under running nodes, format the disk, and repair it.")
 @click.option("--vm", is_flag=True, help="Run a virtual machine in QEMU, migrate it, and kill the nodes below it.")
+@click.option("--ha", is_flag=True, help="Let guests of libvirt come back by themselves when their hosts fail.")
 @click.option(
     "--kernel",
     type=click.Path(path_type=Path),
@@ -33,6 +35,7 @@ def demo(
     change: bool,
     damage: bool,
     vm: bool,
+    ha: bool,
     kernel: Path | None,
     over: str,
     transport: str,
@@ -53,15 +56,20 @@ def demo(
 
     With --vm a small guest writes numbered blocks to a thin image. It migrates live, survives the failure of its first
     node, and starts on a third one when the second fails. This needs FUSE, a kernel for the guest, and the packages
-    qemu-system-x86, qemu-utils and busybox-static. Without a working KVM the guest is emulated."""
+    qemu-system-x86, qemu-utils and busybox-static. Without a working KVM the guest is emulated.
+
+    With --ha three hosts with a libvirt each run protected guests. One host is killed, one is isolated, and one is
+    drained. This needs root, all that --vm needs, and the packages libvirt-daemon and libvirt-clients."""
     from corral.localcluster.demo.damage import find_mkfs
-    from corral.localcluster.demo.supervisor import INTERRUPTED, run
+    from corral.localcluster.demo.ha.hosts import require_libvirt
     from corral.localcluster.demo.vm import parts
 
     if vm and no_fuse:
         raise click.UsageError("--vm needs a mount, so it cannot be combined with --no-fuse")
-    if kernel is not None and not vm:
-        raise click.UsageError("--kernel names the kernel of a guest, so it needs --vm")
+    if kernel is not None and not (vm or ha):
+        raise click.UsageError("--kernel names the kernel of a guest, so it needs --vm or --ha")
+    if ha and (change or damage or vm or no_fuse or over != "native" or transport != TCP or lockproto or assignments):
+        raise click.UsageError("--ha is a demo of its own, and takes only --kernel, --json and --keep-logs")
     if change and (vm or over != "native"):
         raise click.UsageError("--change is a demo of its own, so it cannot be combined with --vm or --over")
     if lockproto is not None and no_fuse:
@@ -78,7 +86,13 @@ def demo(
     options += [f"--set={key}={value}" for key, value in assignments]
     if vm:
         options.append(f"--vm={parts.find(kernel).kernel}")
-    outcome = run(options, tell, keep_logs)
+    if ha:
+        require_libvirt()
+        options.append(f"--ha={parts.find(kernel).kernel}")
+    _show(run(options, tell, keep_logs), as_json, keep_logs)
+
+
+def _show(outcome: Outcome, as_json: bool, keep_logs: Path | None) -> None:
     if as_json:
         results = [{"what": what, "result": result} for what, result in outcome.rows]
         print_json({"results": results, "failed": outcome.failed})

@@ -195,6 +195,14 @@ groups:
           summary: A filesystem of cluster {{ $labels.cluster }} is full
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralGuestDown
+        expr: cluster:corral_health_check:max{code="GUEST_DOWN"} > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: A protected guest of cluster {{ $labels.cluster }} does not run
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralCertificateEnded
         expr: cluster:corral_health_check:max{code="CERTIFICATE_ENDED"} > 0
         for: 1m
@@ -401,6 +409,30 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: A quota of cluster {{ $labels.cluster }} is nearly used up
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestHostUnfit
+        expr: cluster:corral_health_check:max{code="GUEST_HOST_UNFIT"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A host of cluster {{ $labels.cluster }} cannot run protected guests
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestNotProtected
+        expr: cluster:corral_health_check:max{code="GUEST_NOT_PROTECTED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A guest of cluster {{ $labels.cluster }} would not be restarted
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestMemoryLow
+        expr: cluster:corral_health_check:max{code="GUEST_MEMORY_LOW"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: The guests of a host of cluster {{ $labels.cluster }} would not fit on the others
           description: "`corral health` on any member has the cause and the next step."
 
       - alert: CorralMtuDiffers

@@ -2,7 +2,7 @@
 
 A process of its own serves it, as for the metrics: a slow browser cannot delay a heartbeat, and the page still answers
 when corrald does not. The page shows a state that has *parts* (`cluster`, `lease`, `mounts`, `files`, `locks`,
-`recoveries`). Each part is sent to the browsers and stored only when it has changed.
+`datastores`, `protected`, `recoveries`). Each part is sent to the browsers and stored only when it has changed.
 
 watching.py    asks again and again, and passes on what has changed
 parts.py, lockgraph.py, timeline.py    make the parts from the snapshot and the other answers

@@ -631,6 +631,55 @@ $("wall").addEventListener("pointerdown", ({ target }) => {
   showImages();
 });
 
+// --- protected guests ------------------------------------------------------------------------------------------------
+
+const RESTARTS = 20; // The timeline shows so many restarts of guests.
+const GUEST_KINDS = { running: "good", stopped: "faint", waiting: "bad", failed: "bad" };
+
+function showProtected() {
+  const { hosts = [], guests = [] } = state.protected ?? {};
+  $("protection").hidden = !hosts.length;
+  const nodes = new Set([...hosts, ...guests].map((each) => each.node).sort((one, other) => one - other));
+  const card = (node) =>
+    protectedCard(node, hosts.find((host) => host.node === node), guests.filter((guest) => guest.node === node));
+  patch($("protected"), [...nodes].map(card));
+}
+
+// A guest that needs attention gets a line with the cause, and the others only their names.
+function protectedCard(node, host, guests) {
+  const used = sum(guests.filter((guest) => guest.state === "running"), (guest) => guest.memory);
+  const room = host ? `${size(used)} of ${size(host.memory)}` : "does not report";
+  const item = (guest) => {
+    const remark = guest.why || (guest.risk && `not protected: ${guest.risk}`);
+    const kind = guest.state === "running" && remark ? "warn" : (GUEST_KINDS[guest.state] ?? "warn");
+    const words = guest.state === "running" ? "" : ` ${guest.state}`;
+    return make("li", { class: `${kind}${remark ? " long" : ""}` }, SIGNS[kind] ?? "○", " ", name(guest.name), words, remark && [": ", name(remark)]);
+  };
+  return make(
+    "li",
+    { class: "card" },
+    make("h3", {}, node ? name(nameOf(node)) : "no host", node ? make("span", { class: "faint" }, room) : ""),
+    host?.problem ? make("p", { class: "warn" }, "▲ takes no guests: ", name(host.problem)) : "",
+    make("ul", {}, guests.map(item)),
+  );
+}
+
+function restartItems() {
+  const restarts = (state.protected?.guests ?? []).flatMap((guest) => guest.restarts.map((each) => ({ ...each, guest: guest.name })));
+  const item = ({ at, guest, target, cause }) =>
+    make(
+      "li",
+      { class: "card restart" },
+      make("h3", {}, name(guest), " was restarted on ", name(nameOf(target)), make("span", { class: "faint" }, ` at ${clock(at)}`)),
+      make("p", { class: "faint" }, "Cause: ", name(cause)),
+    );
+  return restarts
+    .filter((each) => each.at > now() - DAY)
+    .sort((one, other) => other.at - one.at)
+    .slice(0, RESTARTS)
+    .map((each) => [each.at + 1, item(each)]); // Its time is in whole seconds, and follows that of its failure.
+}
+
 // --- recoveries ------------------------------------------------------------------------------------------------------
 
 // Each step has a colour of its own.
@@ -677,7 +726,9 @@ function showRecoveries() {
     );
   });
   const none = make("li", { class: "faint" }, "No node has failed or left in the time that the log covers.");
-  $("recoveries").replaceChildren(...(items.length ? items : [none]));
+  const timed = [...items.map((item, place) => [recoveries[place].at, item]), ...restartItems()];
+  timed.sort(([one], [other]) => other - one);
+  $("recoveries").replaceChildren(...(timed.length ? timed.map(([, item]) => item) : [none]));
 }
 
 function bar(steps) {
@@ -697,6 +748,7 @@ const SHOW = {
   mounts: [showMounts],
   files: [showFiles],
   datastores: [showDatastores, showImages],
+  protected: [showProtected, showRecoveries],
   recoveries: [showRecoveries],
 };
 
@@ -760,7 +812,7 @@ async function travel(moment, step = "") {
   const found = await answer.json();
   past = found.at;
   showMoment();
-  show(found.at, { lease: null, locks: null, mounts: null, files: null, datastores: null, recoveries: null, ...found.parts });
+  show(found.at, { lease: null, locks: null, mounts: null, files: null, datastores: null, protected: null, recoveries: null, ...found.parts });
 }
 
 function returnToPresent() {

@@ -12,6 +12,7 @@ from corral.base.ids import NodeId
 from corral.ipc.answers import ConfiguredNode, MembershipState, ParticipantFigures, PendingVictim
 from corral.ipc.condition import MountState
 from corral.monitor.activity import Work, mounts_on
+from corral.monitor.guests import guests_in
 from corral.monitor.observing import Observation
 from corral.monitor.snapshot import NotKnown, Snapshot
 
@@ -63,6 +64,16 @@ def cluster(seen: Observation) -> Part:
             for node in view.nodes
         ],
     }
+
+
+def protected(snapshot: Snapshot) -> Part:
+    """Returns the protected guests with their restarts, and the hosts that run their service."""
+    seen = guests_in(snapshot)
+    hosts = [
+        {"node": node, "memory": each.host.memory, "problem": each.host.problem * (not each.host.is_away)}
+        for node, each in seen.hosts.items()
+    ]
+    return {"hosts": hosts, "guests": seen.guests}
 
 
 def cluster_key(seen: Observation) -> object:

@@ -129,8 +129,9 @@ class Watcher:
         before, self._snapshot = self._snapshot, seen.snapshot
         found: dict[str, Any] = {"cluster": parts.cluster(seen)}
         if seen.snapshot is None:
-            self._show(found | dict.fromkeys(("lease", "mounts", "files", "datastores", "locks")))
+            self._show(found | dict.fromkeys(("lease", "mounts", "files", "datastores", "locks", "protected")))
             return
+        found["protected"] = parts.protected(seen.snapshot)
         found["mounts"] = self._mounts.part(seen.snapshot)
         self._show(found, cluster=parts.cluster_key(seen), mounts=parts.mounts_key(seen.snapshot))
         if before is None or before.known.keys() != seen.snapshot.known.keys():

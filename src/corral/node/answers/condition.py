@@ -1,7 +1,7 @@
 """Collects the condition of this node for the checks of `corral health` (`ipc/condition.py`).
 
-Dead mounts and absent nodes outlast a restart of corrald in its notes. These are not flushed, because no
-mount outlasts a power loss, and a flush would compete with the promises of a recovery.
+Dead mounts, absent nodes and the names of statuses outlast a restart of corrald in its notes. These are not flushed,
+because no mount outlasts a power loss, and a flush would compete with the promises of a recovery.
 """
 
 import hmac
@@ -20,6 +20,7 @@ from corral.base.world import World
 from corral.config.schema import ClusterConfig
 from corral.ipc.condition import NODE_LEAVES, Absence, Departure, Installation, NodeCondition
 from corral.node.answers.report import without_secrets
+from corral.node.answers.statuses import Statuses
 from corral.node.membership.roster import Roster
 from corral.node.supervision.hostmounts import HostMounts
 from corral.node.supervision.inquiries import Inquiries
@@ -30,6 +31,7 @@ from corral.node.supervision.supervisor import Supervisor
 class Notes(msgspec.Struct, frozen=True):
     mounts: list[KnownMount] = []
     absences: list[Absence] = []
+    statuses: list[str] = []
 
 
 def config_digests(config: ClusterConfig) -> dict[str, str]:
@@ -104,9 +106,11 @@ class ConditionWatch:
         self._installation: Final = installation
         self._roster: Final = roster
         self._absences: Final = Absences()
+        self.statuses: Final = Statuses()
         self._mounts: Final = MountWatch(world, supervisor, inquiries, host, roster.timing, self._remember)
         self._remembered: bytes | None = None  # None until the notes of the earlier corrald are read
         self._recalling: Final = world.spawn(self._recall(), "read the notes of the earlier corrald")
+        self.mounts: Final = self._mounts.conditions
         self.bring_mounts_back: Final = self._mounts.bring_back
         supervisor.changed = self._mounts.participant_changed
 
@@ -128,6 +132,10 @@ class ConditionWatch:
             self._absences.announced(msgspec.structs.replace(departure, reason=excerpt(departure.reason, NOTICE_MAX)))
             self._remember()
 
+    def set_status(self, arguments: Mapping[str, Any]) -> None:
+        self.statuses.set(self._world.now(), arguments)
+        self._remember()
+
     async def condition(self, newest: Mapping[NodeId, Incarnation]) -> NodeCondition:
         """Returns the condition of this node. `newest`: the last incarnation of each node that this node has accepted
         in a view. The caller adds the fields about fencing and recovery."""
@@ -141,18 +149,22 @@ class ConditionWatch:
             absences=tuple(each for node, each in absences if each.incarnation >= newest.get(node, 0)),
             config_digests=config_digests(self._roster.config),
             two_node=self._roster.config.cman.two_node,
+            statuses=self.statuses.at(self._world.now()),
         )
 
     async def _recall(self) -> None:
         with suppress(OSError, msgspec.MsgspecError, ValueError):
             notes = msgspec.json.decode(await self._host.recall(), type=Notes)
             self._mounts.restore(notes.mounts)
+            self.statuses.expect(notes.statuses)
             for absence in notes.absences:
                 self._absences.add(absence)
         self._remembered = b""
 
     def _remember(self) -> None:
-        data = msgspec.json.encode(Notes(self._mounts.notes(), list(self._absences.known.values())))
+        data = msgspec.json.encode(
+            Notes(self._mounts.notes(), list(self._absences.known.values()), self.statuses.names)
+        )
         if self._remembered not in (None, data):
             self._remembered = data
             self._host.remember(data)

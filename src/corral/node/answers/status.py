@@ -18,11 +18,12 @@ from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
 from corral.base.version import VERSION
 from corral.ipc import answers
-from corral.ipc.condition import NodeCondition
+from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition
 from corral.ipc.disks import MountDisk
 from corral.ipc.votes import VotingRules
 from corral.ipc.waits import PUBLIC
 from corral.node.answers.causes import cause_of_node, cause_of_participant
+from corral.node.answers.condition import ConditionWatch
 from corral.node.answers.metrics import ANSWER_NS
 from corral.node.answers.report import ReportAnswers
 from corral.node.answers.votes import pair_of, rules_of, vote_state
@@ -61,6 +62,7 @@ class Answers:
             "figures": self._figures,
             "groups": self._groups,
             "history": self._history,
+            "host": self._host,
             "leave": self._leave,
             "lock.deadlocks": self._deadlocks,
             "lock.explain": partial(self._inquire, "explain"),
@@ -69,6 +71,7 @@ class Answers:
             "file.inventory": self._inventory,
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
+            "mounts": self._mounts,
             "node.leaves": self._node_leaves,
             "node.state": self._state,
             "nodes.ask": lambda arguments: node.relay.ask(arguments),
@@ -79,6 +82,8 @@ class Answers:
             "report.ask": lambda arguments: self._report.redacted(arguments),
             "report.records": lambda _arguments: self._report.records(),
             "statistics": self._statistics,
+            "status.get": self._statuses,
+            "status.set": lambda arguments: self._watch.set_status(arguments),
             "unit": self._unit,
             "waits": lambda arguments: self._waits.listed(public=bool(arguments.get(PUBLIC))),
             "waits.details": lambda arguments: self._waits.details(arguments),
@@ -131,6 +136,30 @@ class Answers:
 
     def _disks(self, _arguments: Arguments) -> list[MountDisk]:
         return [local.disk for _, local in sorted(self._node.supervisor.locals.items()) if local.disk is not None]
+
+    @property
+    def _watch(self) -> ConditionWatch:
+        if self._node.condition is None:
+            raise ClusterError("this node runs inside a program, and knows no mounts and statuses; ask a corrald")
+        return self._node.condition
+
+    def _host(self, _arguments: Arguments) -> answers.HostStanding:
+        node, now = self._node, self._node.world.now()
+        contact = max(node.lease_until(), 0 if node.keys is None else node.keys.seen_at)
+        fencing = node.config.fence
+        methods = fencing.nodes[node.me.node].methods if node.me.node in fencing.nodes else ()
+        proofs = [PROOF_NAMES[fencing.proof_of(method)] for method in methods]
+        standby = any(each.standby for each in node.config.nodes if each.id == node.me.node)
+        return answers.HostStanding(node.lease_until() > now, max(0, now - contact) / 1e9, proofs, standby)
+
+    async def _mounts(self, _arguments: Arguments) -> tuple[MountCondition, ...]:
+        mounts, error = await self._watch.mounts()
+        if error:
+            raise ClusterError(f"the mount tables of this node are not known: {error}")
+        return mounts
+
+    def _statuses(self, arguments: Arguments) -> list[KeptStatus]:
+        return [each for each in self._watch.statuses.at(self._node.world.now()) if each.name == arguments.get("name")]
 
     def _unit(self, arguments: Arguments) -> Any:
         node, units = self._node, self._node.machine.units

@@ -6,7 +6,11 @@ The guest takes one command in each line of its second serial port, and reports 
     write               flushed N       for N = 0, 1, ..., when block N is written and the disk has answered a flush
     read COUNT          read N MD5      for each block below COUNT
     discard             discarded
+    off                 (it switches itself off)
     (after an error)    failed WHAT
+
+With `address=IP` on the command line of its kernel, it announces that address by ARP every second. Each boot has
+another MAC address for that.
 """
 
 import hashlib
@@ -33,6 +37,11 @@ for module in /modules/*; do
     [ ! -e "$module" ] || insmod "$module" || fail "to load $module"
 done
 while [ ! -b /dev/vda ]; do usleep 100000; done
+if [ -n "$address" ]; then
+    ip link set eth0 address "02$(hexdump -n 5 -e '5/1 ":%02x"' /dev/urandom)" up || fail "to set up its network"
+    ip address add "$address" dev eth0
+    arping -q -U -I eth0 "$address" &
+fi
 say ready
 while read -r command count; do
     n=0
@@ -55,6 +64,8 @@ while read -r command count; do
     discard)
         blkdiscard /dev/vda && sync /dev/vda || fail "to discard its disk"
         say discarded;;
+    off)
+        poweroff -f;;
     esac
 done
 """

@@ -20,7 +20,7 @@ GET_KERNEL: Final = (
     "install the package linux-image-cloud-amd64, or unpack a kernel package with `dpkg -x` "
     "and name its boot/vmlinuz-VERSION with --kernel"
 )
-DRIVERS: Final = ("virtio_pci", "virtio_blk")
+DRIVERS: Final = ("virtio_pci", "virtio_blk", "virtio_net")
 PT_INTERP: Final = 3
 
 
@@ -73,7 +73,8 @@ def _modules_of(kernel: Path) -> list[Path]:
     seen = {Path(line).stem for line in (place / "modules.builtin").read_text(errors="replace").split()}
     files = {
         path.name.partition(".")[0]: path
-        for path in place.glob("kernel/drivers/*/virtio*")
+        for pattern in ("kernel/drivers/*/virtio*", "kernel/*/*/*failover*", "kernel/lib/dim/*")
+        for path in place.glob(pattern)
         if path.name.endswith((".ko", ".ko.xz"))
     }
     ordered: list[Path] = []

@@ -108,6 +108,12 @@ class KeyService:
             for local in self.table.writers
         )
 
+    @property
+    def seen_at(self) -> Instant:
+        """Returns the last time at which all units of this node are known to have had its key, or 0. One unit is not
+        enough, because a fence leaves a unit for later that does not answer the other nodes."""
+        return min((watch.keeper.seen_at for watch in self.table.watches.values()), default=0)
+
     def _watches_of(self, local: Local) -> list[UnitWatch]:
         return self.table.watches_of([disk.number for disk in local.disks])
 

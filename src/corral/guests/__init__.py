@@ -1,0 +1,25 @@
+"""Restarts the guests of libvirt when their host fails (docs/internals/design/guests.md).
+
+This is an application of corral. It imports only the module `corral`, and keeps its state in files on a datastore.
+
+    pure         records     the record of a guest, and the announcement of a host
+                 rules       the changes of one record: a start is admitted, a guest runs, a guest has ended
+                 engine      the choice of the guests that start, of their order and of their hosts
+                 definition  the facts in the XML of a guest
+                 status      the status of a host, from which health, `explain` and the dashboard are made
+    the outside  store       the records on the datastore
+                 images      the disk images
+                 ledger      the local notes about guests that run here
+                 hypervisor  libvirt
+                 peers       the services of the other hosts
+                 threads     the threads for calls that may hang
+    the service  service     carries out the decisions of the engine
+                 local       observes this host
+                 recorder    keeps the definitions up to date
+                 admission   answers the hook
+                 requests    carries out the commands of operators
+    programs     main        starts the keeper and the service
+                 keeper      ends the guests of an isolated host, and feeds the watchdog
+                 hook        asks the service before libvirt starts a guest
+                 operations  sends the requests of `corral guest`
+"""

@@ -1,0 +1,65 @@
+"""The hook that libvirt runs before it starts or receives a guest. An exit status of 1 makes libvirt refuse that.
+
+    python -I -S hook.py SOCKET OPERATION < XML
+
+It imports only the standard library of Python 3.9, because the Python of the system may run it. It asks the service,
+and changes no datastore itself, because libvirt would be barred for a change that a failure of the mount loses.
+"""
+
+import os
+import re
+import socket
+import sys
+from html import unescape
+
+DIRECTORY = ".guests"
+TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
+TEST_REFUSAL = "the hook of corral works"
+ANSWER_S = 60
+PREFIX = "corral: "
+ADMITTED = "admitted"
+
+
+def corral_mounts() -> dict[str, str]:
+    """Returns the device number of each mount point of corral, without a call on any of them."""
+    found = {}
+    with open("/proc/self/mountinfo", "rb") as table:
+        for line in table:
+            if b" - fuse.corral " in line:
+                _, _, device, _, path, *_ = line.split()
+                path = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), path)
+                found[os.fsdecode(path)] = device.decode()
+    return found
+
+
+def is_below(path: str, directory: str) -> bool:
+    return f"{path}/".startswith(f"{directory}/")
+
+
+def refusal(address: str, operation: str, xml: str) -> str:
+    """Returns the reason why libvirt must not go on, or ""."""
+    if f"<name>{TEST_NAME}</name>" in xml:
+        return TEST_REFUSAL
+    mounts = corral_mounts()
+    paths = [os.path.realpath(unescape(path)) for path in re.findall(r"""(?<=['>])/[^'<]*""", xml)]
+    if not any(is_below(path, mount) for path in paths for mount in mounts):
+        return ""
+    try:
+        with socket.socket(socket.AF_UNIX) as service:
+            service.settimeout(ANSWER_S)
+            service.connect(address)
+            service.sendall(f"{operation}\n{xml}".encode())
+            service.shutdown(socket.SHUT_WR)
+            if answer := service.makefile(encoding="utf-8").read():
+                return "" if answer == ADMITTED else answer
+    except OSError:
+        pass
+    uuid = xml.partition("<uuid>")[2][:36]
+    if any(os.path.lexists(f"{mount}/{DIRECTORY}/{uuid}") for mount in mounts):
+        return "the guest is protected, and the service corral-guests does not answer on this host; start that service"
+    return ""
+
+
+if __name__ == "__main__":
+    reason = refusal(sys.argv[1], sys.argv[2], sys.stdin.buffer.read().decode(errors="replace"))
+    sys.exit(PREFIX + reason if reason else 0)

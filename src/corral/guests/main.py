@@ -1,0 +1,243 @@
+"""The two processes of `corral guest serve`.
+
+    python -m corral.guests.main SETTINGS
+
+The keeper is the parent, and starts the service again whenever it ends. The service has a session of its own, because
+a failure of the mount kills or bars a process that writes there, and would bar its parent in the same session.
+"""
+
+import asyncio
+import fcntl
+import logging
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+import corral
+from corral.guests import hook
+from corral.guests.admission import Admission
+from corral.guests.hypervisor import Hypervisor, load_libvirt
+from corral.guests.keeper import ISOLATION_S, Keeper
+from corral.guests.ledger import Ledger
+from corral.guests.local import Machine
+from corral.guests.requests import Requests
+from corral.guests.service import Service
+from corral.guests.store import RECORD_MAX, Store
+
+STATE: Final = Path("/var/lib/corral-guests")
+RUNTIME: Final = Path("/run/corral-guests")
+HOOK: Final = Path("/etc/libvirt/hooks/qemu.d/corral")
+SYSTEM_PYTHON: Final = "/usr/bin/python3"
+HOOK_TEXT: Final = """\
+#!/bin/sh
+# `corral guest serve` writes this file. Remove it only when no guest is protected.
+case "$2" in prepare | migrate) [ ! -e {program} ] || exec {python} -I -S {program} {socket} "$2" ;; esac
+"""
+HOST_MEMORY: Final = 1 << 30  # The host keeps so many bytes for itself, or a quarter if that is less.
+RECONNECT_S: Final = 3600
+SILENT_S: Final = 30  # A service whose loop stands still for so long is killed, because it may hold the lock.
+LAST_WRITES_S: Final = 10
+
+log = logging.getLogger("corral.guests")
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """The options of `corral guest serve`. A `memory` of 0 and an empty `watchdog` or `uri` stand for the default."""
+
+    socket: str
+    datastore: str
+    watchdog: str = ""
+    memory: int = 0
+    uri: str = ""
+    isolation: int = ISOLATION_S
+
+
+def _clock() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def _boot() -> str:
+    """Returns a name for this boot. A container has the boot id of its machine, so the start of its first process is
+    added."""
+    began = Path("/proc/1/stat").read_text(errors="replace").rpartition(")")[2].split()[19]
+    return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}.{began}"
+
+
+def _systemctl(*words: str) -> str:
+    with suppress(OSError, subprocess.TimeoutExpired):
+        return subprocess.run(
+            ["systemctl", *words], capture_output=True, text=True, timeout=5, check=False
+        ).stdout.strip()
+    return ""
+
+
+async def _connect(socket: str) -> corral.Cluster:
+    has_logged = False
+    while True:
+        try:
+            return await corral.connect(socket, reconnect=RECONNECT_S)
+        except corral.ClusterError as error:
+            if not has_logged:
+                log.warning("waiting for corrald: %s", error)
+            has_logged = True
+        await asyncio.sleep(1)
+
+
+def _stop_event() -> asyncio.Event:
+    stopped = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    return stopped
+
+
+# --- the keeper ------------------------------------------------------------------------------------------------------
+
+
+def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdog]) -> None:
+    """Runs until SIGTERM. Raises ClusterError and OSError. After an error or a crash, the watchdog goes on."""
+    load_libvirt()
+    for directory in (STATE, RUNTIME):
+        directory.mkdir(0o700, exist_ok=True)
+    with (RUNTIME / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise corral.ClusterError("the service runs on this host already; one serves all datastores") from None
+        _install_hook()
+        asyncio.run(_keep(settings, open_watchdog))
+
+
+def _install_hook() -> None:
+    # The profile of AppArmor for libvirt lets a hook run only the programs of the system.
+    is_confined = Path("/sys/kernel/security/apparmor").exists() and os.path.exists(SYSTEM_PYTHON)
+    words = {
+        "python": SYSTEM_PYTHON if is_confined else sys.executable,
+        "program": hook.__file__,
+        "socket": str(RUNTIME / "hook"),
+    }
+    text, is_new = HOOK_TEXT.format(**{name: shlex.quote(word) for name, word in words.items()}), not HOOK.exists()
+    if is_new or HOOK.read_text() != text:
+        HOOK.parent.mkdir(0o755, parents=True, exist_ok=True)
+        (new := HOOK.parent.with_name("corral.new")).write_text(text)
+        new.chmod(0o755)
+        new.replace(HOOK)
+    for unit in ("libvirtd", "virtqemud") if is_new else ():
+        _systemctl("--no-block", "try-reload-or-restart", unit)
+
+
+async def _keep(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdog]) -> None:
+    ledger, stopped, boot = Ledger(STATE, RUNTIME), _stop_event(), _boot()
+    keeper = Keeper(ledger, _clock, open_watchdog, settings.watchdog, settings.isolation)
+
+    async def connect() -> None:
+        while True:
+            cluster = keeper.cluster = await _connect(settings.socket)
+            try:
+                with suppress(corral.ClusterError):
+                    async for _ in cluster.watch():  # This ends when corrald stays away.
+                        pass
+            finally:
+                keeper.cluster = None
+                await cluster.close()
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(each) for each in (keeper.run(), connect(), _supervise(settings, stopped))]
+        await stopped.wait()
+        while not (await asyncio.wait(tasks[-1:], timeout=LAST_WRITES_S))[0]:
+            if not any(entry.may_run(boot) for entry in ledger.entries().values()):
+                break
+            log.warning("the stop waits until the guests of this host have ended, or their records are written")
+        keeper.disarm()
+        for task in tasks:
+            task.cancel()
+
+
+async def _supervise(settings: Settings, stopped: asyncio.Event) -> None:
+    """Returns when the service has left in good order. It writes a byte as a sign of life, and is told to leave by the
+    signal that follows one."""
+    while True:
+        child = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", __name__, msgspec.json.encode(settings), stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE, start_new_session=True,
+        )  # fmt: skip
+        assert child.stdout is not None
+        try:
+            with suppress(TimeoutError, ProcessLookupError):
+                while await asyncio.wait_for(child.stdout.read(100), SILENT_S):
+                    if stopped.is_set():
+                        os.kill(child.pid, signal.SIGTERM)
+        finally:
+            with suppress(ProcessLookupError):
+                os.kill(child.pid, signal.SIGKILL)
+        if await child.wait() == 0:
+            return
+        log.warning("the service has ended with status %s, and starts again", child.returncode)
+        await asyncio.sleep(1)
+
+
+# --- the service -----------------------------------------------------------------------------------------------------
+
+
+async def _answer_hook(admission: Admission, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(ConnectionError):
+        try:
+            await reader.readexactly(RECORD_MAX)
+            answer = f"the XML of a guest has at most {RECORD_MAX} bytes"
+        except asyncio.IncompleteReadError as whole:
+            operation, _, xml = whole.partial.decode(errors="replace").partition("\n")
+            try:
+                await admission.admit(operation, xml)
+                answer = hook.ADMITTED
+            except corral.ClusterError as error:
+                answer = str(error)
+        writer.write(answer.encode(errors="replace"))
+    writer.close()
+
+
+async def _show_life() -> None:
+    while True:
+        os.write(1, b".")
+        await asyncio.sleep(1)
+
+
+async def _run_service(settings: Settings) -> None:
+    loop, stopped = asyncio.get_running_loop(), _stop_event()
+    loop.add_reader(0, os._exit, 1)  # The keeper has ended, and the next one starts another service.
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    memory = settings.memory or total - min(HOST_MEMORY, total // 4)
+    machine = Machine(
+        settings.datastore, _boot(), memory, settings.isolation, settings.uri, _clock, time.time, hook.corral_mounts
+    )
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(_show_life())
+        cluster = await _connect(settings.socket)
+        hypervisor = Hypervisor(
+            "qemu:///system", lambda *event: loop.call_soon_threadsafe(service.guest_changed, *event)
+        )
+        service: Service = Service(cluster, hypervisor, Store(), Ledger(STATE, RUNTIME), machine)
+        tasks.create_task(service.run(Requests(service).answer))
+        await service.joined.wait()
+        await asyncio.start_unix_server(partial(_answer_hook, Admission(service)), RUNTIME / "hook")
+        await stopped.wait()
+        await service.leave(with_host=_systemctl("is-system-running") == "stopping")
+        os._exit(0)  # A thread may wait for libvirt or for a datastore.
+
+
+if __name__ == "__main__":
+    log.addHandler(logging.StreamHandler())
+    log.setLevel(logging.INFO)
+    try:
+        asyncio.run(_run_service(msgspec.json.decode(sys.argv[1], type=Settings)))
+    except BaseException:
+        log.exception("the service has failed")
+    os._exit(1)

@@ -1,0 +1,185 @@
+"""The operations of `corral guest`. Each finds the service that is concerned in the statuses, and sends it a
+request."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final, final
+
+import msgspec
+
+import corral
+from corral.guests.hypervisor import JOB_S
+from corral.guests.records import NAME
+from corral.guests.requests import Reply, Request
+from corral.guests.status import NO_SERVICE, GuestStatus, Overview, overview
+
+ANSWER_S: Final = 60
+PEER_S: Final = 5
+POLL_S: Final = 0.2
+AGAIN_S: Final = 5  # A guest that still boots ignores the request to shut down, so that is repeated.
+
+
+@asynccontextmanager
+async def connected(socket: str, tell: Callable[[str], None]) -> AsyncIterator["Operations"]:
+    async with corral.connect(socket) as cluster, await cluster.port(NAME, receive=False) as port:
+        yield Operations(cluster, port, await cluster.members(), tell)
+
+
+@final
+class Operations:
+    """Each operation returns the lines of its result, and raises ClusterError. `tell` gets the causes of waits."""
+
+    def __init__(
+        self, cluster: corral.Cluster, port: corral.Port, members: corral.Members, tell: Callable[[str], None]
+    ) -> None:
+        self._cluster: Final = cluster
+        self._port: Final = port
+        self.members: Final = members
+        self._tell: Final = tell
+
+    def _label(self, node: int) -> str:
+        return next((each.name for each in self.members.nodes if each.id == node and each.name), f"node {node}")
+
+    async def _overview(self) -> Overview:
+        seen = overview(await self._cluster.statuses(NAME))
+        if not seen.hosts:
+            raise corral.ClusterError(NO_SERVICE)
+        return seen
+
+    async def _ask(self, node: int, request: Request, seconds: float = ANSWER_S) -> Reply:
+        deadline = time.monotonic() + PEER_S
+        while True:
+            status = (await self._overview()).hosts.get(node)
+            if peers := [peer for peer in self._port.peers if status and (peer.node, peer.pid) == (node, status.pid)]:
+                break
+            if time.monotonic() > deadline:
+                raise corral.ClusterError(f"the service corral-guests does not run on {self._label(node)}; start it")
+            await asyncio.sleep(POLL_S)
+        try:
+            answer = await self._port.request(peers[0], msgspec.json.encode(request), timeout=seconds)
+        except (corral.TimedOut, corral.Disconnected):
+            raise corral.ClusterError(
+                f"the service on {self._label(node)} has not answered, and may still act; see `corral health`"
+            ) from None
+        reply = msgspec.json.decode(answer.data, type=Reply)
+        if reply.error:
+            raise corral.ClusterError(f"{request.name or self._label(node)}: {reply.error}")
+        return reply
+
+    async def _find(self, name: str) -> tuple[GuestStatus, int]:
+        """Returns a guest, and the host that should get a request about it."""
+        seen = await self._overview()
+        able = [node for node, status in seen.hosts.items() if status.host.has_records]
+        if not able:
+            node, status = min(seen.hosts.items())
+            raise corral.ClusterError(f"no host can read the records; {self._label(node)}: {status.host.problem}")
+        for guest in seen.guests:
+            if guest.name == name:
+                return guest, min(able, key=lambda node: (node != guest.node, node != self.members.me))
+        raise corral.ClusterError(f"no protected guest has the name {name}; `corral guest list` shows them")
+
+    async def _until(self, name: str, is_done: Callable[[GuestStatus | None], object], seconds: float) -> bool:
+        deadline, told = time.monotonic() + seconds, ""
+        while not is_done(guest := next((each for each in (await self._overview()).guests if each.name == name), None)):
+            if time.monotonic() > deadline:
+                return False
+            if guest and guest.why and told != (told := "".join(filter(str.isalpha, guest.why))):
+                self._tell(f"{name} is {guest.state}: {guest.why}")
+            await asyncio.sleep(POLL_S)
+        return True
+
+    async def protect(self, name: str, priority: int) -> list[str]:
+        seen = await self._overview()
+        hosts = [node for node, status in seen.hosts.items() if not status.host.is_away]
+        reasons = [f"{self._label(node)}: its service corral-guests does not report" for node in seen.silent]
+        reasons += [f"{self._label(node)}: {each}" for node in hosts if (each := seen.hosts[node].host.problem)]
+        reasons += ["fewer than two hosts run the service corral-guests"] * (len(hosts) < 2)
+        if not reasons:
+            node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
+            causes: dict[str, list[str]] = {}
+            for host in hosts:
+                for line in (await self._ask(host, Request("check", name, found.xml))).lines:
+                    causes.setdefault(line, []).append(self._label(host))
+            reasons = [f"{', '.join(labels)}: {line}" for line, labels in causes.items()]
+        if reasons:
+            raise corral.ClusterError(f"the guest {name} cannot be protected. {'. '.join(reasons)}")
+        await self._ask(node, Request("protect", name, found.xml, priority))
+
+        def is_shown(guest: GuestStatus | None) -> bool:
+            return (
+                guest is not None and guest.priority == priority and not (found.is_active and guest.state == "stopped")
+            )
+
+        if not await self._until(name, is_shown, ANSWER_S):
+            raise corral.TimedOut(f"the guest {name} has a record, but no host reports it; see `corral health`")
+        return [f"the guest {name} is protected by {', '.join(map(self._label, hosts))}"]
+
+    def _owner(self, name: str, replies: dict[int, Reply]) -> tuple[int, Reply]:
+        """Returns the host on which the guest runs, or else the only one that has its definition."""
+        found = [each for each in replies.items() if each[1].is_active] or [
+            each for each in replies.items() if each[1].xml
+        ]
+        if not found:
+            raise corral.ClusterError(f"no host has a guest with the name {name}; define it with `virsh define`")
+        if found[1:]:
+            labels = ", ".join(self._label(node) for node, _ in found)
+            raise corral.ClusterError(
+                f"{labels} have a guest with the name {name}; remove all but one with `virsh undefine`"
+            )
+        return found[0]
+
+    async def unprotect(self, name: str) -> list[str]:
+        reply = await self._ask((await self._find(name))[1], Request("unprotect", name))
+        await self._until(name, lambda guest: guest is None, PEER_S)
+        return [f"the guest {name} is not protected any more", *reply.lines]
+
+    async def start(self, name: str, seconds: float, *, force: bool) -> list[str]:
+        before, node = await self._find(name)
+        await self._ask(node, Request("start", name, force=force))
+
+        def has_result(guest: GuestStatus | None) -> bool:
+            is_new = guest is not None and guest.version > before.version
+            return guest is not None and (guest.state == "running" or (is_new and guest.state in ("failed", "stopped")))
+
+        await self._until(name, has_result, seconds)
+        guest, _ = await self._find(name)
+        if guest.state != "running":
+            goes_on = "; the hosts go on trying" * (guest.state in ("starting", "waiting"))
+            raise corral.ClusterError(f"the guest {name} is {guest.state}: {guest.why or 'no cause is known'}{goes_on}")
+        return [f"the guest {name} runs on {self._label(guest.node)}"]
+
+    async def stop(self, name: str, seconds: float, *, force: bool) -> list[str]:
+        deadline = time.monotonic() + seconds
+        while True:
+            await self._ask((await self._find(name))[1], Request("stop", name, force=force))
+            if await self._until(name, lambda guest: guest and guest.state == "stopped", min(seconds, AGAIN_S)):
+                return [f"the guest {name} is stopped, and stays off"]
+            if time.monotonic() > deadline:
+                raise corral.TimedOut(
+                    f"the guest {name} is not known to have ended after {seconds:g} s, and will not be restarted. Use "
+                    "--force to switch it off, or `corral guest start` to keep it protected"
+                )
+
+    async def _host_of(self, name: str) -> int:
+        guest, _ = await self._find(name)
+        if guest.state != "running":
+            raise corral.ClusterError(f"the guest {name} is {guest.state}, and this command needs a running one")
+        return guest.node
+
+    async def migrate(self, name: str, target: int) -> list[str]:
+        if (node := await self._host_of(name)) == target:
+            return [f"the guest {name} runs on {self._label(node)} already"]
+        reply = await self._ask(node, Request("migrate", name, node=target), JOB_S + ANSWER_S)
+        await self._until(name, lambda guest: guest and guest.node != node, PEER_S)
+        return reply.lines
+
+    async def snapshot(self, name: str, *, merge: bool) -> list[str]:
+        """Returns the paths of the images that no longer change, or that are in use again."""
+        request = Request("merge" if merge else "snapshot", name)
+        return (await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)).lines
+
+    async def drain(self) -> list[str]:
+        """Migrates one guest from this node, and returns no line if none is left."""
+        return (await self._ask(self.members.me, Request("drain"))).lines

@@ -1,0 +1,154 @@
+"""The record of a protected guest, and the announcement of a host (docs/internals/design/guests.md)."""
+
+from enum import StrEnum
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+NAME: Final = "corral:guests"  # The port and the status have this name.
+OFF_PROOFS: Final = ("powered", "manual")  # A fence with one of these proofs has ended the guests too.
+PRIORITY_MAX: Final = 100
+
+
+class Wanted(StrEnum):
+    ON = "on"
+    STOPPING = "stopping"  # An operator has asked for the end of a guest that still runs.
+    OFF = "off"
+    FAILED = "failed"  # The guest stays off until an operator starts it.
+
+
+class End(StrEnum):
+    """The reason why the QEMU of a guest has ended on one host."""
+
+    STOPPED = "stopped"  # It was shut down, destroyed or saved on purpose.
+    MIGRATED = "migrated"
+    CRASHED = "crashed"  # This includes SIGKILL.
+    FAILED = "failed"  # It has not started.
+    EVACUATED = "evacuated"  # The service has shut it down, because its host shuts down.
+    LOST = "lost"  # Its host has failed.
+    UNKNOWN = "unknown"
+
+
+class Definition(msgspec.Struct, frozen=True):
+    """The XML of a guest with the facts from it. `disks` has the writable images by their targets, and `backing` the
+    modification time of each file below them. `obstacle` is the reason why the guest must not be restarted."""
+
+    uuid: str
+    name: str
+    xml: str
+    memory: int
+    disks: dict[str, str]
+    datastores: tuple[str, ...] = ()
+    backing: dict[str, int] = {}
+    obstacle: str = ""
+
+
+class Runner(msgspec.Struct, frozen=True):
+    """A host on which QEMU may run the guest. `since` is by the clock of that boot.
+
+    The host ends the guest itself within `ends_after` seconds of isolation, unless that is 0. `is_watched` is cleared
+    while its service is stopped. `has_successor` is set once a migration to another host has been admitted."""
+
+    node: int
+    boot: str
+    incarnation: int
+    since: float
+    ends_after: float = 0
+    is_watched: bool = True
+    is_up: bool = False
+    is_incoming: bool = False
+    has_successor: bool = False
+
+
+class Restart(msgspec.Struct, frozen=True):
+    """An attempt to start a guest that has ended unasked. `at` is the time of day, and is only shown."""
+
+    at: int
+    source: int
+    target: int
+    cause: str
+
+
+class Guest(msgspec.Struct, frozen=True):
+    """The record of a protected guest.
+
+    The libvirt of `home` has the valid definition. `starter` is the host that is about to start the guest, and
+    `attempts` has the hosts that have tried it. `end` and `reason` describe its last failure, until it runs again."""
+
+    definition: Definition
+    home: int
+    priority: Annotated[int, msgspec.Meta(ge=0, le=PRIORITY_MAX)] = 0
+    wanted: Wanted = Wanted.OFF
+    runners: tuple[Runner, ...] = ()
+    starter: int = 0
+    attempts: tuple[int, ...] = ()
+    end: End | None = None
+    reason: str = ""
+    restarts: tuple[Restart, ...] = ()
+    version: int = 0
+
+    @property
+    def uuid(self) -> str:
+        return self.definition.uuid
+
+    @property
+    def name(self) -> str:
+        return self.definition.name
+
+    def runner_on(self, node: int) -> Runner | None:
+        return next((each for each in self.runners if each.node == node), None)
+
+    def runners_beside(self, node: int) -> tuple[Runner, ...]:
+        return tuple(each for each in self.runners if each.node != node)
+
+
+class Records(NamedTuple):
+    """The guests, and the errors of the records that cannot be read, by UUID."""
+
+    guests: dict[str, Guest]
+    damaged: dict[str, str]
+
+    def disks_beside(self, uuid: str) -> set[str]:
+        others = (guest for guest in self.guests.values() if guest.uuid != uuid)
+        return {path for guest in others for path in guest.definition.disks.values()}
+
+
+class Domain(NamedTuple):
+    """A guest in the libvirt of this host. `end` is None while it is active. An active guest is not `is_up` while it
+    starts or stands still for a migration."""
+
+    name: str
+    end: End | None
+    is_up: bool = False
+    memory: int = 0
+
+
+class Testimony(msgspec.Struct, frozen=True):
+    """The guests of one host, as it has found them after `at`, by UUID."""
+
+    at: float
+    active: frozenset[str]
+    ends: dict[str, End]
+
+
+class Host(msgspec.Struct, frozen=True, tag="host"):
+    """The announcement of a host. It takes no guests while it has a `problem`, or `is_away` for maintenance.
+
+    `memory` is for protected guests. A host that cannot write the records adds its `testimony`, so that the other hosts
+    record the ends of its guests."""
+
+    node: int
+    boot: str
+    incarnation: int
+    memory: int = 0
+    datastores: tuple[str, ...] = ()
+    uri: str = ""
+    address: str = ""
+    problem: str = ""
+    is_away: bool = False
+    has_records: bool = False
+    testimony: Testimony | None = None
+
+    @property
+    def takes_guests(self) -> bool:
+        return self.has_records and not self.problem and not self.is_away

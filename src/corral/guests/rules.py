@@ -1,0 +1,107 @@
+"""The changes of one record. These functions are pure, and the caller stores a result only if the record has not
+changed meanwhile.
+
+GUEST-1  A protected guest never runs twice. Its record has each host on which it may run, and a start is admitted only
+         without another such host, or as the destination of a migration.
+GUEST-3  A guest that was stopped on purpose stays off.
+GUEST-4  No guest starts from a definition that is older than its disks.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests.records import Definition, End, Guest, Host, Runner, Wanted
+
+Label = Callable[[int], str]  # It returns the name of a node.
+
+REASONS: Final = {
+    End.MIGRATED: "it has left {} in a migration that no other host has completed",
+    End.CRASHED: "its QEMU has crashed or was killed on {}",
+    End.FAILED: "it has failed to start on {}",
+    End.EVACUATED: "its host {} was shut down",
+    End.LOST: "its host {} has failed",
+    End.UNKNOWN: "it has ended on {} for an unknown reason, perhaps on purpose",
+}
+
+
+class Start(Enum):
+    BY_SERVICE = auto()
+    BY_HAND = auto()
+    MIGRATION = auto()
+
+
+def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, label: Label) -> Guest:
+    """Returns the record with which libvirt may start QEMU from `given`. Raises ClusterError with the reason."""
+    others = guest.runners_beside(runner.node)
+    if start is Start.MIGRATION:
+        sources = (replace(each, has_successor=True) for each in others)
+        return replace(guest, runners=(*sources, replace(runner, is_incoming=True)))
+    if others:  # GUEST-1
+        raise ClusterError(f"it may still run on {label(others[0].node)}; `corral guest list` shows its state")
+    if start is Start.BY_SERVICE and (guest.wanted, guest.starter) != (Wanted.ON, runner.node):  # GUEST-3
+        raise ClusterError("it was stopped meanwhile, or another host has taken over its start")
+    definition = guest.definition
+    is_other = given.disks != definition.disks
+    if guest.home != runner.node and (is_other or definition.obstacle or start is not Start.BY_SERVICE):  # GUEST-4
+        raise ClusterError(
+            f"its definition here may be outdated; start it on {label(guest.home)}, or with `corral guest start`"
+        )
+    if is_other:
+        definition = replace(definition, obstacle="its new disks are not recorded yet")
+    guest = replace(guest, definition=definition, home=runner.node, runners=(runner,), starter=0, wanted=Wanted.ON)
+    return guest if start is Start.BY_SERVICE else replace(guest, attempts=())
+
+
+def running(guest: Guest, runner: Runner) -> Guest:
+    """Returns the record of a guest that executes on the host of `runner`, even if it has got there unadmitted."""
+    own = guest.runner_on(runner.node)
+    runner = replace(own if own and own.boot == runner.boot else runner, is_up=True, is_incoming=False)
+    wanted = Wanted.STOPPING if guest.wanted is Wanted.STOPPING else Wanted.ON
+    return replace(with_runner(guest, runner), home=runner.node, wanted=wanted, starter=0, end=None, reason="")
+
+
+def with_runner(guest: Guest, runner: Runner) -> Guest:
+    if runner in guest.runners:
+        return guest
+    return replace(guest, runners=(*guest.runners_beside(runner.node), runner))
+
+
+def testified(guest: Guest, runner: Runner, host: Host) -> End | None:
+    """Returns the end of a runner if the testimony of its host proves it. A guest is active in libvirt before its
+    runner is made, so only a later testimony counts."""
+    testimony = host.testimony
+    if testimony is None:
+        return None
+    end = testimony.ends.get(guest.uuid, End.UNKNOWN)
+    if runner.boot == host.boot:
+        return end if runner.since < testimony.at and guest.uuid not in testimony.active else None
+    if runner.incarnation >= host.incarnation:
+        return None
+    return end if end in (End.STOPPED, End.MIGRATED, End.EVACUATED) else End.LOST
+
+
+def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
+    """Returns the record without a runner that has certainly ended. If the guest turns out to run on another host,
+    `running` corrects what it wants."""
+    if end is End.LOST and not runner.is_watched:
+        end = End.UNKNOWN
+    if end is End.UNKNOWN and runner.is_incoming:
+        end = End.FAILED
+    guest = replace(guest, runners=guest.runners_beside(runner.node))
+    if guest.wanted is Wanted.STOPPING:
+        return guest if guest.runners else replace(guest, wanted=Wanted.OFF)
+    if end is End.STOPPED:  # GUEST-3
+        return replace(guest, wanted=Wanted.OFF, end=None, reason="")
+    if guest.wanted is not Wanted.ON or (end is End.MIGRATED and runner.has_successor):
+        return guest
+    wanted = Wanted.FAILED if end in (End.UNKNOWN, End.MIGRATED) else Wanted.ON
+    attempts = () if end is End.EVACUATED else guest.attempts
+    return replace(guest, wanted=wanted, attempts=attempts, end=end, reason=REASONS[end].format(label(runner.node)))
+
+
+def stopped(guest: Guest) -> Guest:
+    return replace(guest, wanted=Wanted.STOPPING if guest.runners else Wanted.OFF, starter=0, end=None, reason="")

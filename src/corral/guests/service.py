@@ -1,0 +1,318 @@
+"""The service of one host. It gives the engine its facts, and carries out the plan.
+
+Only `_restart` and the starts use the datastore. The other loops go on while it hangs, and then pass the testimony of
+this host to the others.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final, final
+
+from msgspec.structs import replace
+
+import corral
+from corral.guests import status
+from corral.guests.engine import Facts, Plan, Restarter
+from corral.guests.hypervisor import Hypervisor
+from corral.guests.ledger import Ledger
+from corral.guests.local import LocalHost, Machine
+from corral.guests.peers import Peers
+from corral.guests.recorder import Recorder
+from corral.guests.records import NAME, OFF_PROOFS, End, Guest, Host, Records, Runner, Wanted
+from corral.guests.store import Store
+
+IDLE_S: Final = 15  # The engine takes a step after this time, or after BUSY_S while a guest is on its way.
+BUSY_S: Final = 1
+STAMP_S: Final = 0.5
+MOUNTS_S: Final = 5
+STUCK_S: Final = 10  # The datastore counts as hanging after this time.
+VALID_S: Final = 60
+TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
+REPORTERS: Final = 2
+EVACUATE_S: Final = 120
+
+log = logging.getLogger("corral.guests")
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    event.clear()
+
+
+@final
+class Service:
+    """`starting` has the guests that this service starts now. The host takes no guests before `drains_until`."""
+
+    def __init__(
+        self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
+    ) -> None:
+        self._cluster: Final = cluster
+        self.hypervisor: Final = hypervisor
+        self.store: Final = store
+        self.machine: Final = machine
+        self.local: Final = LocalHost(cluster, hypervisor, ledger, machine)
+        self.recorder: Final = Recorder(hypervisor, store, self.local)
+        self._due: Final = asyncio.Event()
+        self._stepped: Final = asyncio.Event()
+        self.joined: Final = asyncio.Event()
+        self.peers: Final = Peers(cluster, self._due.set)
+        self._engine: Final = Restarter()
+        self._tasks: Final = asyncio.TaskGroup()
+        self.records = Records({}, {})
+        self.drains_until = 0.0
+        self._members: corral.Members
+        self._publishing: asyncio.Task[None]
+        self._incarnation = 0
+        self._off: dict[int, int] = {}
+        self._fencing: set[int] = set()
+        self.starting: set[str] = set()
+        self._error = "it has not read the records yet"
+        self._store_since: float | None = None  # The present call on the datastore began at this time.
+        self._guests: tuple[status.GuestStatus, ...] = ()
+        self.has_read = False
+        self.is_leaving = False
+        self._is_settled = False  # The last step has begun after the stop of the service, and has changed nothing.
+        self._is_watching = True
+
+    async def run(self, answer: Callable[[bytes], Coroutine[Any, Any, bytes]]) -> None:
+        """Runs until it is cancelled. `answer` returns the reply to a request of an operator."""
+        changes = self._cluster.changes()
+        while not self._incarnation:
+            self._saw(await anext(changes))
+        self.joined.set()
+        async with self._tasks as tasks:
+            self._publishing = tasks.create_task(self._publish())
+            for loop in (self._restart(), self._watch_libvirt(), self.peers.run(answer)):
+                tasks.create_task(loop)
+            async for members in changes:
+                self._saw(members)
+            raise corral.NotMember("corrald has not come back")
+
+    def _saw(self, members: corral.Members) -> None:
+        self._members = members
+        incarnations = {node.id: node.incarnation for node in members.nodes if node.incarnation is not None}
+        self._incarnation = incarnations.get(members.me, self._incarnation)
+        self._engine.saw(incarnations, is_quorate=members.quorate)
+        self._due.set()
+
+    def label(self, node: int) -> str:
+        return next((each.name for each in self._members.nodes if each.id == node and each.name), f"node {node}")
+
+    def is_member(self, node: int) -> bool:
+        return any(each.id == node and each.incarnation is not None for each in self._members.nodes)
+
+    @property
+    def me(self) -> Host:
+        """Returns the announcement of this host, without a testimony."""
+        is_stuck = self._store_since is not None and self.machine.clock() > self._store_since + STUCK_S
+        return self._host(self._error or f"its mount of {self.machine.datastore} does not answer" * is_stuck)
+
+    def _host(self, error: str) -> Host:
+        now, node, local = self.machine.clock(), self._members.me, self.local
+        others = sum(each.memory for uuid, each in local.seen.domains.items() if uuid not in self.records.guests)
+        address = next((each.address for each in self._members.nodes if each.id == node), "").rpartition(":")[0]
+        return Host(
+            node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores(),
+            self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
+            is_away=local.state.standby or self.is_leaving or now < self.drains_until,
+            has_records=not error and self.store.mountpoint is not None,
+        )  # fmt: skip
+
+    def runner(self, since: float) -> Runner:
+        ends_after = self.local.promise.ends_after * self._is_watching
+        return Runner(self._members.me, self.machine.boot, self._incarnation, since, ends_after, self._is_watching)
+
+    def guest_changed(self, uuid: str, end: End | None) -> None:
+        """Takes an event of libvirt."""
+        self.local.note_end(uuid, end)
+        self._due.set()
+        self._stepped.set()
+
+    async def _watch_libvirt(self) -> None:
+        stamp = None
+        while True:
+            if stamp != (stamp := self.hypervisor.stamp()):
+                self._due.set()
+            await asyncio.sleep(STAMP_S)
+
+    async def _publish(self) -> None:
+        """Keeps the announcement and the status of this host up to date."""
+        published: tuple[object, float] = None, 0
+        looked_at = -float(MOUNTS_S)
+        while True:
+            try:
+                if self.machine.clock() >= looked_at + (MOUNTS_S if self.me.takes_guests else BUSY_S):
+                    looked_at = self.machine.clock()
+                    await self._find_mounts()
+                testimony = None if self.me.has_records else (await self.local.observe()).testimony
+                await self.peers.announce(replace(me := self.me, testimony=testimony))
+                shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
+                if shown != published[0] or self.machine.clock() >= published[1] + VALID_S / 3:
+                    await self._cluster.set_status(NAME, status.pack(shown), valid=VALID_S)
+                    published = shown, self.machine.clock()
+            except corral.ClusterError as error:
+                log.warning("the status of this host is not renewed: %s", error)
+                await asyncio.sleep(MOUNTS_S)
+            await _wait(self._stepped, MOUNTS_S if self.me.takes_guests else 2 * BUSY_S)
+
+    async def _find_mounts(self) -> None:
+        before = self.me, self.local.promise.ends_after
+        await self.local.find_mounts()
+        mount = self.local.mounts.get(self.machine.datastore)
+        is_used = mount is not None and (not self.local.state.standby or self.local.entries)
+        earlier, self.store.mountpoint = self.store.mountpoint, mount.path if mount and is_used else None
+        if (*before, earlier) != (self.me, self.local.promise.ends_after, self.store.mountpoint):
+            self._due.set()
+
+    # -- the steps of the engine
+
+    async def _restart(self) -> None:
+        while True:
+            is_busy, self._store_since = False, self.machine.clock()
+            try:
+                is_busy = await self._step()
+            except (OSError, corral.ClusterError) as error:
+                cause = f"it cannot use the records on {self.machine.datastore}: {error}"
+                if cause != self._error and self.store.mountpoint is not None:
+                    log.warning("this host restarts no guests, because %s", cause)
+                self._error, is_busy = cause, self.store.mountpoint is not None
+            self._store_since = None
+            self._stepped.set()
+            await _wait(self._due, BUSY_S if is_busy else IDLE_S)
+
+    async def _step(self) -> bool:
+        """Returns whether the next step should follow soon. libvirt is asked after the records are read, and a change
+        is stored only if its record is still the same. So no observation overwrites a newer one."""
+        read_at, starting, was_watching = self.machine.clock(), frozenset(self.starting), self._is_watching
+        records = self.records = await self.store.read()
+        self.has_read = True
+        if self._members.active and self._engine.needs_write(records.guests.values()):
+            await self.store.write_mark()
+            self._engine.wrote(self.machine.clock())
+        self._store_since = None
+        seen = await self.local.observe()
+        self._store_since = self.machine.clock()
+        found = await self.recorder.definitions(self._members.me, records, seen)
+        now = self.machine.clock()
+        host, members = await self._cluster.host(), await self._cluster.members()
+        for fence in await self._cluster.fences():
+            if fence.proof in OFF_PROOFS:
+                self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
+        is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
+        me = replace(self._host(error=""), testimony=seen.testimony)
+        facts = Facts(
+            now, int(self.machine.time_of_day()), is_current, me, self.runner(now), self.peers.hosts, records.guests,
+            seen.domains, found, self._off, starting, self.label,
+        )  # fmt: skip
+        plan = self._engine.step(facts)
+        await self._carry_out(plan, facts)
+        self._error = ""
+        if seen.testimony is not None:
+            self.local.forget(records, read_at, me.node, seen.testimony.active)
+        self._is_settled = not was_watching and not plan.changes
+        if not plan.changes:
+            self._guests = self._statuses(records, plan)
+            await self.recorder.remove_copies(me.node, records, seen)
+        return plan.is_busy
+
+    async def _carry_out(self, plan: Plan, facts: Facts) -> None:
+        for _, new in plan.changes:  # The keeper must know a guest before its record relies on the keeper.
+            own, entry = new.runner_on(facts.me.node), self.local.entries.get(new.uuid)
+            if own and own.boot == facts.me.boot and (entry is None or entry.boot != own.boot):
+                self.local.note_start(new.definition, own.since)
+        for old, new in plan.changes:
+            self._store_since = self.machine.clock()
+            if not await self.store.replace(old.uuid, old, new):
+                break
+            if new.reason != old.reason and new.reason:
+                log.warning("the guest %r does not run: %r", new.name, new.reason)
+            if new.starter == facts.me.node and new.uuid not in facts.starting:
+                self.starting.add(new.uuid)
+                self._tasks.create_task(self._start(new, is_defined=new.uuid in facts.domains))
+        if plan.changes:
+            await self.peers.notify()
+        for node in sorted(plan.fences.keys() - self._fencing):
+            self._fencing.add(node)
+            self._tasks.create_task(self._fence(node, plan.fences[node]))
+
+    def _statuses(self, records: Records, plan: Plan) -> tuple[status.GuestStatus, ...]:
+        """Only the first hosts report the guests, so that the statuses of a large cluster stay small."""
+        if sum(node < self._members.me and host.has_records for node, host in self.peers.hosts.items()) >= REPORTERS:
+            return ()
+        found = [
+            status.status_of(guest, plan.waits.get(uuid, ""), self.label) for uuid, guest in records.guests.items()
+        ]
+        for uuid, error in records.damaged.items():
+            found.append(status.GuestStatus(uuid, "damaged", risk=f"its record cannot be used: {error}"))
+        return tuple(found)
+
+    async def _start(self, guest: Guest, *, is_defined: bool) -> None:
+        me = self._members.me
+        log.info("starting the guest %r", guest.name)
+        try:
+            if guest.home != me or not is_defined:
+                await self.hypervisor.define(guest.definition.xml)
+            await self.hypervisor.start(guest.uuid, from_disk=guest.home != me)
+        except corral.ClusterError as error:
+            reason = f"it has failed to start on {self.label(me)}: {error}"[: status.TEXT_MAX]
+            log.error("the guest %r does not run: %r", guest.name, reason)
+            with suppress(OSError, corral.ClusterError):
+                await self._record_failure(guest, reason)
+        finally:
+            self.starting.discard(guest.uuid)
+            self._due.set()
+
+    async def _record_failure(self, started: Guest, reason: str) -> None:
+        def explained(guest: Guest) -> Guest:
+            is_meant = guest.attempts == started.attempts and guest.wanted in (Wanted.ON, Wanted.FAILED)
+            return replace(guest, end=End.FAILED, reason=reason) if is_meant else guest
+
+        # A libvirt that has restarted meanwhile does not know that the start has failed.
+        if (entry := self.local.entries.get(started.uuid)) and entry.end in (None, End.UNKNOWN):
+            self.local.note_end(started.uuid, End.FAILED)
+        await self.change(started.uuid, explained)
+
+    async def _fence(self, node: int, incarnation: int) -> None:
+        """Has a host switched off that has left the cluster unfenced, as in a planned restart that has not ended."""
+        with suppress(corral.ClusterError):
+            earlier = await self._cluster.fences()
+            await self._cluster.fence(node, "it has left the cluster with protected guests")
+            later = set(await self._cluster.fences()) - set(earlier)
+            if any(each.node == node and each.proof in OFF_PROOFS for each in later):
+                self._off[node] = max(incarnation, self._off.get(node, 0))
+        self._due.set()
+        await asyncio.sleep(VALID_S)
+        self._fencing.discard(node)
+
+    async def change(self, uuid: str, changed: Callable[[Guest], Guest]) -> Guest:
+        """Applies a function to the present record, and stores its result. Raises ClusterError and OSError."""
+        for _ in range(TRIES):
+            guest = await self.store.get(uuid)
+            if not isinstance(guest, Guest):
+                raise corral.ClusterError(f"its record cannot be used: {guest or 'the guest is not protected'}")
+            if (new := changed(guest)) == guest or await self.store.replace(uuid, guest, new):
+                await self.peers.notify()
+                return new
+        raise corral.Busy("other hosts change its record all the time; try again")
+
+    async def leave(self, *, with_host: bool) -> None:
+        """Returns when the keeper may disarm its watchdog. If the host shuts down, its guests are shut down first, and
+        start on other hosts. Otherwise they go on, and their records no longer rely on this host."""
+        self.is_leaving, deadline = True, self.machine.clock() + EVACUATE_S
+        while with_host and (active := self.local.unended()):
+            self.local.evacuated.update(active)
+            for uuid in active:
+                with suppress(corral.ClusterError):
+                    await self.hypervisor.stop(uuid, force=self.machine.clock() > deadline)
+            await asyncio.sleep(2 * BUSY_S)
+        self._is_watching = False
+        while self.local.entries and not self._is_settled:
+            self._due.set()
+            await asyncio.sleep(BUSY_S / 4)
+        if not self.local.entries:
+            self._publishing.cancel()
+            await self._cluster.set_status(NAME, None)

@@ -1,0 +1,105 @@
+"""The status that each host leaves with its corrald, from which all tools show the guests. This is pure code."""
+
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from corral import ProgramStatus
+from corral.guests.engine import hosts_for
+from corral.guests.records import Definition, Guest, Host, Restart, Wanted
+from corral.guests.rules import Label
+
+UNPACKED_MAX: Final = 8 << 20
+TEXT_MAX: Final = 500
+NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
+
+State = Literal["running", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
+
+
+class GuestStatus(msgspec.Struct, frozen=True):
+    """`node` is the present or last host. `why` explains a guest that should run and does not, and `risk` is the reason
+    why a failure of its host would not restart it."""
+
+    name: str
+    state: State
+    node: int = 0
+    memory: int = 0
+    priority: int = 0
+    datastores: tuple[str, ...] = ()
+    why: str = ""
+    risk: str = ""
+    restarts: tuple[Restart, ...] = ()
+    version: int = 0
+
+
+class HostStatus(msgspec.Struct, frozen=True):
+    """`pid` identifies the service among the peers of the port."""
+
+    host: Host
+    pid: int
+    guests: tuple[GuestStatus, ...]
+
+
+class Overview(NamedTuple):
+    """The statuses of all hosts. `silent` has the nodes whose service has no fresh one."""
+
+    hosts: dict[int, HostStatus]
+    guests: list[GuestStatus]
+    silent: list[int]
+
+
+def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
+    up = [runner.node for runner in guest.runners if runner.is_up]
+    states: dict[Wanted, State] = {Wanted.STOPPING: "stopping", Wanted.OFF: "stopped", Wanted.FAILED: "failed"}
+    state = states.get(guest.wanted) or ("waiting" if wait else "running" if up else "starting")
+    risk = guest.definition.obstacle
+    for runner in guest.runners:
+        if not runner.is_watched:
+            risk = f"the service corral-guests is stopped on {label(runner.node)}"
+    if state == "stopping":
+        risk = "it was told to stop, and still runs"
+    node = guest.home if guest.home in up else guest.starter or next(iter(up), guest.home)
+    why, facts = "; ".join(filter(None, (guest.reason, wait))), guest.definition
+    return GuestStatus(
+        guest.name, state, node, facts.memory, guest.priority, facts.datastores, why[:TEXT_MAX], risk[:TEXT_MAX],
+        guest.restarts, guest.version,
+    )  # fmt: skip
+
+
+def pack(status: HostStatus) -> bytes:
+    return zlib.compress(msgspec.json.encode(status))
+
+
+def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
+    """Two hosts report each guest, and the newer record counts."""
+    hosts = {}
+    for node, status in sorted(statuses.items()):
+        try:
+            content = zlib.decompressobj().decompress(status.data * status.is_fresh, UNPACKED_MAX)
+            hosts[node] = msgspec.json.decode(content, type=HostStatus)
+        except (zlib.error, msgspec.DecodeError, ValueError, RecursionError):
+            continue
+    reported = (guest for each in hosts.values() for guest in each.guests)
+    guests = {each.name: each for each in sorted(reported, key=lambda g: (g.name, g.version, g.state == "running"))}
+    return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
+
+
+def without_room(seen: Overview, failed: int) -> list[GuestStatus]:
+    """Returns the guests of a host for which the other hosts would have no memory if it failed."""
+    active = [guest for guest in seen.guests if guest.state in ("running", "starting", "stopping")]
+    hosts = {node: each.host for node, each in seen.hosts.items() if node != failed and each.host.takes_guests}
+    room = {node: host.memory - _memory_on(node, active) for node, host in hosts.items()}
+    left = []
+    for guest in sorted((each for each in active if each.node == failed), key=lambda g: (-g.priority, g.name)):
+        needs = Definition("", guest.name, "", guest.memory, {}, guest.datastores)
+        if able := hosts_for(Guest(needs, failed), hosts, room):
+            room[able[0]] -= guest.memory
+        else:
+            left.append(guest)
+    return left
+
+
+def _memory_on(node: int, guests: Iterable[GuestStatus]) -> int:
+    return sum(guest.memory for guest in guests if guest.node == node)

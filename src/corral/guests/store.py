@@ -1,0 +1,178 @@
+"""Keeps the records in the directory .guests of a datastore, with one file for each guest.
+
+A record is replaced under a short `flock`, by a write, an fsync, a rename and an fsync of the directory. So a reader
+needs no lock, and the time of the directory shows whether any record has changed.
+"""
+
+import errno
+import fcntl
+import os
+import re
+import time
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, final
+
+import msgspec
+
+from corral import ClusterError
+from corral.guests import images
+from corral.guests.hook import DIRECTORY
+from corral.guests.records import Definition, Guest, Records
+from corral.guests.threads import Threads
+
+UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+RECORD_MAX: Final = 1 << 20
+RESERVE: Final = 4 << 20  # The records get so many bytes when the datastore is full.
+REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is found after this time.
+
+_in_thread: Final = Threads(1)
+# The images may be on other datastores, which can hang while that of the records works.
+_for_images: Final = Threads(1)
+_for_starts: Final = Threads(4)
+
+
+def encode(guest: Guest) -> bytes:
+    body = msgspec.json.encode(guest) + b"\n"
+    return b"corral guest 1 %08x\n%b" % (zlib.crc32(body), body)
+
+
+def decode(content: bytes, uuid: str) -> Guest | str:
+    """Returns the guest, or the reason why the record is invalid."""
+    head, _, body = content.partition(b"\n")
+    if head != b"corral guest 1 %08x" % zlib.crc32(body):
+        return "it is damaged or edited, or was written by a later version"
+    try:
+        guest = msgspec.json.decode(body, type=Guest)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        return f"it is invalid ({error})"
+    return guest if guest.uuid == uuid else "it belongs to another guest"
+
+
+def _stamp(file: Path | str | int) -> object:
+    """Returns a value that changes with a file. Its inode is not enough, because a later record may get the same."""
+    with suppress(FileNotFoundError):
+        return (status := os.stat(file)).st_ino, status.st_ctime_ns
+    return None
+
+
+@final
+class Store:
+    """All methods raise OSError if the datastore fails. `mountpoint` is None while it must not be used."""
+
+    def __init__(self) -> None:
+        self.mountpoint: str | None = None
+        self._cached: dict[str, tuple[object, Guest | str]] = {}  # Each record has the stamp of its file.
+        self._listed: object = None  # This is the stamp of the directory.
+        self._compared_at = -float(REREAD_S)
+
+    def _directory(self) -> Path:
+        if (mountpoint := self.mountpoint) is None or not os.path.ismount(mountpoint):
+            raise OSError(errno.ENODEV, "it is not mounted")
+        directory = Path(mountpoint, DIRECTORY)
+        if not os.path.lexists(directory):
+            directory.mkdir(0o700, exist_ok=True)
+        if (found := directory.lstat()).st_uid != os.geteuid() or found.st_mode & 0o022:
+            raise OSError(errno.EPERM, f"other users can write to {directory}; give it to root, with the mode 700")
+        return directory
+
+    @_in_thread
+    def read(self) -> Records:
+        directory = self._directory()
+        if time.monotonic() > self._compared_at + REREAD_S:
+            self._listed, self._compared_at = None, time.monotonic()
+            with suppress(OSError), (directory / "reserve").open("ab") as reserve:
+                if reserve.tell() < RESERVE:
+                    os.posix_fallocate(reserve.fileno(), 0, RESERVE)
+        if (listed := _stamp(directory)) != self._listed:
+            # A listing may miss a name that is replaced meanwhile, so the known names are tried too.
+            for uuid in {*filter(UUID.fullmatch, os.listdir(directory)), *self._cached}:
+                if uuid not in self._cached or self._cached[uuid][0] != _stamp(f"{directory}/{uuid}"):
+                    self._load(directory / uuid)
+            self._listed = listed
+        found = {uuid: record for uuid, (_, record) in self._cached.items()}
+        guests = {uuid: record for uuid, record in found.items() if isinstance(record, Guest)}
+        return Records(guests, {uuid: record for uuid, record in found.items() if isinstance(record, str)})
+
+    def _load(self, path: Path) -> Guest | str | None:
+        try:
+            with path.open("rb") as file:
+                self._cached[path.name] = _stamp(file.fileno()), decode(file.read(RECORD_MAX), path.name)
+        except FileNotFoundError:
+            self._cached.pop(path.name, None)
+            return None
+        except IsADirectoryError:
+            self._cached[path.name] = 0, "it is a directory"
+        return self._cached[path.name][1]
+
+    @_in_thread
+    def get(self, uuid: str) -> Guest | str | None:
+        """Returns one record, or the reason why it is invalid."""
+        return self._load(self._directory() / uuid) if UUID.fullmatch(uuid) else None
+
+    @_in_thread
+    def replace(self, uuid: str, old: Guest | None, new: Guest | None) -> bool:
+        """Stores `new` durably, or removes the record, unless it differs from `old`. None stands for an invalid record
+        too. Returns whether it has done so."""
+        content = new and encode(msgspec.structs.replace(new, version=new.version + 1))
+        if content and len(content) > RECORD_MAX:
+            raise ClusterError(f"the record of a guest has at most {RECORD_MAX} bytes; shorten its XML")
+        with self._locked() as directory:
+            self._listed = None
+            present = self._load(directory / uuid)
+            if (present if isinstance(present, Guest) else None) != old:
+                return False
+            if content:
+                _write(directory / uuid, content)
+            else:
+                (directory / uuid).unlink(missing_ok=True)
+        return True
+
+    @_in_thread
+    def write_mark(self) -> None:
+        """Returns when a write has reached the disk."""
+        with self._locked() as directory:
+            _write(directory / "mark", b"\n")
+
+    @contextmanager
+    def _locked(self) -> Iterator[Path]:
+        directory = self._directory()
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            with (directory / "lock").open("ab") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                yield directory
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    @_for_images
+    def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
+        return images.examine(definition, places, in_use)
+
+    @_for_images
+    def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
+        return [images.refreshed(each) for each in definitions]
+
+    @_for_starts
+    def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
+        return images.doubt(definition, in_use)
+
+
+def _write(path: Path, content: bytes) -> None:
+    def attempt() -> None:
+        with path.with_name("new").open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        path.with_name("new").replace(path)
+
+    try:
+        attempt()
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        path.with_name("reserve").unlink(missing_ok=True)
+        attempt()

@@ -1,0 +1,52 @@
+"""Keeps the statuses that programs set on this node (docs/python/members.md).
+
+Only the names outlast a restart of corrald, so that a program which does not come back is missed.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Final, final
+
+import msgspec
+
+from corral.api.host import STATUS_MAX, STATUSES_MAX
+from corral.base.errors import ClusterError
+from corral.base.ids import NAME_MAX
+from corral.base.time import Instant, from_seconds
+from corral.ipc.condition import KeptStatus
+
+VALID_MAX: Final = 86400  # This limit is in seconds.
+
+
+class _Arguments(msgspec.Struct, frozen=True):
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_MAX)]
+    data: Annotated[bytes, msgspec.Meta(max_length=STATUS_MAX)] | None
+    valid: Annotated[float, msgspec.Meta(gt=0, le=VALID_MAX)]
+
+
+@final
+class Statuses:
+    def __init__(self) -> None:
+        self._kept: dict[str, tuple[bytes, Instant]] = {}  # Each has its data, and the end of its validity.
+
+    @property
+    def names(self) -> list[str]:
+        return sorted(self._kept)
+
+    def expect(self, names: Iterable[str]) -> None:
+        self._kept = dict.fromkeys(names, (b"", 0)) | self._kept
+
+    def set(self, now: Instant, arguments: Mapping[str, Any]) -> None:
+        """Raises ClusterError for invalid arguments, and when there are too many names."""
+        try:
+            given = msgspec.convert(arguments, _Arguments, builtin_types=(bytes,))
+        except msgspec.ValidationError as error:
+            raise ClusterError(f"the status cannot be set: {error}") from None
+        if given.data is None:
+            self._kept.pop(given.name, None)
+        elif given.name in self._kept or len(self._kept) < STATUSES_MAX:
+            self._kept[given.name] = given.data, now + from_seconds(given.valid)
+        else:
+            raise ClusterError(f"a node keeps at most {STATUSES_MAX} statuses; remove one of {', '.join(self.names)}")
+
+    def at(self, now: Instant) -> tuple[KeptStatus, ...]:
+        return tuple(KeptStatus(name, data, now < ends) for name, (data, ends) in sorted(self._kept.items()))

@@ -1,0 +1,52 @@
+"""`corral demo --ha`, and the other commands and faults of protected guests, with real libvirt daemons."""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import uuid
+from pathlib import Path
+
+import pytest
+
+from corral.base.errors import ClusterError
+from corral.localcluster.demo.ha.hosts import require_libvirt
+from corral.localcluster.demo.vm import parts
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.interrupted import MARK, what_is_left
+
+pytestmark = [needs_fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
+
+
+@pytest.fixture
+def home():
+    try:
+        parts.find()
+        require_libvirt()
+    except ClusterError as error:
+        pytest.skip(str(error))
+    with tempfile.TemporaryDirectory(prefix="corral-ha-", dir="/var/tmp") as made:
+        yield Path(made)
+
+
+def test_the_demo_brings_its_guests_back(home):
+    mark, command = uuid.uuid4().hex, [sys.executable, "-m", "corral.cli.main", "demo", "--ha", "--json"]
+    done = subprocess.run(command, env=dict(os.environ, **{MARK: mark}, TMPDIR=home), capture_output=True, text=True)
+    assert not what_is_left(mark, home)
+    assert done.returncode == 0, done.stderr
+    rows = {row["what"]: row["result"] for row in json.loads(done.stdout)["results"]}
+    assert int(rows["flushed by db, and found"].split()[0]) >= 8
+    assert rows["addresses"].startswith("none was seen twice")
+
+
+def test_commands_and_faults(home):
+    """All processes end with the first one of their namespace."""
+    contained = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+    done = subprocess.run(
+        [*contained, sys.executable, "-m", "tests.integration.protected", home], capture_output=True, text=True
+    )
+    logs = "".join(
+        f"\n{log.name}:\n{log.read_text(errors='replace')[-3000:]}" for log in sorted(home.glob("host*.log"))
+    )
+    assert "all steps have passed" in done.stdout, done.stdout + done.stderr + logs

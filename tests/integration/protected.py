@@ -1,0 +1,197 @@
+"""Protected guests on three real libvirt daemons: the commands, virsh beside them, and faults.
+
+    python -m tests.integration.protected DIRECTORY [STEP...]
+
+It needs namespaces of its own, so a test runs it as a program. Each step leaves the guest NAME running.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from corral.localcluster.demo.checks import Failed
+from corral.localcluster.demo.ha.hosts import NODES, Hosts, isolate_process, until
+from corral.localcluster.demo.ha.machine import PLACE, uri_of
+from tests.support.guests.real import define, processes, qemu_of
+
+NAME = 'it\'s <b>"web" [red]'
+SERVICE = "corral.guests.main"
+
+
+def refused(call, *words, match):
+    with pytest.raises(Failed, match=match):
+        call(*words)
+
+
+def host_of(hosts, not_on=None):
+    return hosts.wait_for(NAME, "running", not_on=not_on).node
+
+
+def restarted(hosts, old):
+    """Waits for another QEMU than `old`, and then forgets the attempt."""
+    until("another QEMU", lambda: {qemu_of(hosts, node, "web") for node in hosts.machines} - {None, old})
+    hosts.corral("guest", "stop", "--force", NAME)
+    hosts.corral("guest", "start", NAME)
+
+
+def health(hosts):
+    try:
+        return hosts.corral("health")
+    except Failed as error:
+        return str(error)
+
+
+def refusals(hosts):
+    local = "<disk type='file' device='cdrom'><source file='/usr/bin/true'/><target dev='hdc'/></disk>"
+    bridge = "<interface type='bridge'><source bridge='br7'/></interface>"
+    serial = "<serial type='dev'><source path='/dev/null'/></serial>"
+    flash = "<loader type='pflash' readonly='yes'>/usr/bin/true</loader><nvram>/var/lib/vars.fd</nvram>"
+    cases = {
+        "disk hdc is not on a datastore": (local,),
+        "network br7 is missing": (bridge,),
+        "passed-through": (serial,),
+    }
+    for words, parts in (cases | {"NVRAM is not on": ("", flash)}).items():
+        define(hosts, 2, "bad", "bad", *parts)
+        refused(hosts.corral, "guest", "protect", "bad", match=words)
+        hosts.virsh(2, "undefine", "--keep-nvram", "bad")
+    refused(hosts.corral, "guest", "protect", "bad", match="no host has a guest")
+    refused(hosts.corral, "guest", "start", "bad", match="no protected guest")
+
+
+def virsh_is_respected(hosts):
+    node = host_of(hosts)
+    other = node % 3 + 1
+    (copy := hosts.directory / "copy.xml").write_text(hosts.virsh(node, "dumpxml", "--inactive", NAME))
+    refused(hosts.virsh, other, "create", str(copy), match=f"may still run on node{node}")
+    hosts.virsh(node, "migrate", "--live", "--unsafe", NAME, uri_of(other), "tcp://127.0.0.1")
+    assert host_of(hosts, node) == other
+    until("the old definition to go", lambda: NAME not in hosts.virsh(node, "list", "--all", "--name"))
+    hosts.virsh(other, "autostart", NAME)
+    hosts.virsh(other, "destroy", NAME)
+    hosts.wait_for(NAME, "stopped")
+    assert "was stopped on purpose" in hosts.corral("explain", NAME)
+    until("the end of autostart", lambda: not hosts.virsh(other, "list", "--all", "--autostart", "--name"))
+    hosts.virsh(other, "start", NAME)
+    assert host_of(hosts) == other
+    assert f"migrated to node{node}" in hosts.corral("guest", "migrate", NAME, f"node{node}")
+    assert NAME in hosts.corral("guest", "list")
+
+
+def crashes(hosts):
+    node = host_of(hosts)
+    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGKILL)
+    restarted(hosts, old)
+    old = qemu_of(hosts, node := host_of(hosts), "web")
+    hosts.cluster.kill(node, "mount")
+    restarted(hosts, old)
+    hosts.wait_ready(*NODES)
+    assert (
+        "crashed or was killed"
+        in json.loads(hosts.corral("guest", "list", "--json"))["guests"][0]["restarts"][0]["cause"]
+    )
+
+
+def restarts_end_no_guest(hosts):
+    node = host_of(hosts)
+    before = qemu_of(hosts, node, "web")
+    hosts.corral("node", "restart", str(node))
+    for pattern in ("^libvirtd", SERVICE):
+        os.kill(processes(hosts, node, pattern)[0], signal.SIGKILL)
+    os.kill(max(processes(hosts, node, "ha.machine")), signal.SIGKILL)
+    time.sleep(3)
+    os.kill(libvirt := until("libvirtd", lambda: processes(hosts, node, "^libvirtd"))[0], signal.SIGSTOP)
+    until("the warning", lambda: "its libvirt has not answered in" in health(hosts))
+    os.kill(libvirt, signal.SIGCONT)
+    hosts.wait_ready(*NODES)
+    assert qemu_of(hosts, host_of(hosts), "web") == before
+
+
+def snapshots(hosts):
+    """GUEST-4"""
+    node, directory = host_of(hosts), hosts.datastore(1) / "web"
+    assert hosts.corral("guest", "snapshot", NAME) == f"{PLACE}/web/disk"
+    refused(hosts.corral, "guest", "snapshot", NAME, match="has a snapshot already")
+    hosts.kill(node)
+    assert "disk.overlay" in hosts.virsh(host_of(hosts, node), "domblklist", NAME)
+    hosts.bring_back(node)
+    hosts.corral("guest", "snapshot", "--merge", NAME)
+    assert os.listdir(directory) == ["disk"]
+    hosts.corral("guest", "stop", "--force", NAME)
+    hosts.corral("guest", "start", NAME)
+
+    node = host_of(hosts)
+    os.kill(processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
+    hosts.virsh(node, "snapshot-create-as", NAME, "one", "--disk-only", "--no-metadata")
+    hosts.kill(node)
+    until("the refusal", lambda: any("disk.one may have newer data" in each.why for each in hosts.overview().guests))
+    assert "GUEST_DOWN" in health(hosts) or "is starting" in hosts.corral("explain", NAME)
+    hosts.corral("guest", "stop", NAME)
+    hosts.bring_back(node)
+    hosts.corral("guest", "start", NAME)
+    assert "disk.one" in hosts.virsh(host_of(hosts), "domblklist", NAME)
+
+
+def damage_and_a_full_datastore(hosts):
+    node, records = host_of(hosts), hosts.datastore(1) / ".guests"
+    (record,) = records.glob("*-*")
+    (records / "edited").write_bytes(record.read_bytes().replace(b'"priority":50', b'"priority":51'))
+    (records / "edited").replace(record)
+    hosts.wait_for(record.name, "damaged")
+    assert "GUEST_NOT_PROTECTED" in health(hosts)
+    hosts.corral("guest", "unprotect", record.name)
+    hosts.corral("guest", "protect", NAME)
+
+    with (hosts.datastore(1) / "filler").open("wb", buffering=0) as filler:
+        for size in (64 << 20, 1 << 20, 4096):
+            with pytest.raises(OSError, match="No space"):  # noqa: PT012
+                while True:
+                    os.posix_fallocate(filler.fileno(), os.fstat(filler.fileno()).st_size, size)
+    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGKILL)
+    restarted(hosts, old)
+    (hosts.datastore(1) / "filler").unlink()
+
+
+def a_power_failure_of_all_hosts(hosts):
+    """GUEST-5"""
+    for node, priority in ((1, 10), (3, 90)):
+        define(hosts, node, f"p{priority}", f"p{priority}")
+        hosts.corral("guest", "protect", f"p{priority}", "--priority", str(priority))
+        hosts.corral("guest", "start", f"p{priority}")
+    hosts.kill(*NODES)
+    hosts.bring_back(*NODES)
+    names = {"p90": "p90", NAME: "web", "p10": "p10"}
+    pids = [qemu_of(hosts, hosts.wait_for(name, "running").node, directory) for name, directory in names.items()]
+    began = [int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]) for pid in pids]
+    assert began == sorted(began)
+
+
+STEPS = (
+    refusals, virsh_is_respected, crashes, restarts_end_no_guest, snapshots, damage_and_a_full_datastore,
+    a_power_failure_of_all_hosts,
+)  # fmt: skip
+
+
+def main(directory, *chosen):
+    isolate_process()
+    hosts = Hosts(Path(directory), lambda _: None)
+    hosts.start()
+    define(hosts, 1, NAME, "web")
+    hosts.virsh(1, "start", NAME)
+    hosts.corral("guest", "protect", NAME)
+    for step in STEPS:
+        if step.__name__ in chosen or not chosen:
+            began = time.monotonic()
+            step(hosts)
+            print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
+    hosts.finish()
+    print("all steps have passed")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

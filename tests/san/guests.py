@@ -1,0 +1,152 @@
+"""Protected guests on hosts that are fenced by keys, with softdog as the watchdog of their service.
+
+The guest has only its firmware, because a QEMU in a kernel in user mode is too slow for Linux."""
+
+import json
+import time
+
+from tests.san.stage import Stage
+from tests.support.san.rig import wait_for
+from tests.support.san.shape import TARGET
+from tests.support.san.writers import mountpoint
+
+UNIT = "'corral-guests@*'"
+QEMU = "pgrep --runstates R,S --full '^/usr/bin/qemu-system-x86_64 -name guest=web,' || true"
+XML = f"""\
+<domain type='qemu'><name>web</name><memory unit='MiB'>32</memory><os><type arch='x86_64'>hvm</type></os><devices>
+<disk type='file'><driver type='raw' cache='none'/><source file='{mountpoint(1)}/web.raw'/><target dev='hda'/></disk>
+<memballoon model='none'/><controller type='usb' model='none'/></devices></domain>"""
+
+
+def protect(stage: Stage) -> None:
+    """Follows the manual, unless an earlier scenario has done that."""
+    rig = stage.rig
+    if rig.attempt(1, "corral guest list").status == 0:
+        return
+    assert "lost=kill,grace=50" in rig.run(1, "cat /etc/fstab")
+    name = json.loads(rig.run(1, "corral datastore list --json"))["datastores"][0]["name"]
+    rig.run_on_nodes(f"systemctl enable --now corral-guests@{name}; sync --file-system /etc")
+    rig.run(1, f'truncate -s 1M {mountpoint(1)}/web.raw; echo "{XML}" | virsh define /dev/stdin; virsh start web', 300)
+    wait_for("the protection", lambda: rig.attempt(1, "corral guest protect web").status == 0, 400, pause=5)
+
+
+def running_on(stage: Stage, *nodes: int) -> dict[int, str]:
+    """Returns the pid of the QEMU on each of these nodes that has one."""
+    found = {node: stage.rig.run(node, QEMU).strip() for node in nodes or stage.nodes}
+    return {node: pid for node, pid in found.items() if pid}
+
+
+def host_of(stage: Stage) -> int:
+    protect(stage)
+    stage.corral.wait_for_words(1, "guest list", "^web +running")
+    stage.rig.run(1, "corral guest stop --force web; corral guest start web", 300)  # It gets all attempts again.
+    (node,) = running_on(stage)
+    return node
+
+
+def restarts_elsewhere(stage: Stage, old: int, began: float) -> None:
+    stage.expect_words(min(stage.nodes - {old}), "explain web", "may still run on")
+    wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
+    stage.notes.append(f"the guest runs elsewhere after {time.time() - began:.0f} s")
+    assert time.time() - began > 90
+
+
+def power_lost(stage: Stage) -> None:
+    old = host_of(stage)
+    stage.may_fail(old)
+    stage.rig.power_off(old)
+    restarts_elsewhere(stage, old, time.time())
+    stage.rig.power_on(old)
+
+
+def _isolate(stage: Stage, node: int) -> float:
+    stage.rig.cut_paths(node)
+    stage.rig.cut(node)
+    return time.time()
+
+
+def _heal(stage: Stage, node: int) -> None:
+    """`lost=kill` ends the writers of that node when its mount fails."""
+    stage.rig.heal()
+    stage.corral.wait_served(node)
+    stage.corral.wait_healthy()
+    stage.writers.resume(node)
+
+
+def isolated(stage: Stage) -> None:
+    """GUEST-1: the host kills its guest, and is not reset."""
+    old = host_of(stage)
+    stage.may_fail(old)
+    began = _isolate(stage, old)
+    wait_for("the end of the guest", lambda: not running_on(stage, old), 120, pause=1)
+    stage.notes.append(f"its host has killed the guest after {time.time() - began:.0f} s")
+    assert 55 < time.time() - began < 85
+    assert not running_on(stage)
+    restarts_elsewhere(stage, old, began)
+    _heal(stage, old)
+
+
+def keeper_hangs(stage: Stage) -> None:
+    """GUEST-6: softdog resets an isolated host whose keeper cannot kill."""
+    old = host_of(stage)
+    stage.may_reset(old)
+    before, began = stage.rig.resets(old), _isolate(stage, old)
+    time.sleep(45)
+    stage.rig.run(old, f"systemctl kill --kill-whom=main --signal=STOP {UNIT}")
+    wait_for("the reset", lambda: stage.rig.resets(old) > before, 40)
+    stage.notes.append(f"the host was reset after {time.time() - began:.0f} s")
+    restarts_elsewhere(stage, old, began)
+    stage.rig.heal()
+    stage.rig.wait_booted(old)
+
+
+def outages(stage: Stage) -> None:
+    """GUEST-6: an outage of only the network, or of only the array, ends no guest."""
+    host_of(stage)
+    before = running_on(stage)
+    stage.cut(*stage.nodes)
+    time.sleep(100)
+    stage.heal()
+    stage.recover()
+    stage.rig.freeze(TARGET)
+    time.sleep(100)
+    stage.rig.thaw(TARGET)
+    stage.recover()
+    assert running_on(stage) == before
+
+
+def paths_lost(stage: Stage) -> None:
+    """The host stays a member, and reports the end of the guest without its mount."""
+    old = host_of(stage)
+    stage.may_fail(old)
+    stage.rig.cut_paths(old)
+    wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
+    assert not running_on(stage, old)
+    _heal(stage, old)
+
+
+def restarts(stage: Stage) -> None:
+    """The steps of an upgrade, and a crash of the keeper, neither end the guest nor reset its host."""
+    node = host_of(stage)
+    before = running_on(stage)
+    stage.rig.run(node, "systemctl reload corrald; systemctl restart libvirtd", 300)
+    stage.rig.run(node, f"systemctl stop {UNIT}", 120)
+    stage.expect_words(node, "health", "GUEST_NOT_PROTECTED: .* is stopped on")
+    time.sleep(20)
+    stage.rig.run(node, "systemctl start $(basename /etc/systemd/system/multi-user.target.wants/corral-guests@*)")
+    stage.recover()
+    stage.rig.run(node, f"systemctl kill --kill-whom=main --signal=KILL {UNIT}")
+    time.sleep(30)
+    assert running_on(stage) == before
+
+
+def reboot(stage: Stage) -> None:
+    """A host that shuts down hands its guest over. This one ignores the power button, so that takes two minutes."""
+    old = host_of(stage)
+    stage.may_reset(old)
+    before = stage.rig.resets(old)
+    stage.rig.run(old, "systemd-run --on-active=1 systemctl reboot")
+    wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
+    stage.expect_words(min(stage.nodes - {old}), "guest list --json", "was shut down")
+    wait_for("the reboot", lambda: stage.rig.resets(old) > before, 300)
+    stage.rig.wait_booted(old)

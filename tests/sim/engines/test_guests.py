@@ -1,0 +1,51 @@
+"""The restarter of guests under single, paired and random faults, and the bugs that its checkers must catch."""
+
+import asyncio
+from contextlib import suppress
+from itertools import combinations
+
+import pytest
+
+from corral import ClusterError
+from tests.sim.replay import run_seeds
+from tests.support.guests import faults, stories
+from tests.support.plants.guest_plants import PLANTS
+
+
+@pytest.mark.parametrize("story", [*stories.BY_POWER, *stories.BY_KEYS], ids=lambda story: story.__name__)
+def test_story(story):
+    stories.tell(story)
+
+
+@pytest.mark.slow
+def test_no_violation():
+    assert sum(run.operations for run in run_seeds("guests", count=60)) > 300
+
+
+@pytest.mark.slow
+def test_each_pair_of_faults_after_an_action():
+    for seed, pair in enumerate(combinations(faults.FAULTS, 2)):
+
+        async def body(world, pair=pair, seed=seed):
+            world.seen = set(pair)
+            await world.add_guest("g", 1)
+            await world.add_guest("other", 2)
+            action = faults.ACTIONS[seed % len(faults.ACTIONS)]
+            acting = asyncio.create_task(action(world, world.hosts[1], "g"))
+            await asyncio.sleep(world.rng.choice((0.02, 0.1, 0.5)))
+            with pair[0](world, world.hosts[1]), pair[1](world, world.hosts[world.rng.choice((1, 2))]):
+                await asyncio.sleep(110)
+            await faults.settle(world)
+            with suppress(ClusterError):
+                await acting
+            faults.check_end(world, {"g"})
+
+        faults.play(body, seed, 2 + seed % 2, ("keys", "both", "power")[seed % 3])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.bug)
+def test_a_planted_bug_is_caught(plant, monkeypatch):
+    plant.plant(monkeypatch)
+    with pytest.raises(AssertionError, match=plant.caught_by):
+        list(map(plant.play, range(50)))

@@ -1,0 +1,190 @@
+"""The parts of `corral.Cluster` that the service uses, and its files, on top of the state of a model host."""
+
+import asyncio
+import errno
+
+from msgspec.structs import replace
+
+import corral
+from corral.base.ids import MemberId
+from corral.guests.ledger import Promise
+from corral.guests.records import Records
+
+OPTIONS = ("rw", "lost=kill", "grace=50")
+
+
+class Port:
+    def __init__(self, host, process):
+        self.host, self.process = host, process
+        self.me = corral.Peer(MemberId(host.node, host.incarnation, 0), host.world.scheduler.steps, 0)
+        self.sessions = {}
+        self.is_open = True
+        self._items = asyncio.Queue()
+
+    @property
+    def peers(self):
+        return tuple(self.sessions)
+
+    def put(self, item):
+        self.process.loop.call_later(0.002, self._items.put_nowait, item)
+
+    async def send(self, data, *, to, wait):
+        if to not in self.sessions:
+            raise corral.NotMember("the peer has left")
+        self.sessions[to].put(corral.PortMessage(data, self.me, True, 0))
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        if (item := await self._items.get()) is None:
+            raise corral.NotMember("corrald has ended")
+        return item
+
+
+class Cluster:
+    def __init__(self, host, process):
+        self._host, self._world, self._process = host, host.world, process
+
+    async def _answer(self):
+        while not self._host.has_corrald:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        await asyncio.sleep(0.001)
+
+    async def host(self):
+        await self._answer()
+        host, now = self._host, self._world.now
+        return corral.HostState(host.lease > now, max(0, now - host.contact), self._world.proofs, False)
+
+    async def mounts(self):
+        await self._answer()
+        return (corral.Mount("data", "/data", self._host.mount, OPTIONS),)
+
+    async def members(self):
+        await self._answer()
+        return self._host.members
+
+    async def changes(self):
+        views = asyncio.Queue()
+        views.put_nowait(self._host.members)
+        self._host.viewer = lambda members: self._process.loop.call_later(0.003, views.put_nowait, members)
+        while True:
+            yield await views.get()
+
+    async def fences(self):
+        await self._answer()
+        return tuple(self._world.history[-64:]) if self._host.members.quorate else ()
+
+    async def fence(self, node, reason):
+        await asyncio.sleep(1)
+        if not self._host.members.active or not self._world.switch_off(self._world.hosts[node], 0):
+            raise corral.TimedOut("the fence has failed")
+
+    async def port(self, name):
+        await self._answer()
+        self._host.port = Port(self._host, self._process)
+        return self._host.port
+
+    async def set_status(self, name, data, valid=60):
+        await self._answer()
+        self._host.status = data and corral.ProgramStatus(data, is_fresh=True)
+
+
+class Store:
+    """A call waits while the mount is paused. One that a failure interrupts may have taken effect."""
+
+    def __init__(self, host):
+        self._host, self._world = host, host.world
+        self.mountpoint = None
+
+    async def _use(self):
+        if self.mountpoint is None:
+            raise OSError(errno.ENODEV, "it is not mounted")
+        await asyncio.sleep(self._world.latency())
+        await self._host.wait_usable()
+
+    async def read(self):
+        await self._use()
+        found = dict(self._world.records)
+        await asyncio.sleep(self._world.latency())
+        damaged = {uuid: record for uuid, record in found.items() if isinstance(record, str)}
+        return Records({uuid: record for uuid, record in found.items() if uuid not in damaged}, damaged)
+
+    async def get(self, uuid):
+        await self._use()
+        return self._world.records.get(uuid)
+
+    async def replace(self, uuid, old, new):
+        await self.write_mark()
+        present = self._world.records.get(uuid)
+        if not self.is_same(None if isinstance(present, str) else present, old):
+            return False
+        self._world.store(self._host, uuid, new and replace(new, version=new.version + 1))
+        failures = self._host.failures
+        await asyncio.sleep(self._world.latency())
+        if failures != self._host.failures:
+            raise OSError(errno.EIO, "the mount has failed")
+        return True
+
+    @staticmethod
+    def is_same(present, old):
+        return present == old
+
+    async def write_mark(self):
+        await self._use()
+        if self._world.is_full:
+            raise OSError(errno.ENOSPC, "the datastore is full")
+
+    async def examine(self, definition, places, in_use):
+        obstacle = definition.obstacle or await self.doubt(definition, in_use)
+        return replace(definition, datastores=("data",), obstacle=obstacle)
+
+    async def refreshed(self, definitions):
+        return list(definitions)
+
+    async def doubt(self, definition, in_use):
+        await self._use()
+        top, used = self._world.images[definition.uuid], definition.disks["vda"]
+        return f"the overlay {top} may have newer data" * (top != used and top.startswith(used))
+
+
+class Ledger:
+    """`on_kill` is called for each guest that this process kills."""
+
+    def __init__(self, host, on_kill=lambda: None):
+        self._host, self._on_kill = host, on_kill
+
+    def entries(self):
+        return dict(self._host.entries)
+
+    def put(self, uuid, entry):
+        if not self._host.has_space:
+            raise OSError(errno.ENOSPC, "the local disk is full")
+        self._host.entries.pop(uuid, None)
+        if entry is not None:
+            self._host.entries[uuid] = entry
+
+    def promise(self):
+        return self._host.promise or Promise(problem="its watchdog is not armed yet")
+
+    def set_promise(self, promise):
+        self._host.promise = promise
+
+    def kill(self, entry):
+        found = [each for each in self._host.libvirt.domains.values() if each.name == entry.name and each.qemu]
+        for domain in found:
+            self._on_kill()
+            self._host.libvirt.crash(domain)
+        return bool(found)
+
+
+class Watchdog:
+    def __init__(self, host, seconds):
+        self._host, self._seconds = host, seconds
+        self.feed()
+
+    def feed(self):
+        self._host.resets_at = self._host.world.now + self._seconds
+
+    def disarm(self):
+        self._host.resets_at = None

@@ -1,0 +1,247 @@
+"""A libvirt daemon with its QEMUs, and the client of the service. The daemon can hang and restart."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+
+from corral import ClusterError
+from corral.guests import definition
+from corral.guests.records import Domain, End
+from tests.support.guests.processes import Process
+
+HOOK_SECONDS = 60
+parse = cache(definition.parse)
+
+
+def xml_of(uuid, image, mebibytes):
+    disk = f"<disk type='file'><source file='{image}'/><target dev='vda'/></disk>"
+    head = f"<name>{uuid}</name><uuid>{uuid}</uuid><memory>{mebibytes << 10}</memory>"
+    return f"<domain>{head}<devices>{disk}</devices></domain>"
+
+
+@dataclass(eq=False)
+class Machine:
+    """A guest in one libvirt. `qemu` is None, "paused" for a migration, or "running". `lock` is the count of the
+    failures of the mount when it opened its image. `run` changes with each end."""
+
+    name: str
+    stored: str | None = None
+    live: str | None = None
+    qemu: str | None = None
+    end: End = End.UNKNOWN
+    lock: int = -1
+    run: int = 0
+    has_job: bool = False
+
+
+class Libvirt:
+    def __init__(self, host, stored):
+        self.host, self.world = host, host.world
+        self.domains = {uuid: Machine(uuid, xml) for uuid, xml in stored.items()}
+        self.process = Process(self.world, host, "libvirt")
+        self.changes = 0
+        self.listener = None
+
+    def stored(self):
+        return {uuid: each.stored for uuid, each in self.domains.items() if each.stored}
+
+    def restart(self):
+        """The new daemon knows neither the reasons of earlier ends nor the jobs of the old one."""
+        self.process.kill()
+        self.process, self.listener = Process(self.world, self.host, "libvirt"), None
+        for domain in list(self.domains.values()):
+            domain.has_job = False
+            if domain.live and domain.qemu != "running":
+                self._end(domain, End.UNKNOWN)
+            domain.end = End.UNKNOWN
+
+    def _event(self, uuid, end):
+        self.changes += 1
+        if self.listener is not None:
+            self.listener(uuid, end)
+
+    def _end(self, domain, end):
+        domain.live, domain.qemu, domain.end, domain.run, domain.has_job = None, None, end, domain.run + 1, False
+        if domain.stored is None:
+            self.domains.pop(domain.name, None)
+        self.world.note(f"{domain.name} has ended on host {self.host.node}: {end}")
+        if end is not End.FAILED:
+            self._event(domain.name, end)
+
+    def crash(self, domain):
+        """QEMU ends at once, and the daemon notices that when it runs."""
+        domain.qemu, run = None, domain.run
+        self.process.loop.call_later(0.05, lambda: domain.run == run and self._end(domain, End.CRASHED))
+
+    def _find(self, uuid):
+        if uuid not in self.domains:
+            raise ClusterError("there is no such domain")
+        return self.domains[uuid]
+
+    async def _hook(self, operation, xml):
+        host = self.host
+        if host.service is not None and host.service.joined.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HOOK_SECONDS):
+                    return await host.service_process.call(host.admission.admit, operation, xml)
+        if parse(xml).uuid in self.world.records:
+            raise ClusterError("the service does not answer")
+        return None
+
+    async def _launch(self, domain, xml, state):
+        if domain.live:
+            raise ClusterError("the domain is active already")
+        domain.live, run = xml, domain.run
+        try:
+            await self._hook("prepare", xml)
+            await asyncio.sleep(self.world.rng.choice((0.05, 0.3)))
+            await self.host.wait_usable()
+            if domain.run != run or not self.world.can_open(self.host, domain, is_incoming=state == "paused"):
+                raise ClusterError("QEMU cannot open or lock its image")
+        except ClusterError:
+            if domain.run == run:
+                self._end(domain, End.FAILED)
+            raise
+        domain.qemu, domain.lock = state, self.host.failures
+
+    def _execute(self, domain):
+        domain.qemu = "running"
+        self.world.executes(self.host, domain)
+        self._event(domain.name, None)
+
+    async def states(self):
+        return {
+            uuid: Domain(
+                uuid,
+                None if each.live else each.end,
+                each.qemu == "running",
+                parse(each.live).memory if each.live else 0,
+            )
+            for uuid, each in self.domains.items()
+        }
+
+    async def definitions(self, names):
+        found = (self.domains[uuid] for uuid in names if uuid in self.domains)
+        return {each.name: (each.live and parse(each.live), each.stored and parse(each.stored)) for each in found}
+
+    async def define(self, xml):
+        uuid = parse(xml).uuid
+        self.domains.setdefault(uuid, Machine(uuid)).stored = xml
+        self.changes += 1
+
+    async def undefine(self, uuid):
+        self._find(uuid).stored = None
+        if not self.domains[uuid].live:
+            del self.domains[uuid]
+
+    async def start(self, uuid):
+        domain = self._find(uuid)
+        await self._launch(domain, domain.stored, "running")
+        self._execute(domain)
+
+    async def stop(self, uuid):
+        if self._find(uuid).qemu != "running":
+            raise ClusterError("the domain does not run")
+        self._end(self.domains[uuid], End.STOPPED)
+
+    def _idle(self, uuid):
+        domain = self._find(uuid)
+        if domain.qemu != "running" or domain.has_job:
+            raise ClusterError("the domain does not run, or has a job")
+        return domain
+
+    async def migrate(self, uuid, target, persists=True, undefines=False):
+        """The destination resumes the guest. If the source dies after it has paused, the guest is lost or moves."""
+        domain, other = self._idle(uuid), target.libvirt
+        domain.has_job, run = True, domain.run
+        try:
+            if other is None or not (target.has_network and self.host.has_network):
+                raise ClusterError("the destination cannot be reached")
+            await other.process.call(other.receive, domain, domain.live, run, self, self.process, persists)
+        finally:
+            if domain.run == run and self.process.is_alive:
+                domain.has_job = False
+                if domain.qemu == "paused":
+                    domain.stored = None if undefines else domain.stored
+                    self._end(domain, End.MIGRATED)
+
+    async def receive(self, source, xml, run, sender, daemon, persists):
+        await self._hook("migrate", xml)
+        domain = self.domains.setdefault(source.name, Machine(source.name))
+        await self._launch(domain, xml, "paused")
+        own = domain.run
+        await asyncio.sleep(self.world.rng.choice((0.2, 3, 20)))
+        await self.host.wait_usable()
+        is_whole = daemon.is_alive and source.run == run and source.qemu == "running" and domain.qemu == "paused"
+        if not (is_whole and sender.host.has_network and self.host.has_network and domain.lock == self.host.failures):
+            if domain.run == own:
+                self._end(domain, End.FAILED)
+            raise ClusterError("the migration has failed")
+        source.qemu, source.lock = "paused", -1
+        domain.stored = source.stored if persists else domain.stored
+        self._execute(domain)
+
+    async def switch_image(self, uuid, image):
+        """This is a snapshot or a merge."""
+        await self.host.wait_usable()
+        domain = self._idle(uuid)
+        if domain.lock != self.host.failures:
+            raise ClusterError("QEMU gets errors")
+        old, self.world.images[uuid] = self.world.images[uuid], image
+        domain.live, domain.stored = (
+            xml and xml.replace(f"'{old}'", f"'{image}'") for xml in (domain.live, domain.stored)
+        )
+        self.changes += 1
+        self.world.note(f"{uuid} writes to {image}")
+
+
+class Hypervisor:
+    """Implements the client of the service."""
+
+    def __init__(self, host, changed):
+        self._host, self._changed = host, changed
+
+    def stamp(self):
+        return self._host.libvirt.changes
+
+    async def _call(self, name, *arguments):
+        libvirt = self._host.libvirt
+        await asyncio.sleep(self._host.world.latency())
+        found = await libvirt.process.call(getattr(libvirt, name), *arguments)
+        await asyncio.sleep(self._host.world.latency())
+        return found
+
+    async def domains(self):
+        self._host.libvirt.listener = self._changed
+        return await self._call("states")
+
+    async def check_hook(self):
+        pass
+
+    async def definitions(self, names):
+        return await self._call("definitions", names)
+
+    async def missing_networks(self, xml):
+        return []
+
+    async def define(self, xml):
+        await self._call("define", xml)
+
+    async def undefine(self, uuid):
+        await self._call("undefine", uuid)
+
+    async def start(self, uuid, *, from_disk):
+        await self._call("start", uuid)
+
+    async def stop(self, uuid, *, force):
+        await self._call("stop", uuid)
+
+    async def migrate(self, uuid, target):
+        await self._call("migrate", uuid, self._host.world.hosts[target.node])
+
+    async def snapshot(self, uuid, overlays):
+        await self._call("switch_image", uuid, overlays["vda"])
+
+    async def merge(self, uuid, target, overlay):
+        await self._call("switch_image", uuid, overlay.removesuffix(".overlay"))

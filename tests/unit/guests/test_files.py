@@ -1,0 +1,190 @@
+"""The records, the images and the hook of protected guests, on real files."""
+
+import asyncio
+import errno
+import os
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from corral.guests import definition, hook, images, ledger, store
+from corral.guests.records import Guest
+from corral.guests.store import Store
+
+UUID = "00000000-0000-4000-8000-000000000001"
+
+
+def xml_with(devices="", os_part="", name="web"):
+    head = f"<name>{name}</name><uuid>{UUID}</uuid><memory>1024</memory>"
+    return f"<domain>{head}<os>{os_part}</os><devices>{devices}</devices></domain>"
+
+
+def disk(path, more=""):
+    return f"<disk type='file'><driver type='qcow2'/><source file='{path}'/><target dev='vda'/>{more}</disk>"
+
+
+def qcow2(path, backing=""):
+    name = os.fsencode(backing)
+    path.write_bytes(struct.pack(">4sIQI", b"QFI\xfb", 3, 20 * bool(name), len(name)) + name)
+    return path
+
+
+@pytest.fixture
+def kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", lambda _: True)
+    made = Store()
+    made.mountpoint = str(tmp_path)
+    return made
+
+
+GUEST = Guest(definition.parse(xml_with(name="it&apos;s &lt;b&gt;")), home=1)
+
+
+def test_a_record_is_replaced_only_if_it_has_not_changed(kept):
+    assert asyncio.run(kept.replace(UUID, None, GUEST))
+    first = asyncio.run(kept.read()).guests[UUID]
+    assert first.name == "it's <b>"
+    assert asyncio.run(kept.replace(UUID, first, first))
+    assert not asyncio.run(kept.replace(UUID, first, None)), "the same content is a newer version"
+    assert asyncio.run(kept.replace(UUID, asyncio.run(kept.get(UUID)), None))
+    assert asyncio.run(kept.read()) == ({}, {})
+
+
+def test_a_record_that_has_the_inode_of_an_earlier_one_is_read_again(kept, tmp_path):
+    asyncio.run(kept.replace(UUID, None, GUEST))
+    asyncio.run(kept.read())
+    time.sleep(0.02)
+    (tmp_path / ".guests" / UUID).write_bytes(store.encode(replace(GUEST, home=2)))
+    (tmp_path / ".guests/new").touch()
+    assert asyncio.run(kept.read()).guests[UUID].home == 2
+
+
+def test_every_changed_byte_and_every_cut_of_a_record_is_noticed():
+    content = store.encode(GUEST)
+    assert store.decode(content, UUID) == GUEST
+    assert "another guest" in store.decode(content, UUID.replace("1", "2"))
+    for place in range(len(content)):
+        flipped = content[:place] + bytes([content[place] ^ 1]) + content[place + 1 :]
+        assert isinstance(store.decode(flipped, UUID), str)
+        assert isinstance(store.decode(content[:place], UUID), str)
+
+
+def test_a_full_datastore_gives_its_reserve_to_the_records(kept, tmp_path, monkeypatch):
+    asyncio.run(kept.read())
+    reserve, fsync = tmp_path / ".guests/reserve", os.fsync
+    assert reserve.stat().st_blocks * 512 >= store.RESERVE
+
+    def full(descriptor):
+        if reserve.exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", full)
+    assert asyncio.run(kept.replace(UUID, None, GUEST))
+
+
+def test_records_that_other_users_could_write_are_refused(kept, tmp_path):
+    (tmp_path / ".guests").mkdir()
+    (tmp_path / ".guests").chmod(0o777)
+    with pytest.raises(PermissionError, match="other users can write"):
+        asyncio.run(kept.read())
+
+
+def test_nothing_is_written_below_a_missing_mount(tmp_path):
+    unmounted = Store()
+    unmounted.mountpoint = str(tmp_path)
+    with pytest.raises(OSError, match="not mounted"):
+        asyncio.run(unmounted.read())
+    assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("devices", "os_part", "words"),
+    [
+        ("<disk type='file'><source file='/local/a'/><target dev='sda'/><readonly/></disk>", "", "disk sda is not on"),
+        ("<disk type='block'><source dev='/dev/sdb'/><target dev='vdb'/></disk>", "", "has the type block"),
+        ("<hostdev type='pci'/>", "", "passed-through device"),
+        ("<interface type='hostdev'/>", "", "passed-through device"),
+        ("<tpm><backend type='passthrough'/></tpm>", "", "passed-through device of its host (<tpm>)"),
+        ("<tpm><backend type='emulator'/></tpm>", "", "persistent_state"),
+        ("<tpm><backend type='emulator' persistent_state='yes'/></tpm>", "", "TPM state is not on a datastore"),
+        ("", "<nvram>/local/vars.fd</nvram>", "NVRAM is not on a datastore"),
+        ("<filesystem><source dir='/local'/></filesystem>", "", "shared directory is not on"),
+        ("<disk type='file' device='cdrom'><target dev='sda'/><readonly/></disk>", "", ""),
+    ],
+)
+def test_a_guest_that_could_not_run_elsewhere_has_an_obstacle(tmp_path, devices, os_part, words):
+    xml = xml_with(disk(qcow2(tmp_path / "web")) + devices, os_part)
+    found = images.examine(definition.parse(xml), {str(tmp_path): "data"}, ())
+    assert words in found.obstacle
+    assert (bool(words), found.datastores) == (bool(found.obstacle), ("data",))
+
+
+def test_a_link_or_a_backing_file_does_not_hide_a_local_disk(tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/link").symlink_to(qcow2(tmp_path / "data-local"))
+    for path in (tmp_path / "data/link", qcow2(tmp_path / "data/web", "../data-local")):
+        found = images.examine(definition.parse(xml_with(disk(path))), {str(tmp_path / "data"): "data"}, ())
+        assert "is not on a datastore" in found.obstacle
+
+
+def test_a_snapshot_and_a_commit_leave_their_signs(tmp_path):
+    """GUEST-4"""
+    places, base = {str(tmp_path): "data"}, qcow2(tmp_path / "web")
+    before = images.examine(definition.parse(xml_with(disk(base))), places, ())
+    os.mkfifo(tmp_path / "pipe")
+    assert images.doubt(before, ()) == ""
+    overlay = qcow2(tmp_path / "web.1", "web")
+    assert f"the overlay {overlay}" in images.doubt(before, ())
+    after = images.examine(definition.parse(xml_with(disk(overlay))), places, ())
+    assert (after.obstacle, images.doubt(after, ())) == ("", "")
+    os.utime(base, (0, 0))
+    assert "has changed" in images.doubt(after, ())
+    assert images.doubt(images.refreshed(after), ()) == ""
+    qcow2(overlay)  # The guest has pulled its backing file.
+    base.unlink()
+    assert images.doubt(images.refreshed(after), ()) == ""
+
+
+def test_the_stored_definition_counts_only_with_the_disks_in_use():
+    """GUEST-4"""
+    live, edited = definition.parse(xml_with(disk("/a"))), definition.parse(xml_with(disk("/a") + "<sound/>"))
+    assert definition.for_restart(live, edited) == edited
+    assert definition.for_restart(live, definition.parse(xml_with(disk("/b")))) == live
+    copying = definition.parse(xml_with(disk("/a", "<mirror ready='yes'/>")))
+    assert "block job" in definition.for_restart(copying, edited).obstacle
+    assert definition.is_ready(copying.xml, "vda")
+
+
+def test_without_its_service_the_hook_refuses_only_protected_guests(tmp_path, monkeypatch):
+    monkeypatch.setattr(hook, "corral_mounts", lambda: {str(tmp_path): "0:50"})
+    address, xml = str(tmp_path / "hook"), xml_with(disk(tmp_path / "web"))
+    assert hook.refusal(address, "prepare", xml) == ""
+    (tmp_path / ".guests").mkdir()
+    (tmp_path / ".guests" / UUID).touch()
+    assert "does not answer" in hook.refusal(address, "prepare", xml)
+    assert hook.refusal(address, "prepare", xml_with(disk("/local/web"))) == ""
+    with socket.socket(socket.AF_UNIX) as dying:
+        dying.bind(address)
+        dying.listen()
+        threading.Thread(target=lambda: dying.accept()[0].close()).start()
+        assert "does not answer" in hook.refusal(address, "prepare", xml)
+
+
+def test_only_the_holder_of_a_pid_file_is_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr(ledger, "QEMU_STATE", tmp_path)
+    notes, entry = ledger.Ledger(tmp_path, tmp_path), ledger.Entry("web", "boot", 0, ())
+    assert not notes.kill(replace(entry, name="other"))
+    (tmp_path / "web.pid").write_text(str(os.getpid()))
+    assert not notes.kill(entry)
+    holds = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX, 1); print(); input()"
+    with subprocess.Popen([sys.executable, "-uc", holds, tmp_path / "web.pid"], stdin=-1, stdout=-1) as qemu:
+        qemu.stdout.readline()
+        assert notes.kill(entry)
+        assert qemu.wait() == -9
