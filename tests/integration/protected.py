@@ -7,9 +7,12 @@ It needs namespaces of its own, so a test runs it as a program. Each step leaves
 
 import json
 import os
+import re
 import signal
+import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ import pytest
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.hosts import NODES, Hosts, isolate_process, until
 from corral.localcluster.demo.ha.machine import PLACE, uri_of
+from tests.integration.browser import Browser
 from tests.support.guests.real import define, processes, qemu_of
 
 NAME = 'it\'s <b>"web" [red]'
@@ -68,7 +72,7 @@ def virsh_is_respected(hosts):
     node = host_of(hosts)
     other = node % 3 + 1
     (copy := hosts.directory / "copy.xml").write_text(hosts.virsh(node, "dumpxml", "--inactive", NAME))
-    refused(hosts.virsh, other, "create", str(copy), match=f"may still run on node{node}")
+    refused(hosts.virsh, other, "create", str(copy), match=f"it runs on node{node}")
     hosts.virsh(node, "migrate", "--live", "--unsafe", NAME, uri_of(other), "tcp://127.0.0.1")
     assert host_of(hosts, node) == other
     until("the old definition to go", lambda: NAME not in hosts.virsh(node, "list", "--all", "--name"))
@@ -79,6 +83,13 @@ def virsh_is_respected(hosts):
     until("the end of autostart", lambda: not hosts.virsh(other, "list", "--all", "--autostart", "--name"))
     hosts.virsh(other, "start", NAME)
     assert host_of(hosts) == other
+    hosts.virsh(other, "managedsave", NAME)
+    hosts.wait_for(NAME, "stopped")
+    hosts.corral("node", "standby", str(other))
+    refused(hosts.corral, "guest", "start", NAME, "--timeout", "2", match=f"its saved memory is on node{other}")
+    hosts.corral("node", "resume", str(other))
+    assert host_of(hosts) == other
+    assert "restored" in hosts.virsh(other, "domstate", "--reason", NAME)
     assert f"migrated to node{node}" in hosts.corral("guest", "migrate", NAME, f"node{node}")
     assert NAME in hosts.corral("guest", "list")
 
@@ -171,9 +182,29 @@ def a_power_failure_of_all_hosts(hosts):
     assert began == sorted(began)
 
 
+def the_dashboard(hosts):
+    command = [sys.executable, "-m", "corral.cli.main", "--socket", hosts.layout.node(2).socket, "web"]
+    define(hosts, 3, "large", "large", mebibytes=2048)
+    hosts.corral("guest", "protect", "large")
+    refused(hosts.corral, "guest", "start", "large", "--timeout", "1", match="has 2048 MiB of memory left")
+    with (
+        subprocess.Popen(command, stdout=-1, stderr=subprocess.STDOUT, text=True) as web,
+        closing(Browser(9515)) as page,
+    ):
+        try:
+            page.open(next(found[0] for line in web.stdout if (found := re.search(r"http://\S+", line))))
+            until("the guests on the page", lambda: f"Restart of {NAME} on" in page.text("#recoveries"), 60)
+            assert NAME in page.text("#protected")
+            assert "large (waiting): no host" in page.text("#protected")
+            page.resize(1200, 1500)
+            page.picture(hosts.directory / "page.png")
+        finally:
+            web.terminate()
+
+
 STEPS = (
     refusals, virsh_is_respected, crashes, restarts_end_no_guest, snapshots, damage_and_a_full_datastore,
-    a_power_failure_of_all_hosts,
+    a_power_failure_of_all_hosts, the_dashboard,
 )  # fmt: skip
 
 

@@ -24,8 +24,8 @@ useradd --system --user-group libvirt-qemu
 printf '%s\\n' 'user = "root"' 'group = "root"' 'stdio_handler = "file"' 'security_driver = "none"' \\
     'cgroup_controllers = []' 'namespaces = []' 'max_core = 0' > /etc/libvirt/qemu.conf
 echo 'auth_unix_rw = "none"' > /etc/libvirt/libvirtd.conf
-printf '[Service]\\nType=notify\\nExecStart=libvirtd\\nExecReload=kill -HUP $MAINPID\\nKillMode=process\\n' \\
-    > /etc/systemd/system/libvirtd.service
+printf '%s\\n' '[Unit]' After=dbus.service '[Service]' Type=notify ExecStart=libvirtd KillMode=process \\
+    'ExecReload=kill -HUP $MAINPID' > /etc/systemd/system/libvirtd.service
 systemctl add-wants multi-user.target libvirtd
 systemctl start libvirtd
 """

@@ -70,6 +70,7 @@ def hosts_for(guest: Guest, hosts: Mapping[int, Host], room: Mapping[int, int]) 
     """Returns the hosts that can run a guest, the best one first."""
     needs = guest.definition
     able = [node for node in room if room[node] >= needs.memory and {*needs.datastores} <= {*hosts[node].datastores}]
+    able = [node for node in able if node == guest.home or not needs.is_saved]
     return sorted(able, key=lambda node: (node in guest.attempts, node != guest.home, -room[node], node))
 
 
@@ -127,7 +128,7 @@ class Restarter:
         me, template = facts.me, facts.runner
         if guest.starter == me.node and guest.uuid not in facts.starting:
             guest = replace(guest, starter=0)
-        if (own := guest.runner_on(me.node)) and (end := rules.testified(guest, own, me)):
+        if (own := guest.runner_on(me.node)) and (end := rules.end_in_testimony(guest, own, me, is_own=True)):
             guest = rules.ended(guest, own, end, facts.label)
         if (domain := facts.domains.get(guest.uuid)) and domain.is_up:
             guest = rules.running(guest, template)
@@ -157,7 +158,7 @@ class Restarter:
 
     def _end_of(self, facts: Facts, guest: Guest, runner: Runner) -> End | None:
         """Returns the end of the runner on another host, if that is certain (GUEST-1)."""
-        if (host := facts.others.get(runner.node)) and (end := rules.testified(guest, runner, host)):
+        if (host := facts.others.get(runner.node)) and (end := rules.end_in_testimony(guest, runner, host)):
             return end
         is_off = facts.off.get(runner.node, 0) >= runner.incarnation
         return End.LOST if is_off or 0 < runner.ends_after <= self._absence(facts, runner.node) else None
@@ -213,6 +214,8 @@ class Restarter:
             return f"its protection is suspended, because {guest.definition.obstacle}"
         if not facts.is_current:
             return "the cluster has no quorum, or has not fenced a failed node yet"
+        if guest.definition.is_saved and not able:
+            return f"its saved memory is on {facts.label(guest.home)}, which cannot take it now"
         return "" if able else f"no host with its datastores has {guest.definition.memory >> 20} MiB of memory left"
 
 

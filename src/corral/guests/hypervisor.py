@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any, Final, final
 from xml.sax.saxutils import quoteattr
 
+from msgspec.structs import replace
+
 from corral import ClusterError
 from corral.guests import definition, images
 from corral.guests.hook import PREFIX, TEST_NAME, TEST_REFUSAL
@@ -19,6 +21,7 @@ from corral.guests.records import Definition, Domain, End, Host
 from corral.guests.threads import Threads
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
+QEMU_SAVED: Final = Path("/var/lib/libvirt/qemu/save")
 TEST_XML: Final = f"<domain type='qemu'><name>{TEST_NAME}</name><memory>4096</memory><os><type>hvm</type></os></domain>"
 # These tables have the numbers of virDomainShutoffReason and virDomainEventStoppedDetailType.
 REASONS: Final = {1: End.STOPPED, 2: End.STOPPED, 3: End.CRASHED, 4: End.MIGRATED, 5: End.STOPPED, 6: End.FAILED}
@@ -148,9 +151,8 @@ class Hypervisor:
         which would start a guest that should stay off."""
         secure, stored = self._libvirt.VIR_DOMAIN_XML_SECURE, self._libvirt.VIR_DOMAIN_XML_INACTIVE
         for uuid, name in names.items():
-            stamp = _stamp(
-                QEMU_STATE / f"{name}.xml", QEMU_CONFIG / f"{name}.xml", QEMU_CONFIG / f"autostart/{name}.xml"
-            )
+            files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
+            stamp = _stamp(*files, QEMU_SAVED / f"{name}.save")
             if uuid in self._definitions and self._definitions[uuid][0] == stamp:
                 continue
             self._definitions.pop(uuid, None)
@@ -158,6 +160,8 @@ class Hypervisor:
                 domain = connection.lookupByUUIDString(uuid)
                 live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
                 saved = definition.parse(domain.XMLDesc(secure | stored)) if domain.isPersistent() else None
+                if saved and not live and domain.hasManagedSaveImage():
+                    saved = replace(saved, is_saved=True)
                 if saved and domain.autostart():
                     domain.setAutostart(0)
                 self._definitions[uuid] = stamp, live, saved

@@ -4,6 +4,7 @@ datastore, so it goes on while one hangs."""
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple, final
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from corral.guests.records import OFF_PROOFS, Definition, Domain, End, Records, 
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper kills.
+EVACUATE_S: Final = 120
 
 log = logging.getLogger("corral.guests")
 
@@ -40,15 +42,13 @@ class Observation(NamedTuple):
 
 @final
 class LocalHost:
-    """`evacuated` has the guests that the service shuts down because the host does."""
-
     def __init__(self, cluster: corral.Cluster, hypervisor: Hypervisor, ledger: Ledger, machine: Machine) -> None:
         self._cluster: Final = cluster
         self._hypervisor: Final = hypervisor
         self._ledger: Final = ledger
         self._machine: Final = machine
         self.entries: Final = ledger.entries()
-        self.evacuated: Final[set[str]] = set()
+        self._evacuated: Final[set[str]] = set()
         self.state = corral.HostState(has_lease=False, isolated=0, proofs=(), standby=False)
         self.promise = ledger.promise()
         self.mounts: dict[str, corral.Mount] = {}  # These and the next two have only mounts that have not failed.
@@ -79,7 +79,8 @@ class LocalHost:
     def lack_of(self, datastore: str) -> str:
         """Returns the reason why protected guests cannot use a datastore here, or ""."""
         if datastore not in self.mounts:
-            return f"it has no working mount of the datastore {datastore}"
+            others = f", but only of {', '.join(sorted(self.mounts))}" * bool(self.mounts)
+            return f"it has no working mount of the datastore {datastore}{others}"
         options = dict(each.partition("=")[::2] for each in self.mounts[datastore].options)
         longest = int(self._machine.isolation * GRACE_SHARE)
         if options.get("lost") == "kill" and "rw" in options and int(options.get("grace", 120)) <= longest:
@@ -118,10 +119,23 @@ class LocalHost:
         ends |= {uuid: entry.end for uuid, entry in self.entries.items() if entry.end}
         return Testimony(began, active, ends)
 
-    # -- the ledger
+    async def evacuate(self) -> None:
+        """Shuts the protected guests down, because the host does. It kills those that take too long, which needs no
+        libvirt."""
+        deadline = self._machine.clock() + EVACUATE_S
+        while active := [uuid for uuid, entry in self.entries.items() if entry.may_run(self._machine.boot)]:
+            self._evacuated.update(active)
+            for uuid in active:
+                if self._machine.clock() < deadline:
+                    with suppress(corral.ClusterError, TimeoutError):
+                        async with asyncio.timeout(2):
+                            await self._hypervisor.stop(uuid, force=False)
+                elif uuid in self.entries:
+                    self._ledger.kill(self.entries[uuid])
+                    self.note_end(uuid, End.EVACUATED)
+            await asyncio.sleep(2)
 
-    def unended(self) -> list[str]:
-        return [uuid for uuid, entry in self.entries.items() if entry.may_run(self._machine.boot)]
+    # -- the ledger
 
     def note_start(self, definition: Definition, since: float) -> None:
         """Raises OSError, because the keeper must be able to find the guest."""
@@ -131,7 +145,7 @@ class LocalHost:
 
     def note_end(self, uuid: str, end: End | None) -> None:
         """Notes the end of a protected guest, or with None that it runs."""
-        end = End.EVACUATED if end and uuid in self.evacuated else end
+        end = End.EVACUATED if end and uuid in self._evacuated else end
         if uuid in self.entries and self.entries[uuid].end != end:
             self._put(uuid, replace(self.entries[uuid], end=end))
 

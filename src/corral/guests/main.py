@@ -112,7 +112,10 @@ def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdo
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise corral.ClusterError("the service runs on this host already; one serves all datastores") from None
+            raise corral.ConfigurationError(
+                "the service runs on this host already, and one serves all datastores; disable the other unit with "
+                "`systemctl disable --now corral-guests@NAME`"
+            ) from None
         _install_hook()
         asyncio.run(_keep(settings, open_watchdog))
 

@@ -13,7 +13,7 @@ import corral
 from corral.guests.hypervisor import JOB_S
 from corral.guests.records import NAME
 from corral.guests.requests import Reply, Request
-from corral.guests.status import NO_SERVICE, GuestStatus, Overview, overview
+from corral.guests.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
 
 ANSWER_S: Final = 60
 PEER_S: Final = 5
@@ -77,7 +77,10 @@ class Operations:
             raise corral.ClusterError(f"no host can read the records; {self._label(node)}: {status.host.problem}")
         for guest in seen.guests:
             if guest.name == name:
-                return guest, min(able, key=lambda node: (node != guest.node, node != self.members.me))
+                serving = [node for node in able if not seen.hosts[node].host.is_away] or able
+                if guest.node in (able if guest.state in ACTIVE else serving):
+                    return guest, guest.node
+                return guest, self.members.me if self.members.me in serving else serving[0]
         raise corral.ClusterError(f"no protected guest has the name {name}; `corral guest list` shows them")
 
     async def _until(self, name: str, is_done: Callable[[GuestStatus | None], object], seconds: float) -> bool:
@@ -95,7 +98,7 @@ class Operations:
         hosts = [node for node, status in seen.hosts.items() if not status.host.is_away]
         reasons = [f"{self._label(node)}: its service corral-guests does not report" for node in seen.silent]
         reasons += [f"{self._label(node)}: {each}" for node in hosts if (each := seen.hosts[node].host.problem)]
-        reasons += ["fewer than two hosts run the service corral-guests"] * (len(hosts) < 2)
+        reasons += ["fewer than two hosts run the service corral-guests; start it on all of them"] * (len(hosts) < 2)
         if not reasons:
             node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
             causes: dict[str, list[str]] = {}
@@ -114,6 +117,10 @@ class Operations:
 
         if not await self._until(name, is_shown, ANSWER_S):
             raise corral.TimedOut(f"the guest {name} has a record, but no host reports it; see `corral health`")
+        if others := [self._label(each.id) for each in self.members.nodes if each.id not in seen.hosts]:
+            self._tell(
+                f"no service corral-guests runs on {', '.join(others)}; start it there if that node runs libvirt"
+            )
         return [f"the guest {name} is protected by {', '.join(map(self._label, hosts))}"]
 
     def _owner(self, name: str, replies: dict[int, Reply]) -> tuple[int, Reply]:
@@ -178,7 +185,9 @@ class Operations:
     async def snapshot(self, name: str, *, merge: bool) -> list[str]:
         """Returns the paths of the images that no longer change, or that are in use again."""
         request = Request("merge" if merge else "snapshot", name)
-        return (await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)).lines
+        reply = await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)
+        self._tell(f"the guest {name} writes to these images again:" if merge else "these images no longer change:")
+        return reply.lines
 
     async def drain(self) -> list[str]:
         """Migrates one guest from this node, and returns no line if none is left."""

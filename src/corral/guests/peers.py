@@ -21,10 +21,12 @@ def _timeless(host: Host | None) -> Host | None:
 
 @final
 class Peers:
-    """`hosts` has the last announcement of each other service that is connected. `changed()` is called for news."""
+    """`hosts` has the last announcement of each connected service that has its records on the same `datastore`.
+    `changed()` is called for news."""
 
-    def __init__(self, cluster: corral.Cluster, changed: Callable[[], None]) -> None:
+    def __init__(self, cluster: corral.Cluster, datastore: str, changed: Callable[[], None]) -> None:
         self._cluster: Final = cluster
+        self._datastore: Final = datastore
         self._changed: Final = changed
         self._port: corral.Port | None = None
         self._hosts: dict[corral.Peer, Host] = {}
@@ -33,7 +35,7 @@ class Peers:
 
     @property
     def hosts(self) -> dict[int, Host]:
-        return {host.node: host for host in self._hosts.values()}
+        return {host.node: host for host in self._hosts.values() if host.records == self._datastore}
 
     @property
     def pid(self) -> int:

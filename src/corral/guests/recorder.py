@@ -1,6 +1,7 @@
 """Keeps one valid definition of each guest: that in the libvirt of its home, of which its record has a copy."""
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import Final, final
 
@@ -14,6 +15,8 @@ from corral.guests.records import Definition, Records
 from corral.guests.store import Store
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
+
+log = logging.getLogger("corral.guests")
 
 
 @final
@@ -40,12 +43,16 @@ class Recorder:
             async with asyncio.timeout(LIMIT_S):
                 for uuid, (live, stored) in (await self._hypervisor.definitions(names) if names else {}).items():
                     guest, old = records.guests[uuid], records.guests[uuid].definition
-                    new = definitions.for_restart(live, stored or replace(old, obstacle="")) if live else stored
+                    new = (
+                        definitions.for_restart(live, stored or replace(old, obstacle="", is_saved=False))
+                        if live
+                        else stored
+                    )
                     if new is None or seen.domains[uuid].is_up != (live is not None):
                         continue
                     if live and (stored is None or (guest.home != me and new is live)):
                         await self._hypervisor.define(new.xml)  # It has arrived without its present definition.
-                    if new.xml != old.xml or new.obstacle or old.obstacle:
+                    if (new.xml, new.is_saved) != (old.xml, old.is_saved) or new.obstacle or old.obstacle:
                         new = await self._store.examine(new, self._local.places, records.disks_beside(uuid))
                         found[uuid] = new if live or new.disks != old.disks else replace(new, backing=old.backing)
                     elif live and old.backing:
@@ -63,3 +70,4 @@ class Recorder:
                 with suppress(corral.ClusterError, TimeoutError):  # libvirt keeps one with snapshots.
                     async with asyncio.timeout(LIMIT_S):
                         await self._hypervisor.undefine(uuid)
+                    log.info("the definition of %r is removed here, because it runs on another host", domain.name)

@@ -41,6 +41,7 @@ class Definition(msgspec.Struct, frozen=True):
     datastores: tuple[str, ...] = ()
     backing: dict[str, int] = {}
     obstacle: str = ""
+    is_saved: bool = False  # The libvirt of its home has its memory, from `virsh managedsave`.
 
 
 class Runner(msgspec.Struct, frozen=True):
@@ -146,6 +147,7 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     address: str = ""
     problem: str = ""
     is_away: bool = False
+    records: str = ""  # This datastore has its records.
     has_records: bool = False
     testimony: Testimony | None = None
 

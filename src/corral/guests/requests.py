@@ -52,8 +52,10 @@ class Requests:
             reply = await getattr(self, f"_{request.verb}")(request)
         except msgspec.DecodeError:
             reply = Reply(error="the service does not know this request; restart it after an upgrade")
-        except (ClusterError, OSError) as error:
+        except ClusterError as error:
             reply = Reply(error=str(error))
+        except OSError as error:
+            reply = Reply(error=f"a datastore fails on {self._service.label(self._service.me.node)}: {error}")
         return msgspec.json.encode(reply)
 
     async def _guest(self, name: str) -> Guest:
@@ -121,7 +123,7 @@ class Requests:
 
     async def _start(self, request: Request) -> Reply:
         guest = await self._guest(request.name)
-        confirmed = replace((await self._store.refreshed([guest.definition]))[0], obstacle="")
+        confirmed = replace((await self._store.refreshed([guest.definition]))[0], obstacle="", is_saved=False)
 
         def started(guest: Guest) -> Guest:
             if request.force:
@@ -158,7 +160,11 @@ class Requests:
         if not able:
             raise ClusterError("no other host with its datastores has memory for it; stop it or another guest")
         target = request.node or able[0]
-        await self._hypervisor.migrate(guest.uuid, hosts[target])
+        try:
+            await self._hypervisor.migrate(guest.uuid, hosts[target])
+        except ClusterError as error:
+            test = f"`virsh --connect {hosts[target].uri} list` must work as root on {service.label(me)}"
+            raise ClusterError(f"the migration to {service.label(target)} has failed: {error}. {test}") from None
         await self._settled(guest.uuid, lambda guest: not guest.runner_on(me))
         return Reply([f"the guest {guest.name} has migrated to {service.label(target)}"])
 
@@ -166,6 +172,7 @@ class Requests:
         """Migrates one guest, and returns no line if none is left. A long migration takes several requests."""
         service = self._service
         service.drains_until = service.machine.clock() + DRAIN_S
+        await service.peers.notify()
         if self._draining is None:
             guests = (await self._store.read()).guests.values() if service.local.entries else ()
             here = [guest for guest in guests if guest.runner_on(service.me.node)]

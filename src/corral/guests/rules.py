@@ -41,7 +41,9 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
         sources = (replace(each, has_successor=True) for each in others)
         return replace(guest, runners=(*sources, replace(runner, is_incoming=True)))
     if others:  # GUEST-1
-        raise ClusterError(f"it may still run on {label(others[0].node)}; `corral guest list` shows its state")
+        raise ClusterError(
+            f"it runs on {label(others[0].node)}, or is not known to have ended there; see `corral guest list`"
+        )
     if start is Start.BY_SERVICE and (guest.wanted, guest.starter) != (Wanted.ON, runner.node):  # GUEST-3
         raise ClusterError("it was stopped meanwhile, or another host has taken over its start")
     definition = guest.definition
@@ -53,7 +55,7 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     if is_other:
         definition = replace(definition, obstacle="its new disks are not recorded yet")
     guest = replace(guest, definition=definition, home=runner.node, runners=(runner,), starter=0, wanted=Wanted.ON)
-    return guest if start is Start.BY_SERVICE else replace(guest, attempts=())
+    return guest if start is Start.BY_SERVICE and guest.end else replace(guest, attempts=())  # Only restarts count.
 
 
 def running(guest: Guest, runner: Runner) -> Guest:
@@ -70,7 +72,7 @@ def with_runner(guest: Guest, runner: Runner) -> Guest:
     return replace(guest, runners=(*guest.runners_beside(runner.node), runner))
 
 
-def testified(guest: Guest, runner: Runner, host: Host) -> End | None:
+def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool = False) -> End | None:
     """Returns the end of a runner if the testimony of its host proves it. A guest is active in libvirt before its
     runner is made, so only a later testimony counts."""
     testimony = host.testimony
@@ -79,7 +81,7 @@ def testified(guest: Guest, runner: Runner, host: Host) -> End | None:
     end = testimony.ends.get(guest.uuid, End.UNKNOWN)
     if runner.boot == host.boot:
         return end if runner.since < testimony.at and guest.uuid not in testimony.active else None
-    if runner.incarnation >= host.incarnation:
+    if runner.incarnation >= host.incarnation and not is_own:  # The testimony may be from an earlier boot.
         return None
     return end if end in (End.STOPPED, End.MIGRATED, End.EVACUATED) else End.LOST
 

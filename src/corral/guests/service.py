@@ -31,7 +31,6 @@ STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
 TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
 REPORTERS: Final = 2
-EVACUATE_S: Final = 120
 
 log = logging.getLogger("corral.guests")
 
@@ -59,7 +58,7 @@ class Service:
         self._due: Final = asyncio.Event()
         self._stepped: Final = asyncio.Event()
         self.joined: Final = asyncio.Event()
-        self.peers: Final = Peers(cluster, self._due.set)
+        self.peers: Final = Peers(cluster, machine.datastore, self._due.set)
         self._engine: Final = Restarter()
         self._tasks: Final = asyncio.TaskGroup()
         self.records = Records({}, {})
@@ -75,7 +74,8 @@ class Service:
         self._guests: tuple[status.GuestStatus, ...] = ()
         self.has_read = False
         self.is_leaving = False
-        self._is_settled = False  # The last step has begun after the stop of the service, and has changed nothing.
+        self._has_left = False
+        self._is_settled = False  # The last step has begun after `_has_left` was set, and has changed nothing.
         self._is_watching = True
 
     async def run(self, answer: Callable[[bytes], Coroutine[Any, Any, bytes]]) -> None:
@@ -119,7 +119,7 @@ class Service:
             node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores(),
             self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
             is_away=local.state.standby or self.is_leaving or now < self.drains_until,
-            has_records=not error and self.store.mountpoint is not None,
+            records=self.machine.datastore, has_records=not error and self.store.mountpoint is not None,
         )  # fmt: skip
 
     def runner(self, since: float) -> Runner:
@@ -141,7 +141,7 @@ class Service:
 
     async def _publish(self) -> None:
         """Keeps the announcement and the status of this host up to date."""
-        published: tuple[object, float] = None, 0
+        published: tuple[status.HostStatus | None, float] = None, 0
         looked_at = -float(MOUNTS_S)
         while True:
             try:
@@ -151,6 +151,8 @@ class Service:
                 testimony = None if self.me.has_records else (await self.local.observe()).testimony
                 await self.peers.announce(replace(me := self.me, testimony=testimony))
                 shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
+                if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
+                    log.warning("this host takes no guests: %r", me.problem)
                 if shown != published[0] or self.machine.clock() >= published[1] + VALID_S / 3:
                     await self._cluster.set_status(NAME, status.pack(shown), valid=VALID_S)
                     published = shown, self.machine.clock()
@@ -161,7 +163,8 @@ class Service:
 
     async def _find_mounts(self) -> None:
         before = self.me, self.local.promise.ends_after
-        await self.local.find_mounts()
+        with suppress(corral.ClusterError):  # corrald may be unable to read the mount tables while a disk hangs.
+            await self.local.find_mounts()
         mount = self.local.mounts.get(self.machine.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
         earlier, self.store.mountpoint = self.store.mountpoint, mount.path if mount and is_used else None
@@ -176,10 +179,8 @@ class Service:
             try:
                 is_busy = await self._step()
             except (OSError, corral.ClusterError) as error:
-                cause = f"it cannot use the records on {self.machine.datastore}: {error}"
-                if cause != self._error and self.store.mountpoint is not None:
-                    log.warning("this host restarts no guests, because %s", cause)
-                self._error, is_busy = cause, self.store.mountpoint is not None
+                self._error = f"it cannot use the records on {self.machine.datastore}: {error}"
+                is_busy = self.store.mountpoint is not None
             self._store_since = None
             self._stepped.set()
             await _wait(self._due, BUSY_S if is_busy else IDLE_S)
@@ -187,7 +188,7 @@ class Service:
     async def _step(self) -> bool:
         """Returns whether the next step should follow soon. libvirt is asked after the records are read, and a change
         is stored only if its record is still the same. So no observation overwrites a newer one."""
-        read_at, starting, was_watching = self.machine.clock(), frozenset(self.starting), self._is_watching
+        read_at, starting, had_left = self.machine.clock(), frozenset(self.starting), self._has_left
         records = self.records = await self.store.read()
         self.has_read = True
         if self._members.active and self._engine.needs_write(records.guests.values()):
@@ -213,7 +214,7 @@ class Service:
         self._error = ""
         if seen.testimony is not None:
             self.local.forget(records, read_at, me.node, seen.testimony.active)
-        self._is_settled = not was_watching and not plan.changes
+        self._is_settled = had_left and not plan.changes
         if not plan.changes:
             self._guests = self._statuses(records, plan)
             await self.recorder.remove_copies(me.node, records, seen)
@@ -302,14 +303,10 @@ class Service:
     async def leave(self, *, with_host: bool) -> None:
         """Returns when the keeper may disarm its watchdog. If the host shuts down, its guests are shut down first, and
         start on other hosts. Otherwise they go on, and their records no longer rely on this host."""
-        self.is_leaving, deadline = True, self.machine.clock() + EVACUATE_S
-        while with_host and (active := self.local.unended()):
-            self.local.evacuated.update(active)
-            for uuid in active:
-                with suppress(corral.ClusterError):
-                    await self.hypervisor.stop(uuid, force=self.machine.clock() > deadline)
-            await asyncio.sleep(2 * BUSY_S)
-        self._is_watching = False
+        self.is_leaving = True
+        if with_host:
+            await self.local.evacuate()
+        self._is_watching, self._has_left = with_host, True
         while self.local.entries and not self._is_settled:
             self._due.set()
             await asyncio.sleep(BUSY_S / 4)

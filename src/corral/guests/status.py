@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from corral import ProgramStatus
 from corral.guests.engine import hosts_for
@@ -13,6 +14,7 @@ from corral.guests.rules import Label
 
 UNPACKED_MAX: Final = 8 << 20
 TEXT_MAX: Final = 500
+ACTIVE: Final = ("running", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
 
 State = Literal["running", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
@@ -81,6 +83,12 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
             hosts[node] = msgspec.json.decode(content, type=HostStatus)
         except (zlib.error, msgspec.DecodeError, ValueError, RecursionError):
             continue
+    if len(datastores := {each.host.records for each in hosts.values()}) > 1:
+        problem = f"the hosts keep the records on {' and '.join(sorted(datastores))}, and must all name one datastore"
+        hosts = {
+            node: replace(each, host=replace(each.host, problem=each.host.problem or problem))
+            for node, each in hosts.items()
+        }
     reported = (guest for each in hosts.values() for guest in each.guests)
     guests = {each.name: each for each in sorted(reported, key=lambda g: (g.name, g.version, g.state == "running"))}
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
@@ -88,7 +96,7 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
 
 def without_room(seen: Overview, failed: int) -> list[GuestStatus]:
     """Returns the guests of a host for which the other hosts would have no memory if it failed."""
-    active = [guest for guest in seen.guests if guest.state in ("running", "starting", "stopping")]
+    active = [guest for guest in seen.guests if guest.state in ACTIVE]
     hosts = {node: each.host for node, each in seen.hosts.items() if node != failed and each.host.takes_guests}
     room = {node: host.memory - _memory_on(node, active) for node, host in hosts.items()}
     left = []

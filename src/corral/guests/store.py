@@ -83,9 +83,7 @@ class Store:
         directory = self._directory()
         if time.monotonic() > self._compared_at + REREAD_S:
             self._listed, self._compared_at = None, time.monotonic()
-            with suppress(OSError), (directory / "reserve").open("ab") as reserve:
-                if reserve.tell() < RESERVE:
-                    os.posix_fallocate(reserve.fileno(), 0, RESERVE)
+            _provide_reserve(directory / "reserve")
         if (listed := _stamp(directory)) != self._listed:
             # A listing may miss a name that is replaced meanwhile, so the known names are tried too.
             for uuid in {*filter(UUID.fullmatch, os.listdir(directory)), *self._cached}:
@@ -159,6 +157,13 @@ class Store:
     @_for_starts
     def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
         return images.doubt(definition, in_use)
+
+
+def _provide_reserve(path: Path) -> None:
+    with suppress(OSError):
+        if not path.exists() or path.stat().st_size < RESERVE:
+            with path.open("ab") as reserve:
+                os.posix_fallocate(reserve.fileno(), 0, RESERVE)
 
 
 def _write(path: Path, content: bytes) -> None:

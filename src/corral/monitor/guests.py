@@ -37,8 +37,15 @@ def check_guests(snapshot: Snapshot) -> Failed:
             yield CheckCode.GUEST_DOWN, 0, GuestDown(guest.name, guest.state, guest.why)
         elif guest.risk and guest.state != "stopped":
             yield CheckCode.GUEST_NOT_PROTECTED, guest.node, GuestAtRisk(guest.name, guest.state, guest.risk)
-    for node in set(seen.silent) - {each.id for each in snapshot.membership.nodes if each.standby}:
-        yield CheckCode.GUEST_HOST_UNFIT, node, UnfitHost("its service corral-guests does not report")
+    # A mount with `lost=kill` shows that a node is meant to run guests, even if its service has never run.
+    meant = {
+        node
+        for node, state in snapshot.known.items()
+        for mount in (state.condition.mounts if state.condition and seen.hosts else ())
+        if "lost=kill" in mount.options and any(mount.filesystem == each.host.records for each in seen.hosts.values())
+    }
+    for node in {*seen.silent, *meant} - seen.hosts.keys() - {n.id for n in snapshot.membership.nodes if n.standby}:
+        yield CheckCode.GUEST_HOST_UNFIT, node, UnfitHost("its service corral-guests does not run, or does not report")
     for node, status in seen.hosts.items():
         if status.host.problem and not status.host.is_away:
             yield CheckCode.GUEST_HOST_UNFIT, node, UnfitHost(status.host.problem)

@@ -13,6 +13,7 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.localcluster.demo.ha.hosts import require_libvirt
 from corral.localcluster.demo.vm import parts
+from tests.integration.browser import DRIVER
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import MARK, what_is_left
 
@@ -40,6 +41,7 @@ def test_the_demo_brings_its_guests_back(home):
     assert rows["addresses"].startswith("none was seen twice")
 
 
+@pytest.mark.skipif(not DRIVER, reason="needs chromium-driver")
 def test_commands_and_faults(home):
     """All processes end with the first one of their namespace."""
     contained = ["unshare", "--pid", "--kill-child", "--mount-proc"]

@@ -254,6 +254,13 @@ async def a_host_that_shuts_down_hands_its_guest_over(world):
     await runs_within(world, "g", 5, not_on=1)
 
 
+async def a_host_shuts_down_without_its_libvirt(world):
+    await world.add_guest("g", 1)
+    world.hosts[1].libvirt.process.kill()
+    world.hosts[1].stop_keeper(with_host=True)
+    await runs_within(world, "g", 250, not_on=1)
+
+
 async def a_damaged_record_starts_nothing_and_keeps_the_self_fencing(world):
     await world.add_guest("g", 1)
     world.records["g"] = "it is damaged"
@@ -276,7 +283,7 @@ BY_KEYS = (
     a_second_start_by_hand_is_refused, attempts_are_limited_and_come_back, guests_return_in_their_order,
     a_host_that_shuts_down_hands_its_guest_over, a_damaged_record_starts_nothing_and_keeps_the_self_fencing,
     a_late_testimony_clears_no_newer_start, a_host_with_a_full_local_disk_reports_the_end,
-    an_outdated_copy_does_not_start,
+    an_outdated_copy_does_not_start, a_host_shuts_down_without_its_libvirt,
 )  # fmt: skip
 
 

@@ -46,7 +46,7 @@ PLANTS = (
     ),
     Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0"),
     Plant(
-        "an_early_testimony_counts", "GUEST-1", rules, "testified", "runner.since < testimony.at and ", "",
+        "an_early_testimony_counts", "GUEST-1", rules, "end_in_testimony", "runner.since < testimony.at and ", "",
         stories.a_late_testimony_clears_no_newer_start,
     ),
     Plant(

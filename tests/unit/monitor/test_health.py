@@ -89,15 +89,17 @@ def mounted(mount=MOUNT, **fields):
     return on_2(condition={"mounts": (replace(mount, **fields),)})
 
 
-def with_guest(state="running", problem="", is_fresh=True, **fields):
+def with_guest(state="running", problem="", is_fresh=True, records="data", third=MOUNT, **fields):
     """Nodes 1 and 2 have 4 GiB for guests, and node 2 has one."""
 
     def condition(node, *guests):
         host = Host(node, "boot", 1, 4 << 30, problem=problem * (node == 2), has_records=True)
+        host = replace(host, records=records if node == 2 else "data")
         return {"statuses": (KeptStatus(NAME, pack(HostStatus(host, 7, guests)), is_fresh or node == 1),)}
 
     guest = GuestStatus("it's <b>", state, 2, **fields)
-    return snapshot_of({1: state_of(1, condition=condition(1)), 2: state_of(2, condition=condition(2, guest))})
+    conditions = {1: condition(1), 2: condition(2, guest), 3: {"mounts": (third,)}}
+    return snapshot_of({node: state_of(node, condition=each) for node, each in conditions.items()})
 
 
 def without_3(*absences, **fields):
@@ -184,6 +186,13 @@ FAULTS = [
     ("GUEST_NOT_PROTECTED", with_guest(risk="a block job runs"), 2, "corral guest list"),
     ("GUEST_HOST_UNFIT", with_guest(problem="it has no watchdog"), 2, "journalctl -e -u 'corral-guests@*'"),
     ("GUEST_HOST_UNFIT", with_guest(is_fresh=False), 2, "journalctl -e -u 'corral-guests@*'"),
+    ("GUEST_HOST_UNFIT", with_guest(records="other"), 1, "journalctl -e -u 'corral-guests@*'"),
+    (
+        "GUEST_HOST_UNFIT",
+        with_guest(third=replace(MOUNT, options="lost=kill")),
+        3,
+        "journalctl -e -u 'corral-guests@*'",
+    ),
     ("GUEST_MEMORY_LOW", with_guest(memory=5 << 30), 2, "corral guest list"),
     ("NOT_CHECKED", on_2(condition={"statuses": (KeptStatus("backup", b"", False),)}), 2, ""),
     ("LUN_SLOW", mounted(lun=LunState(500, 0.1, 0.3)), 2, "corral top images"),

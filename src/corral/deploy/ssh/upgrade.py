@@ -24,7 +24,7 @@ from corral.deploy.ssh.site import INSTALL_SECONDS
 from corral.deploy.tasks import Task
 from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import Snapshot, snapshot_at
-from corral.monitor.verdict import Health
+from corral.monitor.verdict import CheckCode, Health
 
 NAME: Final = re.compile(r"corral[-_][\w.+~!-]+\.(whl|deb)", re.ASCII)
 ARCHIVE_MAGIC: Final = b"!<arch>\n"  # A Debian package begins with these bytes.
@@ -241,7 +241,9 @@ def _snapshot(shell: LoggedIn) -> Snapshot:
 
 
 def _require_health(snapshot: Snapshot) -> None:
+    """A guest that is down hinders no restart, and those of a node that has just restarted may not be reported yet."""
     errors = [check for check in verdict_of(snapshot).checks if check.severity is Health.ERROR]
+    errors = [check for check in errors if check.code is not CheckCode.GUEST_DOWN]
     if errors:
         raise Troubles(["the cluster is not healthy:", *(f"{check.cause}; {check.next_step}" for check in errors)])
     if not snapshot.membership.active:

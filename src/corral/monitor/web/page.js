@@ -652,7 +652,7 @@ function protectedCard(node, host, guests) {
   const item = (guest) => {
     const remark = guest.why || (guest.risk && `not protected: ${guest.risk}`);
     const kind = guest.state === "running" && remark ? "warn" : (GUEST_KINDS[guest.state] ?? "warn");
-    const words = guest.state === "running" ? "" : ` ${guest.state}`;
+    const words = guest.state === "running" ? "" : ` (${guest.state})`;
     return make("li", { class: `${kind}${remark ? " long" : ""}` }, SIGNS[kind] ?? "○", " ", name(guest.name), words, remark && [": ", name(remark)]);
   };
   return make(
@@ -670,7 +670,7 @@ function restartItems() {
     make(
       "li",
       { class: "card restart" },
-      make("h3", {}, name(guest), " was restarted on ", name(nameOf(target)), make("span", { class: "faint" }, ` at ${clock(at)}`)),
+      make("h3", {}, "Restart of ", name(guest), " on ", name(nameOf(target)), make("span", { class: "faint" }, ` at ${clock(at)}`)),
       make("p", { class: "faint" }, "Cause: ", name(cause)),
     );
   return restarts
