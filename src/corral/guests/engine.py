@@ -111,8 +111,9 @@ class Restarter:
             # The host that starts a guest records the end of its runners too, so the others leave it time for that.
             if own[uuid] != old or (new != old and is_first and self._lasted(facts, "unrecorded", uuid) >= 1):
                 changes.append((old, new))
-        runners = [runner for guest in known.values() for runner in guest.runners if is_first and not runner.ends_after]
-        fences = {each.node: each.incarnation for each in runners if self._absence(facts, each.node) >= FENCE_S}
+        runners = (runner for guest in known.values() for runner in guest.runners if is_first and runner.is_watched)
+        unproven = (each for each in runners if not each.ends_after and self._absence(facts, each.node) >= FENCE_S)
+        fences = {runner.node: runner.incarnation for runner in unproven}
         return Plan(changes, fences, waits, is_busy)
 
     def _lasted(self, facts: Facts, *key: object) -> float:

@@ -165,6 +165,8 @@ class Service:
         before = self.me, self.local.promise.ends_after
         with suppress(corral.ClusterError):  # corrald may be unable to read the mount tables while a disk hangs.
             await self.local.find_mounts()
+        if self.local.state.standby:
+            self.drains_until = 0  # The host takes guests again as soon as it is resumed.
         mount = self.local.mounts.get(self.machine.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
         earlier, self.store.mountpoint = self.store.mountpoint, mount.path if mount and is_used else None
